@@ -1,5 +1,7 @@
 """Stands in for the kernel where there is none: nothing is cached above the client, so there is nothing to forget."""
 
+from collections.abc import Sequence
+
 import trio
 
 from shoalfs.base.ids import InodeId
@@ -11,7 +13,10 @@ class NoKernel:
     def forget_names(self) -> None:
         pass
 
-    def forget_attributes(self, ino: InodeId) -> None:
+    def forget_attributes(self, ino: InodeId) -> bool:
+        return True
+
+    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
         pass
 
     def forget_pages(self, ino: InodeId) -> None:

@@ -162,8 +162,11 @@ class Kernel(Protocol):
     def forget_names(self) -> None:
         """Make the kernel look up every name again before its next use."""
 
-    def forget_attributes(self, ino: InodeId) -> None:
-        """Make the kernel request the attributes again, the size included."""
+    def forget_attributes(self, ino: InodeId) -> bool:
+        """Make the kernel request the attributes again, the size included. False: it does not have the inode."""
+
+    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
+        """The kernel did not have these inodes. Invalidate those that it builds from replies that it has already."""
 
     def forget_pages(self, ino: InodeId) -> None:
         """Invalidate pages and attributes soon."""

@@ -17,7 +17,7 @@ from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
-from shoalfs.fs.fuse.kernel_cache import Reading
+from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
@@ -93,25 +93,23 @@ class Operations(pyfuse3.Operations):
         vfs: Vfs,
         locks: FileLocks,
         credentials: CredentialsCache,
-        keeps_names: Callable[[], bool],
+        kernel: KernelCache,
         root: Root,
         pages: DirectoryPages,
         timeouts: Timeouts,
         mapped: MappedPages,
         written: WrittenPages,
         known: KnownFiles | None,
-        reading: Callable[[InodeId, int], Reading],
         *,
         always: int = 0,
     ) -> None:
-        """``reading`` encloses the answer to a READ of this inode at this offset. ``always``: flags with which every
-        file is opened."""
+        """``always``: flags with which every file is opened."""
         super().__init__()
-        self._reading = reading
+        self._reading = kernel.reading
         self._always = always
         self.begun = trio.Event()  # the kernel has sent INIT
         self.init_body = b""  # of that request, if the native extension shows it
-        self._keeps_names = keeps_names
+        self._kernel = kernel
         self._ino, self._node = root.inode, root.node
         self._known = known
         self._pages = pages
@@ -167,15 +165,16 @@ class Operations(pyfuse3.Operations):
         attributes.st_birthtime_ns = inode.btime_ns
         return attributes
 
-    def _pack_entry(self, parent: int, name: bytes, inode: Inode) -> pyfuse3.EntryAttributes:
+    def _pack_entry(self, thread: int, parent: int, name: bytes, inode: Inode) -> pyfuse3.EntryAttributes:
         """As :meth:`_pack`, with the name that leads to the inode."""
+        self._kernel.entries.sent(thread, (inode.ino,))
         seen = self._vfs.attributes.view(inode)
         return self._pack_seen(seen, self._entry_timeout(parent, name, seen))
 
     def _entry_timeout(self, parent: int, name: bytes, seen: Inode | None) -> float:
         """How long the kernel may cache that the name leads to this inode (None: that it does not exist)."""
         directory = self._ino(parent)
-        if not self._keeps_names():
+        if not self._kernel.keeps_names:
             self._vfs.repeats.name(directory, name, seen)
             return 0.0
         ino = None if seen is None else seen.ino
@@ -199,7 +198,7 @@ class Operations(pyfuse3.Operations):
             return self._absent(parent, name)
         await self._before_attributes(inode)
         self._add_reference(inode)
-        return self._pack_entry(parent, name, inode)
+        return self._pack_entry(ctx.pid, parent, name, inode)
 
     async def _by_handle(self, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
         """The kernel looks up "." and ".." for a handle of name_to_handle_at(2), as NFS servers use, if the handle is
@@ -211,9 +210,8 @@ class Operations(pyfuse3.Operations):
         await self._before_attributes(inode)
         self._add_reference(inode)
         attributes = self._pack(inode)
-        if self._node(inode.ino) != inode.ino:
-            attributes.st_ino = self._node(inode.ino)
-            attributes.attr_timeout = 0.0  # the inode number in them is not the one that programs see
+        attributes.st_ino = self._node(inode.ino)
+        attributes.attr_timeout = 0.0  # that may not be the number that programs see, and no recall waits for them
         return attributes
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
@@ -234,7 +232,7 @@ class Operations(pyfuse3.Operations):
             await self._known.before_open(found)
         self._vfs.files.native.missed(found.ino)
         seen = self._vfs.attributes.view(found)
-        if not self._keeps_names():
+        if not self._kernel.keeps_names:
             self._vfs.repeats.attributes(seen)
         return self._pack_seen(seen, 0.0)
 
@@ -272,25 +270,28 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mknod(self._who(ctx), self._ino(parent), name, mode, rdev, umask=ctx.umask)
-        return self._pack_entry(parent, name, inode)
+        return self._pack_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mkdir(self._who(ctx), self._ino(parent), name, mode & 0o7777, umask=ctx.umask)
-        return self._pack_entry(parent, name, inode)
+        return self._pack_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def symlink(
         self, parent: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        return self._pack_entry(parent, name, await self._vfs.symlink(self._who(ctx), self._ino(parent), name, target))
+        inode = await self._vfs.symlink(self._who(ctx), self._ino(parent), name, target)
+        return self._pack_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def link(
         self, inode: int, new_parent: int, new_name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         linked = await self._vfs.link(self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
-        return self._pack_entry(new_parent, new_name, linked)
+        attributes = self._pack_entry(ctx.pid, new_parent, new_name, linked)
+        attributes.attr_timeout = 0.0  # the kernel would cache them even after an invalidation that it got meanwhile
+        return attributes
 
     @_handler
     async def unlink(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
@@ -321,7 +322,7 @@ class Operations(pyfuse3.Operations):
         inode, number, caching = await self._vfs.create(
             self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
         )
-        return _file_info(number, caching), self._pack_entry(parent, name, inode)
+        return _file_info(number, caching), self._pack_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:

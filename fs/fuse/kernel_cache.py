@@ -38,6 +38,8 @@ import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
+from shoalfs.fs.fuse.entries_in_flight import EntriesInFlight
+from shoalfs.fs.native.interface import NothingNative, Threads
 
 log = logging.getLogger("shoal.fs.kernel_cache")
 
@@ -110,7 +112,9 @@ class KernelCache:
         is_read_natively: Callable[[InodeId], bool] = lambda ino: False,
         *,
         reports_opens: bool = True,
+        threads: Threads | None = None,
     ) -> None:
+        self.entries = EntriesInFlight(threads or NothingNative())
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
@@ -185,11 +189,19 @@ class KernelCache:
             self._unneeded.update(dict.fromkeys(inodes))
             self._to_prune.set()
 
-    def forget_attributes(self, ino: InodeId) -> None:
+    def forget_attributes(self, ino: InodeId) -> bool:
         """Make the kernel request the attributes of ``ino``, including the size, again before their next use. Takes no
-        lock that a request in progress could hold."""
-        if self._fd >= 0:
-            self._forget(self._node_of(ino), -1)
+        lock that a request in progress could hold. False: the kernel does not have the inode."""
+        return self._fd < 0 or self._forget(self._node_of(ino), -1)
+
+    async def forget_arriving(self, inodes: Iterable[InodeId], within_s: float) -> None:
+        """For inodes that the kernel did not have: wait for those that are on their way to it, and invalidate them."""
+        absent = set(inodes)
+        with trio.move_on_after(within_s):
+            while absent:
+                arriving = self.entries.among(absent, within_s)  # first: any other is there by now, if it ever comes
+                if absent := {ino for ino in absent if not self.forget_attributes(ino)} & arriving:
+                    await trio.sleep(_LOOK_S)
 
     async def forgotten_pages(self, ino: InodeId) -> None:
         """As :meth:`forget_pages`, and wait for it. Not for handlers of requests that hold pages of the file."""
@@ -280,20 +292,22 @@ class KernelCache:
                     self._can_prune = False
                     self._unneeded.clear()
 
-    async def _in_thread(self, function: Callable[..., None], *arguments: object) -> None:
+    async def _in_thread(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a function that waits for pages in a thread, unless the mount has ended."""
         if self._fd >= 0:
             await trio.to_thread.run_sync(function, *arguments, limiter=self._threads, abandon_on_cancel=True)
         else:
             await trio.lowlevel.checkpoint()
 
-    def _forget(self, node: int, offset_bytes: int) -> None:
-        """Invalidate attributes, and pages from ``offset_bytes`` on, unless that is -1."""
+    def _forget(self, node: int, offset_bytes: int) -> bool:
+        """Invalidate attributes, and pages from ``offset_bytes`` on, unless that is -1. Returns whether it was done."""
         try:
             self._notify(_INVAL_INODE, _RANGE.pack(node, offset_bytes, 0))
         except OSError as error:
             # ENOENT: the kernel has nothing of this inode.
             log.debug("node %d: the kernel did not invalidate it: %s", node, error)
+            return False
+        return True
 
     def _notify(self, code: int, body: bytes = b"") -> None:
         """Raises OSError."""

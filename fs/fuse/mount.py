@@ -168,7 +168,7 @@ async def run(
     inodes = KernelInodes(shim) if shim and options.no_open else None
     handles = held.handles if held else OpenHandles(inodes or shim or NothingNative(), pieces=shim or NoPieces())
     is_read_natively = shim.is_reading if shim else lambda ino: False
-    kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open)
+    kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open, threads=shim)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
@@ -336,20 +336,10 @@ def _handlers(
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
-    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
+    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known, kernel.entries.sent)
+    mapped = MappedPages(mount.handles, vfs.files.write)
     operations = Operations(
-        vfs,
-        locks,
-        credentials,
-        lambda: kernel.keeps_names,
-        root,
-        pages,
-        timeouts,
-        MappedPages(mount.handles, vfs.files.write),
-        written,
-        known,
-        kernel.reading,
-        always=always,
+        vfs, locks, credentials, kernel, root, pages, timeouts, mapped, written, known, always=always
     )
     if loader.shim is None:
         return operations, None

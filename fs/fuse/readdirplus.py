@@ -46,7 +46,7 @@ class Part(NamedTuple):
 
 class DirectoryPages:
     """``keeps_names``: whether the kernel may cache names. ``known``: for mounts on which the kernel reports no
-    opens."""
+    opens. ``sent``: :meth:`EntriesInFlight.sent`."""
 
     def __init__(
         self,
@@ -54,7 +54,9 @@ class DirectoryPages:
         keeps_names: Callable[[], bool],
         timeouts: Timeouts,
         known: KnownFiles | None = None,
+        sent: Callable[[int, Sequence[InodeId]], None] = lambda thread, inodes: None,
     ) -> None:
+        self._sent = sent
         self._vfs = vfs
         self._keeps_names = keeps_names
         self._known = known
@@ -91,6 +93,7 @@ class DirectoryPages:
 
     def sending(self, handle: int, directory: InodeId, part: Part, thread: int) -> None:
         """The kernel gets the part now."""
+        self._sent(thread, [shown[1].ino for shown in part.entries if shown[4]])
         if part.entry_s and any(map(_keeps_name, part.entries)):
             self._vfs.listings_in_flight.sent(handle, directory, thread)
 

@@ -79,7 +79,7 @@ class LeaseCache:
         on_all_gone: Callable[[], None] = lambda: None,
         on_name_gone: Callable[[InodeId, bytes | None], None] = lambda directory, name: None,
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
-        on_trimmed: Callable[[InodeId], None] = lambda ino: None,
+        on_trimmed: Callable[[InodeId], object] = lambda ino: None,
         share: float = 1.0,
         on_invalid: Callable[[Sequence[Name], Sequence[InodeId], Sequence[InodeId]], None] = lambda *_: None,
     ) -> None:

@@ -458,8 +458,7 @@ class MetadataCache:
         if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
-            self.drop_everything()
-            await self._invalidate_listed_names()
+            await self._invalidate_sent(self.drop_everything())
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
@@ -470,38 +469,38 @@ class MetadataCache:
         listed = {directory for directory, _ in request.names}.union(request.directories)
         if listed:
             self._kernel.forget_names()
-        for ino in request.inodes:
-            self._kernel.forget_attributes(ino)
+        absent = [ino for ino in request.inodes if not self._kernel.forget_attributes(ino)]
         for ino in waiting:
             self._kernel.forget_pages(ino)  # once they are unlocked; that may need an acknowledgement like this one
         if concerned:
             await self._kernel.drop_pages(concerned)
-        if listed:
-            await self._invalidate_listed_names(listed)
+        if absent or listed:
+            await self._invalidate_sent(absent, listed)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         self._handles.registered.update(opens)
         self._kernel.recalled(opens)
         return m.Invalidated(opens)
 
-    async def _invalidate_listed_names(self, directories: Collection[InodeId] | None = None) -> None:
-        """Names were invalidated here and in the kernel. Do the same for names that the kernel has processed since,
-        from listings that were sent before."""
+    async def _invalidate_sent(self, absent: Sequence[InodeId], directories: Collection[InodeId] | None = None) -> None:
+        """Invalidate what the kernel caches late, from replies that were sent before a recall: inodes that were
+        ``absent`` from it then, and names in listings of these directories (None: of all)."""
         within_s = min(TAKEN_IN_S, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)  # or the leader fences this mount
+        await self._kernel.forget_arriving(absent, within_s)
         if await self.listings_in_flight.settle(directories, within_s):
             self._kernel.forget_names()
 
-    def drop_everything(self) -> None:
-        """The leases have ended, or may have."""
+    def drop_everything(self) -> list[InodeId]:
+        """The leases have ended, or may have. Returns the inodes that the kernel did not have."""
         self._listener.revoke(None)
         self._valid = False
         inodes = [*self._cache.inodes(), *map(InodeId, self._handles.native.unload_all())]
         self._cache.drop_all()
         self._kernel.forget_names()
-        for ino in inodes:
-            self._kernel.forget_attributes(ino)
+        absent = [ino for ino in inodes if not self._kernel.forget_attributes(ino)]
         for ino in self._handles.open_inodes():
             self._kernel.forget_pages(ino)
+        return absent
 
     def session_lost(self) -> None:
         """There is a new session, which has no leases."""
@@ -511,6 +510,6 @@ class MetadataCache:
 
     async def meet_new_leader(self) -> None:
         """The new leader does not know what an earlier one has leased."""
-        self.drop_everything()
+        absent = self.drop_everything()
         await trio.lowlevel.checkpoint()
-        await self._invalidate_listed_names()
+        await self._invalidate_sent(absent)

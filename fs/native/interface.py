@@ -219,6 +219,9 @@ class Threads(Protocol):
     def has_asked(self, thread: int, since: int, /) -> bool:
         """Whether the thread is known to have sent a synchronous request since that value of the counter."""
 
+    def entries_sent(self, within_s: float, /) -> bytes:
+        """Each thread whose last request was answered here with an entry in this time: see `entries_in_flight.py`."""
+
 
 class Creates(Protocol):
     """``makes.c`` and ``made_handover.c``."""
@@ -423,6 +426,9 @@ class NothingNative(Tables):
 
     def listen_to(self, thread: int, /) -> int:
         return 0
+
+    def entries_sent(self, within_s: float, /) -> bytes:
+        return b""
 
     def has_asked(self, thread: int, since: int, /) -> bool:
         return False

@@ -50,7 +50,7 @@ bool lookup_loaded(const struct fuse_in_header *header, const void *body, size_t
         return false;
     answer.nodeid = file->attr.ino;
     answer.attr = file->attr;
-    set_entry_validity(&answer, left_s);
+    set_entry_validity(header, &answer, left_s);
     lookups++;
     send_reply(header->unique, 0, &answer, sizeof answer);
     return true;

@@ -140,7 +140,7 @@ bool lookup_here(const struct fuse_in_header *header, const void *body, size_t s
     if (attr)
         answer.attr = *attr;
     answer.nodeid = name->node;
-    set_entry_validity(&answer, left_s);
+    set_entry_validity(header, &answer, left_s);
     send_reply(header->unique, 0, &answer, sizeof answer);
     names.answered++;
     name->used = true;

@@ -3,6 +3,8 @@
 #include <stdint.h>
 #include <time.h>
 
+#include "core/askers.h"
+
 static struct {
     double until_s;         /* CLOCK_BOOTTIME */
     double entry_s, attr_s; /* the longest time for which the kernel may cache a reply */
@@ -31,8 +33,9 @@ void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds)
     *nanoseconds = (uint32_t)((valid_s - (double)*seconds) * 1e9);
 }
 
-void set_entry_validity(struct fuse_entry_out *answer, double left_s)
+void set_entry_validity(const struct fuse_in_header *header, struct fuse_entry_out *answer, double left_s)
 {
+    asker_gets(header, answer->nodeid);
     split_seconds(Py_MIN(leases.entry_s, left_s), &answer->entry_valid, &answer->entry_valid_nsec);
     split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
 }

@@ -31,7 +31,7 @@ bool deny_here(const struct fuse_in_header *header, const void *body, size_t siz
 
     if (left_s <= 0 || !granted_parse(body, size, &length) || granted_name(grant, body, length))
         return false;
-    set_entry_validity(&answer, left_s);
+    set_entry_validity(header, &answer, left_s);
     send_reply(header->unique, 0, &answer, sizeof answer);
     return true;
 }
@@ -81,7 +81,7 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
 
     answer.entry.nodeid = file->node;
     made_file_describe(file, &answer.entry.attr);
-    set_entry_validity(&answer.entry, left_s);
+    set_entry_validity(header, &answer.entry, left_s);
     answer.open.fh = file->handle;
     answer.open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
     if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* the caller no longer waits for the reply */

@@ -1,7 +1,7 @@
 """A cluster in this process over the memory carrier, and mounts of it without a kernel: real services, real disks."""
 
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -53,8 +53,12 @@ class Kernel:
     def forget_pages(self, ino: InodeId) -> None:
         self.pages.append(ino)
 
-    def forget_attributes(self, ino: InodeId) -> None:
+    def forget_attributes(self, ino: InodeId) -> bool:
         self.attributes.append(ino)
+        return True
+
+    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
+        pass
 
     async def forgotten_pages(self, ino: InodeId) -> None:
         self.pages.append(ino)

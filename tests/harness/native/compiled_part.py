@@ -160,6 +160,9 @@ class CompiledPart:
     def listen_to(self, thread: int, /) -> int:
         return 0
 
+    def entries_sent(self, within_s: float, /) -> bytes:
+        return b""
+
     def has_asked(self, thread: int, since: int, /) -> bool:
         return thread in self.asked
 

@@ -71,7 +71,10 @@ def check_names(shim, session: Session) -> None:
     session.ask(LOOKUP, 2000, b"nine", 1)  # no end
     assert asker.taken.pop()[6] == b"nine"
     assert lookup(1, b"nine") == (30.0, 0.5, attributes(9))
+    assert struct.unpack("=QdQ", shim.entries_sent(60.0))[::2] == (42, 9)
+    assert not shim.entries_sent(0.0)
     assert lookup(1, b"nine") is None, "the kernel knows it"
+    assert not shim.entries_sent(60.0), "its thread has sent another request"
     shim.keep_names(0.0, 0.5)
     shim.offer_name(1, b"nine", attributes(9))
     shim.offer_name(1, b"link", attributes(9))

@@ -83,6 +83,7 @@ class Fuzzer:
             lambda: shim.keep_names(rng.choice((0.0, 30.0)), 30.0),
             lambda: shim.believe_until(0.0 if rng.random() < 0.05 else FOREVER_S),
             lambda: shim.listen_to(42),
+            lambda: shim.entries_sent(1.0),
         )
         rng.choice(calls)()
 

@@ -56,8 +56,12 @@ class Kernel(HeldBack):
     def forget_names(self) -> None:
         self._told(self.names.clear)
 
-    def forget_attributes(self, ino: InodeId) -> None:
+    def forget_attributes(self, ino: InodeId) -> bool:
         self._told(lambda: self.attributes.pop(ino, None))
+        return True
+
+    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
+        pass
 
     def forget_pages(self, ino: InodeId) -> None:
         self.forget_attributes(ino)

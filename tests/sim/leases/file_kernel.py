@@ -8,7 +8,7 @@ A file has one page here.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -50,8 +50,12 @@ class FileKernel(HeldBack):
     def forget_names(self) -> None:
         """Programs here use numbers."""
 
-    def forget_attributes(self, ino: InodeId) -> None:
+    def forget_attributes(self, ino: InodeId) -> bool:
         self._told(lambda: self._drop_attributes(ino))
+        return True
+
+    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
+        pass
 
     def forget_pages(self, ino: InodeId) -> None:
         self._told(lambda: self.drop(ino))

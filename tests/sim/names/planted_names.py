@@ -154,11 +154,12 @@ def a_new_leader_is_not_told_of_what_the_compiled_part_made(patch: Patch) -> Non
 
 
 def _drops_without_revoking(real: Any) -> Any:
-    def drop_everything(self: Any) -> None:
+    def drop_everything(self: Any) -> Any:
         listener = self._listener
         self._listener = SimpleNamespace(revoke=lambda directory: None)
-        real(self)
+        absent = real(self)
         self._listener = listener
+        return absent
 
     return drop_everything
 
