@@ -27,7 +27,7 @@ _LOOK_S: Final = 0.005  # between checks: the native extension, which records th
 
 
 @dataclass(slots=True, eq=False)
-class _Part:
+class SentPart:
     directory: InodeId
     sent_s: float
     thread: int  # that waits for it; 0: unknown
@@ -40,11 +40,11 @@ class ListingsInFlight:
 
     def __init__(self, threads: Threads) -> None:
         self._threads = threads
-        self._parts: dict[int, _Part] = {}
+        self._parts: dict[int, SentPart] = {}
 
     def sent(self, handle: int, directory: InodeId, thread: int) -> None:
         """A reply with names that the kernel may cache is being sent to the thread (0: unknown)."""
-        self._parts[handle] = _Part(directory, trio.current_time(), thread, self._threads.listen_to(thread))
+        self._parts[handle] = SentPart(directory, trio.current_time(), thread, self._threads.listen_to(thread))
 
     def taken_in(self, handle: int) -> None:
         """The next request on the handle has arrived, or its last."""
@@ -52,20 +52,22 @@ class ListingsInFlight:
         if part is not None:
             part.taken_in.set()
 
-    async def settle(self, directories: Collection[InodeId] | None = None, within_s: float = TAKEN_IN_S) -> bool:
-        """Wait until the parts that were sent for these directories (None: for all) before this call are processed, or
-        count as processed. False: there were none."""
-        earliest_s = trio.current_time() - within_s
-        pending = [
+    def pending(self, directories: Collection[InodeId] | None = None) -> list[SentPart]:
+        """The parts of these directories (None: of all) that may not be processed. Call this in the step in which the
+        names are invalidated: a part that is gone later may have been processed after that."""
+        earliest_s = trio.current_time() - TAKEN_IN_S
+        return [
             part
             for part in self._parts.values()
             if part.sent_s > earliest_s and (directories is None or part.directory in directories)
         ]
-        for part in pending:
-            await self._wait(part, part.sent_s + within_s)
-        return bool(pending)
 
-    async def _wait(self, part: _Part, until_s: float) -> None:
+    async def settle(self, parts: Collection[SentPart], within_s: float = TAKEN_IN_S) -> None:
+        """Wait until they are processed, or count as processed."""
+        for part in parts:
+            await self._wait(part, part.sent_s + within_s)
+
+    async def _wait(self, part: SentPart, until_s: float) -> None:
         while not (part.taken_in.is_set() or self._threads.has_asked(part.thread, part.since)):
             now_s = trio.current_time()
             if now_s >= until_s:

@@ -27,7 +27,7 @@ from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
-from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight
+from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight, SentPart
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds import messages as m
@@ -458,7 +458,7 @@ class MetadataCache:
         if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
-            await self._invalidate_sent(self.drop_everything())
+            await self._invalidate_sent(self.drop_everything(), self.listings_in_flight.pending())
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
@@ -469,25 +469,26 @@ class MetadataCache:
         listed = {directory for directory, _ in request.names}.union(request.directories)
         if listed:
             self._kernel.forget_names()
+        parts = self.listings_in_flight.pending(listed)
         absent = [ino for ino in request.inodes if not self._kernel.forget_attributes(ino)]
         for ino in waiting:
             self._kernel.forget_pages(ino)  # once they are unlocked; that may need an acknowledgement like this one
         if concerned:
             await self._kernel.drop_pages(concerned)
-        if absent or listed:
-            await self._invalidate_sent(absent, listed)
+        await self._invalidate_sent(absent, parts)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         self._handles.registered.update(opens)
         self._kernel.recalled(opens)
         return m.Invalidated(opens)
 
-    async def _invalidate_sent(self, absent: Sequence[InodeId], directories: Collection[InodeId] | None = None) -> None:
+    async def _invalidate_sent(self, absent: Sequence[InodeId], parts: Collection[SentPart]) -> None:
         """Invalidate what the kernel caches late, from replies that were sent before a recall: inodes that were
-        ``absent`` from it then, and names in listings of these directories (None: of all)."""
+        ``absent`` from it then, and the names in these parts of listings."""
         within_s = min(TAKEN_IN_S, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)  # or the leader fences this mount
         await self._kernel.forget_arriving(absent, within_s)
-        if await self.listings_in_flight.settle(directories, within_s):
+        if parts:
+            await self.listings_in_flight.settle(parts, within_s)
             self._kernel.forget_names()
 
     def drop_everything(self) -> list[InodeId]:
@@ -510,6 +511,6 @@ class MetadataCache:
 
     async def meet_new_leader(self) -> None:
         """The new leader does not know what an earlier one has leased."""
-        absent = self.drop_everything()
+        absent, parts = self.drop_everything(), self.listings_in_flight.pending()
         await trio.lowlevel.checkpoint()
-        await self._invalidate_sent(absent)
+        await self._invalidate_sent(absent, parts)

@@ -29,9 +29,10 @@ class Threads:
 
 
 async def settled(listings_in_flight, *directories):
-    """What settle says, and how long it took."""
+    """Whether there were parts, and how long they took."""
     began_s = trio.current_time()
-    return await listings_in_flight.settle(directories or None), trio.current_time() - began_s
+    await listings_in_flight.settle(parts := listings_in_flight.pending(directories or None))
+    return bool(parts), trio.current_time() - began_s
 
 
 async def test_nothing_is_waited_for_where_nothing_is_on_its_way(autojump_clock):
@@ -71,7 +72,7 @@ async def test_reader_that_stops_within_a_listing_delays_for_a_second(autojump_c
     assert await settled(listings_in_flight) == (False, 0)
     listings_in_flight.sent(1, A, 0)
     began_s = trio.current_time()
-    assert await listings_in_flight.settle([A], 0.25) is True
+    await listings_in_flight.settle(listings_in_flight.pending([A]), 0.25)
     assert trio.current_time() - began_s == pytest.approx(0.25)
 
 
@@ -140,4 +141,22 @@ async def test_listing_with_names_that_are_not_cached_delays_no_recall(cluster):
         handle = two.vfs.opendir(ROOT, ROOT_INODE)
         two.metadata.listings_in_flight = ListingsInFlight(Threads())
         await DirectoryPages(two.vfs, lambda: False, Timeouts(60.0, 60.0)).after(handle, 0, 1 << 20)
-        assert await two.metadata.listings_in_flight.settle() is False
+        assert not two.metadata.listings_in_flight.pending()
+
+
+@pytest.mark.parametrize("wait", ["drop_pages", "forget_arriving"])
+async def test_names_that_are_processed_during_another_wait_of_the_recall_are_forgotten(cluster, wait):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        await one.write_file(b"f", b"")
+        await two.vfs.files.open(ROOT, (await two.vfs.lookup(ROOT, ROOT_INODE, b"f")).ino, 0)
+        _, handle = await part_sent(two)
+        told = []
+
+        async def processed_meanwhile(*_):
+            two.vfs.listings_in_flight.taken_in(handle)
+            told.append(two.kernel.names)
+
+        setattr(two.kernel, wait, processed_meanwhile)
+        await one.vfs.unlink(ROOT, ROOT_INODE, b"f")
+        assert two.kernel.names > told[0]
