@@ -144,7 +144,8 @@ class Operations(pyfuse3.Operations):
         return self._pack_seen(self._vfs.attributes.view(inode), 0.0)
 
     def _pack_seen(self, seen: Inode, entry_s: float) -> pyfuse3.EntryAttributes:
-        return self._packed(seen, entry_s, min(self._timeouts.attr_s, self._vfs.attributes.attributes_left_s(seen.ino)))
+        left_s = self._vfs.attributes.attributes_left_s(seen.ino, seen.version)
+        return self._packed(seen, entry_s, min(self._timeouts.attr_s, left_s))
 
     def _packed(self, inode: Inode, entry_s: float, attr_s: float) -> pyfuse3.EntryAttributes:
         attributes = pyfuse3.EntryAttributes()

@@ -208,7 +208,7 @@ class NativeOps:
         inode = await self._vfs.attributes.stat(self._ino(request.ino))
         if self._known is not None:
             await self._known.before_open(inode)
-        left_s = min(self._timeouts.attr_s, self._vfs.attributes.attributes_left_s(inode.ino))
+        left_s = min(self._timeouts.attr_s, self._vfs.attributes.attributes_left_s(inode.ino, inode.version))
         return wire.statx(self._vfs.attributes.view(inode), left_s)
 
     async def _statfs(self, request: wire.Request) -> bytes:

@@ -71,10 +71,14 @@ class Attributes:
 
     # --- what the kernel may keep ------------------------------------------------------------------------------------
 
-    def attributes_left_s(self, ino: InodeId) -> float:
+    def attributes_left_s(self, ino: InodeId, version: int | None = None) -> float:
         """How long the kernel may cache the attributes that it gets now: while they are leased. It may not cache them
-        while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages."""
-        if self._cache.inode(ino) is None or self._kernel.is_forgetting(ino) or ino in self._plain.dirty:
+        while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages.
+        ``version``: theirs. A later request may have leased a newer one, and no recall would end the older."""
+        leased = self._cache.inode(ino)
+        if leased is None or (version is not None and version < leased.version):
+            return 0.0
+        if self._kernel.is_forgetting(ino) or ino in self._plain.dirty:
             return 0.0
         file = self._file_table.find(ino)
         return 0.0 if file is not None and (file.is_dirty or file.is_change_hidden) else self._metadata.left_s()

@@ -30,18 +30,18 @@ class RepeatedAnswers:
     def name(self, directory: InodeId, name: bytes, inode: Inode | None) -> None:
         """The name leads to this inode, or (None) does not exist."""
         ino = None if inode is None else inode.ino
-        if self._attributes.name_left_s(directory, name, ino) and (inode is None or self._is_steady(inode.ino)):
+        if self._attributes.name_left_s(directory, name, ino) and (inode is None or self._is_steady(inode)):
             self._handles.offer_name(directory, name, b"" if inode is None else wire.attributes(inode))
 
     def attributes(self, inode: Inode) -> None:
         """The inode has these attributes."""
-        if self._is_steady(inode.ino):
+        if self._is_steady(inode):
             self._handles.offer_attributes(inode.ino, wire.attributes(inode))
 
     def written(self, inode: Inode) -> None:
         """This mount has written, closed and committed the leased file. After a write every kernel asks for the
         attributes again."""
-        if inode.nlink and self._is_steady(inode.ino):
+        if inode.nlink and self._is_steady(inode):
             seen = self._attributes.view(self._attributes.seen(inode))
             self._handles.offer_attributes(inode.ino, wire.attributes(seen))
 
@@ -49,5 +49,5 @@ class RepeatedAnswers:
         """The directory has these entries."""
         self._handles.offer_listed(directory, [one for one in shown if not self._handles.is_held(one[1].ino)])
 
-    def _is_steady(self, ino: InodeId) -> bool:
-        return self._attributes.attributes_left_s(ino) > 0 and not self._handles.is_held(ino)
+    def _is_steady(self, inode: Inode) -> bool:
+        return self._attributes.attributes_left_s(inode.ino, inode.version) > 0 and not self._handles.is_held(inode.ino)

@@ -119,7 +119,7 @@ class FileMount(Hindered, Inside):
         await self.kernel.answered()
         asked = self.kernel.asks(ino)
         inode = await self.vfs.attributes.getattr(ino)
-        left_s = self.vfs.attributes.attributes_left_s(ino)
+        left_s = self.vfs.attributes.attributes_left_s(ino, inode.version)
         await self.kernel.answered()
         told = self.kernel.learn(ino, asked, self.vfs.attributes.view(inode), left_s)
         page = self.kernel.page_after_looking(ino)

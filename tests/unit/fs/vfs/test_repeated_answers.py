@@ -54,6 +54,18 @@ async def repeated(client: Client, parent: InodeId, name: bytes) -> bytes:
     return found
 
 
+async def test_answer_that_a_newer_one_has_overtaken_is_not_cached(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await one.write_file(b"f", b"bytes")
+        old = await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
+        await one.vfs.attributes.setattr(SetAttr(ROOT, old.ino, mode=0o701))
+        new = await repeated(two, ROOT_INODE, b"f")
+        two.vfs.repeats.name(ROOT_INODE, b"f", old)
+        two.vfs.repeats.attributes(old)
+        assert two.compiled.lookup(ROOT_INODE, b"f") == new != wire.attributes(old)
+        assert not two.vfs.attributes.attributes_left_s(old.ino, old.version)
+
+
 async def test_answer_is_repeated(cluster):
     async with cluster.client() as one:
         await one.write_file(b"f", b"bytes")
