@@ -143,6 +143,11 @@ class FileTable:
         plain = self.plain.dirty.get(ino)
         return self._files.get(ino) if plain is None else self.file(plain.inode)
 
+    def keep_date(self, ino: InodeId) -> None:
+        """The file keeps its times through its commit, as if a program had seen them. A plain file always does."""
+        if (file := self._files.get(ino)) is not None:
+            file.shown()
+
     def kept_among(self, inos: Sequence[InodeId]) -> set[InodeId]:
         """Those that :meth:`find` finds."""
         return self._files.keys() & inos | self.plain.dirty.keys() & inos

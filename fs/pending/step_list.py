@@ -108,6 +108,7 @@ class StepList:
         self.is_ordered = is_ordered
         self.losses = LostSteps()
         self._sender = Sender(core, self, self.losses, hooks)
+        self._keep_date = core.files.keep_date
         self._is_coming = hooks.is_coming
         self._entries: OrderedDict[int, _Entry] = OrderedDict()  # by numbers that rise
         self._last = self._last_step = 0  # of these numbers; the second is not that of a file
@@ -286,6 +287,8 @@ class StepList:
     def _offer(self, file: NewFile, held: Held = NOTHING) -> Attempt:
         if not file.has_place:
             self._append(file)  # its name and attributes may be newer than steps behind it
+        if held == NOTHING:  # or the leader would date it now, and an mtime never goes back
+            self._keep_date(file.request.ino)
         return file.begin_attempt(held)
 
     # --- waiting -----------------------------------------------------------------------------------------------------

@@ -100,6 +100,20 @@ async def test_what_nobody_looked_at_is_as_old_as_its_last_write(cluster):
         await one.close(number)
 
 
+@pytest.mark.parametrize("data", [b"data", b"x" * 100_000], ids=["in its inode", "in a chunk"])
+async def test_so_is_a_file_that_the_leader_gets_without_its_content_first(cluster, data):
+    async with alone(cluster) as (one, directory), cluster.client() as two:
+        ino, number = await one.make(b"log", directory)
+        before_ns = time.time_ns()
+        await one.vfs.files.write(number, 0, data)
+        after_ns = time.time_ns()
+        await trio.sleep(0.02)
+        await one.commits.commit(ino)
+        await one.vfs.files.fsync(number)
+        assert before_ns <= (await two.vfs.attributes.getattr(ino)).mtime_ns <= after_ns
+        await one.close(number)
+
+
 async def test_stat_while_a_write_waits_for_memory_does_not_date_it(cluster, monkeypatch):
     async with cluster.client() as one:
         await one.write_file(b"f", b"before")
