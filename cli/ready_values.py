@@ -1,6 +1,6 @@
-"""Lets values that have their type already pass Typer's conversion.
+"""Skips Typer's conversion for values that already have the right type.
 
-Typer converts with pydantic, whose import takes a fifth of a short command. Most command lines have only text, and
+Typer converts with pydantic, whose import takes about 0.1 s. Most command lines have only text, and
 defaults for the rest.
 """
 
