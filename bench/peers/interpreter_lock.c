@@ -15,7 +15,8 @@ int pthread_cond_signal(pthread_cond_t *variable)
     }
     if (variable == taken)
         clock_gettime(CLOCK_THREAD_CPUTIME_ID, &since);
-    else if ((char *)(variable + 1) + sizeof(pthread_mutex_t) == (char *)taken && !clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now))
+    else if ((char *)(variable + 1) + sizeof(pthread_mutex_t) == (char *)taken &&
+             !clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now))
         locked_ns += (now.tv_sec - since.tv_sec) * 1000000000LL + now.tv_nsec - since.tv_nsec;
     return signal_it(variable);
 }

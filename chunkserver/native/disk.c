@@ -94,7 +94,8 @@ int disk_enter(struct disk *disk)
     if (disk_longest_ns(disk) >= DISK_STALL_MS * NS_PER_MS)
         return -1;
     pthread_mutex_lock(&disk->mutex);
-    while (!disk->is_closed && disk->visits == DISK_VISITS_MAX && !pthread_cond_timedwait(&disk->has_room, &disk->mutex, &until))
+    while (!disk->is_closed && disk->visits == DISK_VISITS_MAX &&
+           !pthread_cond_timedwait(&disk->has_room, &disk->mutex, &until))
         continue;
     if (!disk->is_closed && disk->visits < DISK_VISITS_MAX) {
         for (place = 0; disk->progress_ns[place];)

@@ -1,9 +1,10 @@
 /*
- * A target on a disk, as the threads see it: two descriptors, and who is using them. Its mutex is never held during a system call
- * that may wait for the disk.
+ * A target on a disk, as the threads see it: two descriptors, and who is using them. Its mutex is never held during a
+ * system call that may wait for the disk.
  *
- * A thread touches the disk only during a visit, and at most DISK_VISITS_MAX do so at a time. That bounds the threads that are lost
- * if it hangs. Python's watch sees how long the oldest visit has made no progress, and decides when the disk has failed.
+ * A thread touches the disk only during a visit, and at most DISK_VISITS_MAX do so at a time. That bounds the threads
+ * that are lost if it hangs. Python's watch sees how long the oldest visit has made no progress, and decides when the
+ * disk has failed.
  */
 #pragma once
 
@@ -34,9 +35,9 @@ struct disk {
     int index_fd, segments_fd;
     unsigned char cluster_id[CLUSTER_ID_BYTES];
     atomic_int references;
-    _Atomic uint64_t target;                      /* its number; 0: requests are left to Python */
+    _Atomic uint64_t target; /* its number; 0: requests are left to Python */
     _Atomic int64_t progress_ns[DISK_VISITS_MAX]; /* of each visit; 0: the place is free */
-    _Atomic uint32_t recent_reads[RECENT_READS];  /* hashes of ranges of large chunks */
+    _Atomic uint32_t recent_reads[RECENT_READS]; /* hashes of ranges of large chunks */
     pthread_mutex_t mutex;
     pthread_cond_t has_room;
     int visits;
@@ -50,7 +51,8 @@ struct disk *disk_open(const char *index_file, const char *segments_directory, c
 void disk_close(struct disk *disk);
 void disk_release(struct disk *disk);
 
-/* Begins a visit, and returns its place in ``progress_ns``. -1: the disk is closed, stalls, or has no room for DISK_STALL_MS. */
+/* Begins a visit, and returns its place in ``progress_ns``. -1: the disk is closed, stalls, or has no room for
+ * DISK_STALL_MS. */
 int disk_enter(struct disk *disk);
 void disk_leave(struct disk *disk, int place, unsigned gets);
 /* 0 without a visit. */

@@ -7,10 +7,12 @@
 #define TRIES_MAX 8
 #define TABLE "chunks"
 
-static enum lookup find(const struct index_view *view, uint64_t root, const void *key, size_t key_bytes, void *value, size_t value_bytes)
+static enum lookup find(const struct index_view *view, uint64_t root, const void *key, size_t key_bytes, void *value,
+                        size_t value_bytes)
 {
     uint64_t page[LMDB_PAGE_BYTES_MAX / sizeof(uint64_t)];
-    struct lmdb_cursor cursor = {.fd = view->fd, .page_bytes = view->meta.free_pages.page_bytes, .root = root, .slots = 1, .pages = page};
+    struct lmdb_cursor cursor = {
+        .fd = view->fd, .page_bytes = view->meta.free_pages.page_bytes, .root = root, .slots = 1, .pages = page};
     enum lookup result;
 
     page[0] = 0;
@@ -38,7 +40,8 @@ enum lookup index_find(struct index_view *view, uint64_t chunk, struct row *row)
         if (!view->has_snapshot && !take_snapshot(view))
             continue;
         result = find(view, view->chunks.root, &key, sizeof key, row, sizeof *row);
-        view->has_snapshot = pread(view->fd, &after, sizeof after, view->meta.commit % 2 * view->meta.free_pages.page_bytes) == sizeof after &&
+        view->has_snapshot = pread(view->fd, &after, sizeof after,
+                                   view->meta.commit % 2 * view->meta.free_pages.page_bytes) == sizeof after &&
                              !memcmp(&after, &view->meta, sizeof after);
         if (view->has_snapshot)
             return result;

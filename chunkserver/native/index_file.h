@@ -1,9 +1,9 @@
 /*
  * Looks chunks up in a target's index (chunkserver/store/index.py) while Python changes it, without a lock or a copy.
  *
- * The file has the format of LMDB 0.9. Commit N writes meta page N % 2 last, and no page of its tree is used again before commit
- * N + 2 has replaced that meta page. So a lookup holds if its meta page is the same afterwards. Until then any page may be
- * anything, which is why liblmdb cannot do this: it trusts its pages.
+ * The file has the format of LMDB 0.9. Commit N writes meta page N % 2 last, and no page of its tree is used again
+ * before commit N + 2 has replaced that meta page. So a lookup holds if its meta page is the same afterwards. Until
+ * then any page may be anything, which is why liblmdb cannot do this: it trusts its pages.
  */
 #pragma once
 

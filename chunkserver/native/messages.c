@@ -112,7 +112,8 @@ void answer_reply(struct answer *answer, const struct request *request)
     else
         pack_chunks_read(&to, request->reads, request->count);
     assert(!to.failed); /* HASHES_BYTES_MAX, and 11 bytes for each chunk */
-    begin(answer, (struct frame){.kind = FRAME_REPLY, .request_id = request->frame.request_id, .control_bytes = to.at - control});
+    begin(answer, (struct frame){
+                      .kind = FRAME_REPLY, .request_id = request->frame.request_id, .control_bytes = to.at - control});
     for (const struct blocks *read = request->reads; read < request->reads + request->count; read++)
         if (!read->code)
             add_payload(answer, read->data, read->size);

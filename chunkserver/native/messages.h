@@ -8,7 +8,10 @@
 #include "records.h"
 #include "transport/native/frame.h"
 
-enum { METHOD_GET = 201, METHOD_GET_MANY = 208 };
+enum {
+    METHOD_GET = 201,
+    METHOD_GET_MANY = 208
+};
 
 struct request {
     struct frame frame;

@@ -1,6 +1,7 @@
 /*
- * What Python calls; interface.py describes each function. Servers, connections and disks are capsules. The context of a server's
- * capsule is the set of its connections, and NULL once it has stopped; that of a connection's is its channel.
+ * What Python calls; interface.py describes each function. Servers, connections and disks are capsules. The context of
+ * a server's capsule is the set of its connections, and NULL once it has stopped; that of a connection's is its
+ * channel.
  */
 #include <Python.h>
 
@@ -132,7 +133,8 @@ static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
 
     if (!PyArg_ParseTuple(arguments, "iy#O", &fd, &binding, &size, &channel))
         return NULL;
-    if (!(connection = calloc(1, sizeof *connection)) || !(capsule = PyCapsule_New(connection, "connection", drop_connection))) {
+    if (!(connection = calloc(1, sizeof *connection)) ||
+        !(capsule = PyCapsule_New(connection, "connection", drop_connection))) {
         free(connection);
         return PyErr_NoMemory();
     }
@@ -154,8 +156,8 @@ static PyObject *set_access(PyObject *Py_UNUSED(module), PyObject *arguments)
     struct connection *connection;
     int is_unlimited;
 
-    if (!PyArg_ParseTuple(arguments, "O&py#s#y#", as_connection, &connection, &is_unlimited, &key, &key_bytes, &name, &name_bytes,
-                          &serials, &serials_bytes))
+    if (!PyArg_ParseTuple(arguments, "O&py#s#y#", as_connection, &connection, &is_unlimited, &key, &key_bytes, &name,
+                          &name_bytes, &serials, &serials_bytes))
         return NULL;
     pthread_mutex_lock(&connection->mutex);
     connection->is_unlimited = is_unlimited;
@@ -260,9 +262,9 @@ static bool report_on(const struct served *served, PyObject *capsule, int64_t sl
     } else if (!is_busy && !report.requests && !report.declined && !report.malformed) {
         return true;
     }
-    item = Py_BuildValue("OiNN(KKKK)(NN)", capsule, report.error, PyBool_FromLong(is_busy), PyBool_FromLong(is_in_the_way),
-                         report.requests, report.expired, report.declined, report.malformed, from_timing(&report.get),
-                         from_timing(&report.get_many));
+    item = Py_BuildValue("OiNN(KKKK)(NN)", capsule, report.error, PyBool_FromLong(is_busy),
+                         PyBool_FromLong(is_in_the_way), report.requests, report.expired, report.declined,
+                         report.malformed, from_timing(&report.get), from_timing(&report.get_many));
     is_appended = item && !PyList_Append(list, item);
     Py_XDECREF(item);
     return is_appended;
@@ -275,7 +277,8 @@ static PyObject *reports(PyObject *Py_UNUSED(module), PyObject *arguments)
     struct served served;
     int slow_ms;
 
-    if (!PyArg_ParseTuple(arguments, "O&i", as_server, &served, &slow_ms) || !(connections = PySequence_List(served.connections)))
+    if (!PyArg_ParseTuple(arguments, "O&i", as_server, &served, &slow_ms) ||
+        !(connections = PySequence_List(served.connections)))
         return NULL;
     slow_before_ms = server_is_exhausted(served.server) ? stream_now_ms() - slow_ms : 0;
     list = PyList_New(0);
@@ -289,13 +292,17 @@ static PyObject *reports(PyObject *Py_UNUSED(module), PyObject *arguments)
 #define METHOD(name, flags) {#name, name, flags, NULL}
 
 static PyMethodDef methods[] = {
-    METHOD(open_disk, METH_VARARGS), METHOD(close_disk, METH_O), METHOD(set_target, METH_VARARGS), METHOD(longest_s, METH_O),
-    METHOD(disk_report, METH_O), METHOD(adopt, METH_VARARGS), METHOD(set_access, METH_VARARGS), METHOD(interrupt, METH_O),
-    METHOD(start, METH_NOARGS), METHOD(stop, METH_O), METHOD(set_disks, METH_VARARGS), METHOD(serve, METH_VARARGS),
-    METHOD(reports, METH_VARARGS), {0},
+    METHOD(open_disk, METH_VARARGS),  METHOD(close_disk, METH_O),
+    METHOD(set_target, METH_VARARGS), METHOD(longest_s, METH_O),
+    METHOD(disk_report, METH_O),      METHOD(adopt, METH_VARARGS),
+    METHOD(set_access, METH_VARARGS), METHOD(interrupt, METH_O),
+    METHOD(start, METH_NOARGS),       METHOD(stop, METH_O),
+    METHOD(set_disks, METH_VARARGS),  METHOD(serve, METH_VARARGS),
+    METHOD(reports, METH_VARARGS),    {0},
 };
 
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_chunk_reads", .m_size = -1, .m_methods = methods};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_chunk_reads", .m_size = -1,
+                                        .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__chunk_reads(void)
 {

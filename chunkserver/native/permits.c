@@ -38,7 +38,8 @@ static bool is_signed(const struct permits *permits, const struct head *head, co
     unsigned char hash[HASH_BYTES];
     size_t size;
     bool is_made = mac && EVP_MAC_update(mac, (const void *)head, sizeof *head) &&
-                   EVP_MAC_update(mac, permits->bytes, permits->name_bytes) && EVP_MAC_final(mac, hash, &size, sizeof hash);
+                   EVP_MAC_update(mac, permits->bytes, permits->name_bytes) &&
+                   EVP_MAC_final(mac, hash, &size, sizeof hash);
 
     EVP_MAC_CTX_free(mac);
     return is_made && !CRYPTO_memcmp(hash, shown, sizeof hash);
@@ -91,6 +92,7 @@ bool permits_allow(const struct permits *permits, const unsigned char *permit, u
     memcpy(&head, permit, offsetof(struct head, chunk));
     head.chunk = head.count ? 0 : htobe64(chunk);
     first = be64toh(head.number);
-    covers = head.count ? sequence >= first && sequence - first < be32toh(head.count) : has_serial(permits, head.number);
+    covers =
+        head.count ? sequence >= first && sequence - first < be32toh(head.count) : has_serial(permits, head.number);
     return covers && is_signed(permits, &head, permit + PERMIT_BYTES - HASH_BYTES);
 }

@@ -13,7 +13,10 @@
 #define FORMAT 1
 #define DIRECT_BYTES_MIN (1u << 20)
 
-enum { LIVE = 1, DEAD = 2 };
+enum {
+    LIVE = 1,
+    DEAD = 2
+};
 
 /* chunkserver/store/record.py. Little-endian, as is each machine on which index_find() finds a row. */
 struct __attribute__((packed)) header {
@@ -29,7 +32,8 @@ struct __attribute__((packed)) header {
     uint64_t stored_ns, checksum;
 };
 
-_Static_assert((GET_MANY_BYTES_MAX / BLOCK_BYTES + GET_MANY_CHUNKS_MAX) * BLOCK_HASH_BYTES <= HASHES_BYTES_MAX, "hashes fit");
+_Static_assert((GET_MANY_BYTES_MAX / BLOCK_BYTES + GET_MANY_CHUNKS_MAX) * BLOCK_HASH_BYTES <= HASHES_BYTES_MAX,
+               "hashes fit");
 
 struct visit {
     struct disk *disk;
@@ -43,7 +47,8 @@ struct visit {
 
 static bool begin(struct visit *visit, struct disk *disk, struct record_buffers *buffers)
 {
-    *visit = (struct visit){.disk = disk, .place = disk_enter(disk), .index.fd = disk->index_fd, .fd = -1, .head = buffers->head};
+    *visit = (struct visit){
+        .disk = disk, .place = disk_enter(disk), .index.fd = disk->index_fd, .fd = -1, .head = buffers->head};
     return visit->place >= 0;
 }
 
@@ -90,7 +95,8 @@ static enum code look_up(struct visit *visit, uint64_t chunk, struct row *row)
     return result == FOUND && row->chunk_bytes && row->chunk_bytes <= CHUNK_BYTES_MAX ? OK : DECLINED;
 }
 
-/* Fills all parts, and changes ``parts``. Python judges what other errors than EIO say about a disk (store/faults.py). */
+/* Fills all parts, and changes ``parts``. Python judges what other errors than EIO say about a disk (store/faults.py).
+ */
 static enum code read_fully(struct visit *visit, struct iovec *parts, int count, uint64_t position)
 {
     while (count) {
@@ -109,7 +115,8 @@ static enum code read_fully(struct visit *visit, struct iovec *parts, int count,
     return OK;
 }
 
-/* Most large chunks are read once, and filling the page cache for them only costs time. A range that is read again goes there. */
+/* Most large chunks are read once, and filling the page cache for them only costs time. A range that is read again goes
+ * there. */
 static bool is_first_of_large(struct disk *disk, const struct blocks *read)
 {
     uint64_t range[] = {read->range.chunk, read->start}, hash = checksum_of(range, sizeof range);
@@ -131,10 +138,12 @@ static enum code fill(struct visit *visit, const struct blocks *read)
         return DECLINED;
     /* Linux begins to fetch what this does not find, so the disk works on head and blocks at once. */
     has_head = !read->start || preadv2(visit->fd, parts, 1, (off_t)position, RWF_NOWAIT) == (ssize_t)head;
-    is_direct = is_first_of_large(visit->disk, read) && !fcntl(visit->fd, F_SETFL, (flags = fcntl(visit->fd, F_GETFL)) | O_DIRECT);
+    is_direct = is_first_of_large(visit->disk, read) &&
+                !fcntl(visit->fd, F_SETFL, (flags = fcntl(visit->fd, F_GETFL)) | O_DIRECT);
     if (is_direct)
         parts[1].iov_len = roundup(read->size, RECORD_ALIGN_BYTES);
-    code = read->start ? read_fully(visit, parts + 1, 1, position + head + read->start) : read_fully(visit, parts, 2, position);
+    code = read->start ? read_fully(visit, parts + 1, 1, position + head + read->start)
+                       : read_fully(visit, parts, 2, position);
     if (is_direct)
         fcntl(visit->fd, F_SETFL, flags);
     return code || has_head ? code : read_fully(visit, parts, 1, position);
@@ -147,8 +156,9 @@ static bool is_header_of(const struct header *header, const struct blocks *read,
     return !memcmp(header->magic, MAGIC, sizeof header->magic) && header->format == FORMAT &&
            header->checksum == checksum_of(header, offsetof(struct header, checksum)) &&
            !memcmp(header->cluster_id, disk->cluster_id, CLUSTER_ID_BYTES) && header->chunk == read->range.chunk &&
-           header->segment == row->segment && header->position == row->position && header->chunk_bytes == row->chunk_bytes &&
-           header->stored_ns == row->stored_ns && !memcmp(header->chunk_hash, row->chunk_hash, CHUNK_HASH_BYTES);
+           header->segment == row->segment && header->position == row->position &&
+           header->chunk_bytes == row->chunk_bytes && header->stored_ns == row->stored_ns &&
+           !memcmp(header->chunk_hash, row->chunk_hash, CHUNK_HASH_BYTES);
 }
 
 static enum code read_verified(struct visit *visit, struct blocks *read)
@@ -174,8 +184,8 @@ static enum code read_verified(struct visit *visit, struct blocks *read)
     return OK;
 }
 
-/* A record that is deleted or moved while it is read looks damaged. Then a second read finds its header dead, or its row has changed.
- * The second also succeeds where the filesystem has refused a direct read. */
+/* A record that is deleted or moved while it is read looks damaged. Then a second read finds its header dead, or its
+ * row has changed. The second also succeeds where the filesystem has refused a direct read. */
 static enum code read_record(struct visit *visit, struct blocks *read)
 {
     enum code code = read_verified(visit, read), now;
@@ -201,7 +211,8 @@ static enum code get(struct visit *visit, struct blocks *read)
 
     if (code)
         return code;
-    if (!range->length || range->offset > read->row.chunk_bytes || range->length > read->row.chunk_bytes - range->offset)
+    if (!range->length || range->offset > read->row.chunk_bytes ||
+        range->length > read->row.chunk_bytes - range->offset)
         return BAD_MESSAGE;
     read->start = range->offset / BLOCK_BYTES * BLOCK_BYTES;
     read->size = MIN(roundup(range->offset + range->length, BLOCK_BYTES), read->row.chunk_bytes) - read->start;

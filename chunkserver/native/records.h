@@ -1,6 +1,6 @@
 /*
- * Reads records, with the checks of chunkserver/store/reader.py: each byte is verified against the chunk's hash in the index.
- * Nothing is kept from one request to the next, so deletions, moves and seals have nothing to invalidate.
+ * Reads records, with the checks of chunkserver/store/reader.py: each byte is verified against the chunk's hash in the
+ * index. Nothing is kept from one request to the next, so deletions, moves and seals have nothing to invalidate.
  */
 #pragma once
 
@@ -16,7 +16,12 @@
 
 /* The wire codes of base/errors.py. */
 enum code {
-    OK = 0, DEADLINE_EXCEEDED = 1002, PROTOCOL_VIOLATION = 1003, BAD_MESSAGE = 1008, CHUNK_MISSING = 3001, CHUNK_CORRUPT = 3002,
+    OK = 0,
+    DEADLINE_EXCEEDED = 1002,
+    PROTOCOL_VIOLATION = 1003,
+    BAD_MESSAGE = 1008,
+    CHUNK_MISSING = 3001,
+    CHUNK_CORRUPT = 3002,
     DECLINED = 3007,
 };
 
@@ -40,5 +45,6 @@ struct record_buffers {
 
 /* Both return false if the disk admits no visit. */
 bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *buffers);
-/* Whole chunks: of ``range`` only the chunk counts. Their data lie in their order, with gaps only where one has failed. */
+/* Whole chunks: of ``range`` only the chunk counts. Their data lie in their order, with gaps only where one has failed.
+ */
 bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, struct record_buffers *buffers);

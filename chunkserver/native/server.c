@@ -154,7 +154,8 @@ static void hand_on(struct server *server, struct connection *connection, int op
 static void serve(struct worker *worker, struct connection *connection)
 {
     atomic_exchange(&connection->is_busy, true); /* and so this thread sees what the one before it did */
-    hand_on(worker->server, connection, EPOLL_CTL_MOD, stream_has_news(connection->stream) ? serve_request(worker, connection) : 0);
+    hand_on(worker->server, connection, EPOLL_CTL_MOD,
+            stream_has_news(connection->stream) ? serve_request(worker, connection) : 0);
 }
 
 /* --- threads --- */

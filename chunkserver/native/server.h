@@ -1,11 +1,12 @@
 /*
  * The threads of one chunkserver, and the connections that they serve. They never take the interpreter's lock.
  *
- * Idle threads wait on one epoll for all connections. The thread that a connection wakes has it alone, until it has answered one
- * request. When the last idle thread takes work it starts another, up to a limit, and threads that stay idle end.
+ * Idle threads wait on one epoll for all connections. The thread that a connection wakes has it alone, until it has
+ * answered one request. When the last idle thread takes work it starts another, up to a limit, and threads that stay
+ * idle end.
  *
- * Python's thread calls these functions, of which only server_stop() waits. It alone frees a connection, after a thread has marked
- * that as ended.
+ * Python's thread calls these functions, of which only server_stop() waits. It alone frees a connection, after a thread
+ * has marked that as ended.
  */
 #pragma once
 
@@ -27,7 +28,7 @@ struct connection {
     struct stream *stream;
     atomic_bool is_busy;
     _Atomic int64_t on_peer_since_ms; /* a thread sends or receives; else 0 */
-    pthread_mutex_t mutex;            /* for the rest */
+    pthread_mutex_t mutex; /* for the rest */
     bool is_unlimited;
     struct permits *permits;
     struct connection_report report;
@@ -37,8 +38,8 @@ struct server;
 
 /* Sets ``ended_fd`` to an eventfd(2) that is signalled when a connection has ended. NULL, with errno. */
 struct server *server_new(int *ended_fd);
-/* Interrupt all connections first. True: the threads have ended, and the server is freed. False: some hang in a disk, and so
- * neither the server nor its connections may ever be freed. */
+/* Interrupt all connections first. True: the threads have ended, and the server is freed. False: some hang in a disk,
+ * and so neither the server nor its connections may ever be freed. */
 bool server_stop(struct server *server);
 
 /* Takes a reference to each. */

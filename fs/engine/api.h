@@ -26,13 +26,16 @@ struct range {
 
 _Static_assert(sizeof(struct range) == 72, "there is no padding");
 
-/* Gets the verified bytes, which are valid until it returns; or no parts, if Python has to read them. Any thread calls it. */
+/* Gets the verified bytes, which are valid until it returns; or no parts, if Python has to read them. Any thread calls
+ * it. */
 typedef void (*engine_answer)(void *context, const struct iovec *parts, size_t count);
 
 /* No function waits for a disk or a server. */
 struct engine_api {
-    /* Calls ``answer`` exactly once, possibly before it returns. False: it never will, because only Python can read these. */
-    bool (*read)(struct engine_api *engine, const struct range *ranges, size_t count, engine_answer answer, void *context);
+    /* Calls ``answer`` exactly once, possibly before it returns. False: it never will, because only Python can read
+     * these. */
+    bool (*read)(struct engine_api *engine, const struct range *ranges, size_t count, engine_answer answer,
+                 void *context);
     /* Fetches into the cache, after all that programs wait for. This is a hint. */
     void (*prefetch)(struct engine_api *engine, const struct range *ranges, size_t count);
     size_t cache_bytes;

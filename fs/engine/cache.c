@@ -1,8 +1,9 @@
 /*
- * The index of all runs that are cached or being fetched. Chunks never change, so none is ever stale. Runs do not overlap.
+ * The index of all runs that are cached or being fetched. Chunks never change, so none is ever stale. Runs do not
+ * overlap.
  *
- * A run is *spent* when programs have got as many bytes of it as it has. Those are evicted first, and on a mount, where the
- * kernel has their bytes, only a few are kept: a stream goes through the same buffers, and pushes nothing else out.
+ * A run is *spent* when programs have got as many bytes of it as it has. Those are evicted first, and on a mount, where
+ * the kernel has their bytes, only a few are kept: a stream goes through the same buffers, and pushes nothing else out.
  */
 #include "engine.h"
 
@@ -24,7 +25,7 @@ struct run *cache_find(struct engine *engine, const struct range *of, size_t off
 {
     struct run *run;
 
-    LIST_FOREACH(run, bucket_of(engine, of, offset), in_bucket)
+    LIST_FOREACH (run, bucket_of(engine, of, offset), in_bucket)
         if (is_of(run, of) && run->at.offset <= offset && offset - run->at.offset < run->at.length)
             break;
     return run;
@@ -38,7 +39,7 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
     struct run *run;
 
     end = smaller(end, round_up(start + 1, RUN_BYTES_MAX));
-    LIST_FOREACH(run, bucket, in_bucket)
+    LIST_FOREACH (run, bucket, in_bucket)
         if (is_of(run, of) && run->at.offset > offset)
             end = smaller(end, run->at.offset);
         else if (is_of(run, of) && run->at.offset + run->at.length > start)
@@ -84,7 +85,8 @@ static struct run *oldest(struct engine *engine, enum shelf shelf)
 static void shrink(struct engine *engine, size_t bytes_max)
 {
     while (engine->shelves[FETCHED].bytes + engine->shelves[WRITTEN].bytes + engine->shelves[SPENT].bytes > bytes_max) {
-        struct run *spent = oldest(engine, SPENT), *fetched = oldest(engine, FETCHED), *written = oldest(engine, WRITTEN);
+        struct run *spent = oldest(engine, SPENT), *fetched = oldest(engine, FETCHED),
+                   *written = oldest(engine, WRITTEN);
 
         evict(engine, spent ? spent : !written || (fetched && fetched->used_at < written->used_at) ? fetched : written);
     }
@@ -109,7 +111,7 @@ void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf s
     engine->pending_bytes -= run->at.length;
     run->data = data;
     run->state = data ? READY : FAILED;
-    SLIST_FOREACH(part, &run->waiters, in_run)
+    SLIST_FOREACH (part, &run->waiters, in_run)
         request_part_ended(engine, part->request);
     if (data)
         shelve(engine, run, shelf);

@@ -1,12 +1,12 @@
 /*
  * The state of one read engine (docs/internals/data_path.md, "The read engine").
  *
- * A *request* waits for *runs*: adjacent blocks of one chunk, which are fetched and cached together. A run is routed to the
- * queue of a server or of the local disks, and a worker thread fetches it from there. If a connection fails, the run is routed
- * to the next copy. Any other failure ends it, and Python reads those bytes.
+ * A *request* waits for *runs*: adjacent blocks of one chunk, which are fetched and cached together. A run is routed to
+ * the queue of a server or of the local disks, and a worker thread fetches it from there. If a connection fails, the
+ * run is routed to the next copy. Any other failure ends it, and Python reads those bytes.
  *
- * One lock protects everything, and is never held while waiting for a disk, a server or the interpreter. Functions need it
- * unless they say otherwise. A worker writes only to its own buffer, which becomes the run's after it was verified.
+ * One lock protects everything, and is never held while waiting for a disk, a server or the interpreter. Functions need
+ * it unless they say otherwise. A worker writes only to its own buffer, which becomes the run's after it was verified.
  */
 #pragma once
 
@@ -18,7 +18,7 @@
 #include "transport/native/stream.h"
 
 #define PAGE_BYTES 4096
-#define RUN_BYTES_MAX (4u << 20)           /* no run crosses a multiple of this */
+#define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
 #define SMALL_CHUNK_BYTES_MAX (512u << 10) /* GET_MANY_CHUNK_BYTES_MAX of base/limits.py */
 #define BATCH_RUNS_MAX 64
 #define BATCH_BYTES_MAX (1u << 20)
@@ -37,12 +37,21 @@ struct queue {
 };
 
 /* Why a run is in the cache. Each reason has its own bound. */
-enum shelf { FETCHED, WRITTEN, SPENT, SHELVES };
+enum shelf {
+    FETCHED,
+    WRITTEN,
+    SPENT,
+    SHELVES
+};
 
 struct run {
     struct range at; /* whole blocks */
-    enum { PENDING, READY, FAILED } state;
-    char *data;     /* READY */
+    enum {
+        PENDING,
+        READY,
+        FAILED
+    } state;
+    char *data; /* READY */
     unsigned users; /* the index, parts of requests, views of Python */
     bool is_indexed;
     LIST_ENTRY(run) in_bucket;
@@ -54,7 +63,11 @@ struct run {
     unsigned attempts;
     bool is_urgent;
     bool is_past_node_cache; /* until then it waits in the queue of the disks for that cache, not for a segment */
-    enum { MAY_LOCATE, WAS_REPORTED, NOT_LOCAL } local; /* Python is asked once where it lies */
+    enum {
+        MAY_LOCATE,
+        WAS_REPORTED,
+        NOT_LOCAL
+    } local; /* Python is asked once where it lies */
 
     enum shelf shelf;
     uint64_t used_at;
@@ -82,7 +95,11 @@ struct link {
     struct stream *stream;
     struct server *server;
     void *owner; /* Python's part of it */
-    enum { IDLE, BUSY, DEAD } state;
+    enum {
+        IDLE,
+        BUSY,
+        DEAD
+    } state;
     int failure; /* DEAD: an errno; 0 if it was merely unused */
     uint64_t last_request;
     int64_t used_ms;
@@ -94,7 +111,11 @@ struct server {
     struct queue queue;
     LIST_HEAD(, link) idle;
     unsigned links; /* idle and busy */
-    enum { SETTLED, WANTS_LINK, DIALLING } dial;
+    enum {
+        SETTLED,
+        WANTS_LINK,
+        DIALLING
+    } dial;
     int64_t avoid_until_ms, no_dial_until_ms;
     bool is_listed;
     TAILQ_ENTRY(server) in_wanted;
@@ -128,7 +149,15 @@ struct worker {
 };
 
 /* COUNTERS of fs/engine/interface.py names them. */
-enum counter { GETS, JOINED_CHUNKS, LOCAL_READS, LOCAL_MISSES, FETCHED_BYTES, NODE_CACHE_BYTES, COUNTERS };
+enum counter {
+    GETS,
+    JOINED_CHUNKS,
+    LOCAL_READS,
+    LOCAL_MISSES,
+    FETCHED_BYTES,
+    NODE_CACHE_BYTES,
+    COUNTERS
+};
 
 struct engine {
     struct engine_api api; /* first, so that a pointer to it is one to the engine */
@@ -203,7 +232,8 @@ void buffers_free(struct engine *engine);
 
 /* The run with this byte of the chunk, pending or ready; NULL if there is none. */
 struct run *cache_find(struct engine *engine, const struct range *of, size_t offset);
-/* A pending run from ``offset`` to the range's end, in whole units as far as other runs allow. NULL: there is no memory. */
+/* A pending run from ``offset`` to the range's end, in whole units as far as other runs allow. NULL: there is no
+ * memory. */
 struct run *cache_add(struct engine *engine, const struct range *of, size_t offset, size_t unit);
 /* Ends a pending run that is in no queue: with its verified bytes, or with NULL. */
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf);
@@ -216,7 +246,8 @@ void run_release(struct engine *engine, struct run *run);
 /* --- requests.c --- */
 
 bool range_is_valid(const struct range *range);
-/* NULL: there is no memory. A range that only Python can read has no parts, or not all. With ``pending`` 0 it is in no list. */
+/* NULL: there is no memory. A range that only Python can read has no parts, or not all. With ``pending`` 0 it is in no
+ * list. */
 struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count);
 void request_part_ended(struct engine *engine, struct request *request);
 /* Calls its ``answer``, without the lock meanwhile, and frees it. */
@@ -234,8 +265,8 @@ void queue_add(struct queue *queue, struct run *run);
 void queue_remove(struct run *run);
 /* Routes the runs of this target (0: of all) again. */
 void queue_reroute(struct engine *engine, struct queue *queue, uint32_t target);
-/* ``targets``: pairs of id and number of the server, by rising id. ``groups``: for each its id, its length, and its targets.
- * False: they are malformed, or there is no memory. */
+/* ``targets``: pairs of id and number of the server, by rising id. ``groups``: for each its id, its length, and its
+ * targets. False: they are malformed, or there is no memory. */
 bool routes_set_map(struct engine *engine, const uint32_t *targets, size_t pairs, const uint32_t *groups, size_t words);
 struct target *routes_target(struct engine *engine, uint32_t id);
 /* Whether the engine has a copy to try. */

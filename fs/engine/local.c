@@ -1,6 +1,7 @@
 /*
- * Reads runs from the segments of a chunkserver on this machine (chunkserver/client/local_reads.py). Locations are neither
- * trusted nor recalled: a record that was moved, deleted or damaged has wrong hashes, and is then requested from the server.
+ * Reads runs from the segments of a chunkserver on this machine (chunkserver/client/local_reads.py). Locations are
+ * neither trusted nor recalled: a record that was moved, deleted or damaged has wrong hashes, and is then requested
+ * from the server.
  */
 #include "engine.h"
 
@@ -78,7 +79,8 @@ static bool read_pages(int fd, void *buffer, size_t size, uint64_t position)
 }
 
 /* Without the lock. Reads ``hashes`` too, unless ``place`` says that they are there. */
-static bool read_verified(int fd, const struct location *place, const struct range *at, unsigned char *hashes, char *buffer)
+static bool read_verified(int fd, const struct location *place, const struct range *at, unsigned char *hashes,
+                          char *buffer)
 {
     size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);
 

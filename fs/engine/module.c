@@ -27,10 +27,12 @@ static PyObject *method_set_map(PyObject *self, PyObject *args)
         return NULL;
     engine = locked(self);
     engine->salt = salt;
-    is_set = routes_set_map(engine, (void *)PyBytes_AS_STRING(targets), PyBytes_GET_SIZE(targets) / (2 * sizeof(uint32_t)),
-                            (void *)PyBytes_AS_STRING(groups), PyBytes_GET_SIZE(groups) / sizeof(uint32_t));
+    is_set =
+        routes_set_map(engine, (void *)PyBytes_AS_STRING(targets), PyBytes_GET_SIZE(targets) / (2 * sizeof(uint32_t)),
+                       (void *)PyBytes_AS_STRING(groups), PyBytes_GET_SIZE(groups) / sizeof(uint32_t));
     engine_unlock(engine);
-    return is_set ? Py_NewRef(Py_None) : PyErr_Format(PyExc_ValueError, "the cluster map is malformed, or memory is short");
+    return is_set ? Py_NewRef(Py_None)
+                  : PyErr_Format(PyExc_ValueError, "the cluster map is malformed, or memory is short");
 }
 
 /* --- connections -------------------------------------------------------------------------------------------------- */
@@ -74,7 +76,8 @@ static PyObject *method_add_link(PyObject *self, PyObject *args)
     struct engine *engine;
     struct link *link;
 
-    if (!PyArg_ParseTuple(args, "Iiy#O|O", &number, &fd, &binding, &size, &owner, &channel) || !(server = server_of(self, number)))
+    if (!PyArg_ParseTuple(args, "Iiy#O|O", &number, &fd, &binding, &size, &owner, &channel) ||
+        !(server = server_of(self, number)))
         return NULL;
     if (!(link = calloc(1, sizeof *link)) || !(link->stream = stream_adopt(fd, binding, (size_t)size, false))) {
         PyErr_SetFromErrno(PyExc_OSError);
@@ -157,7 +160,7 @@ static PyObject *method_unlocated(PyObject *self, PyObject *args)
         return NULL;
     engine = locked(self);
     for (int is_ahead = 0; is_ahead < 2; is_ahead++) {
-        TAILQ_FOREACH(run, is_ahead ? &engine->unlocated.ahead : &engine->unlocated.urgent, in_list) {
+        TAILQ_FOREACH (run, is_ahead ? &engine->unlocated.ahead : &engine->unlocated.urgent, in_list) {
             if (count == REPORTED_MAX || run->local != MAY_LOCATE || (target && run->target != target))
                 continue;
             run->local = target ? WAS_REPORTED : MAY_LOCATE;
@@ -182,7 +185,8 @@ static PyObject *method_set_location(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "IKKKII", &target, &chunk, &segment, &position, &hashes_offset, &data_offset))
         return NULL;
     engine = locked(self);
-    local_set_location(engine, &(struct location){chunk, segment, position, target, hashes_offset, data_offset, 0, NULL});
+    local_set_location(engine,
+                       &(struct location){chunk, segment, position, target, hashes_offset, data_offset, 0, NULL});
     return unlocked(engine);
 }
 
@@ -322,22 +326,37 @@ static void engine_free(PyObject *self)
 #define METHOD(name, flags) {#name, method_##name, flags, NULL}
 
 static PyTypeObject engine_type = {
-    PyVarObject_HEAD_INIT(NULL, 0)
-    .tp_name = "_read_engine.Engine",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "_read_engine.Engine",
     .tp_basicsize = sizeof(EngineObject),
     .tp_dealloc = engine_free,
     .tp_flags = Py_TPFLAGS_DEFAULT,
-    .tp_methods = (PyMethodDef[]){
-        METHOD(submit, METH_VARARGS), METHOD(finished, METH_NOARGS),
-        METHOD(peek, METH_VARARGS), METHOD(spend, METH_VARARGS), METHOD(put, METH_VARARGS), METHOD(clear, METH_NOARGS),
-        METHOD(set_map, METH_VARARGS), METHOD(wanted_links, METH_NOARGS), METHOD(add_link, METH_VARARGS),
-        METHOD(no_link, METH_VARARGS), METHOD(close_links, METH_VARARGS),
-        METHOD(unlocated, METH_VARARGS), METHOD(set_location, METH_VARARGS), METHOD(located, METH_VARARGS),
-        METHOD(add_segment, METH_VARARGS), METHOD(recall_segments, METH_NOARGS), METHOD(give_up, METH_VARARGS),
-        METHOD(set_node_cache, METH_VARARGS), METHOD(keep_neighbours, METH_VARARGS),
-        METHOD(limit_threads, METH_VARARGS), METHOD(take_counts, METH_NOARGS), METHOD(capsule, METH_NOARGS),
-        METHOD(close, METH_NOARGS), {NULL, NULL, 0, NULL},
-    },
+    .tp_methods =
+        (PyMethodDef[]){
+            METHOD(submit, METH_VARARGS),
+            METHOD(finished, METH_NOARGS),
+            METHOD(peek, METH_VARARGS),
+            METHOD(spend, METH_VARARGS),
+            METHOD(put, METH_VARARGS),
+            METHOD(clear, METH_NOARGS),
+            METHOD(set_map, METH_VARARGS),
+            METHOD(wanted_links, METH_NOARGS),
+            METHOD(add_link, METH_VARARGS),
+            METHOD(no_link, METH_VARARGS),
+            METHOD(close_links, METH_VARARGS),
+            METHOD(unlocated, METH_VARARGS),
+            METHOD(set_location, METH_VARARGS),
+            METHOD(located, METH_VARARGS),
+            METHOD(add_segment, METH_VARARGS),
+            METHOD(recall_segments, METH_NOARGS),
+            METHOD(give_up, METH_VARARGS),
+            METHOD(set_node_cache, METH_VARARGS),
+            METHOD(keep_neighbours, METH_VARARGS),
+            METHOD(limit_threads, METH_VARARGS),
+            METHOD(take_counts, METH_NOARGS),
+            METHOD(capsule, METH_NOARGS),
+            METHOD(close, METH_NOARGS),
+            {NULL, NULL, 0, NULL},
+        },
 };
 
 static PyObject *method_new_engine(PyObject *Py_UNUSED(module), PyObject *args)
@@ -357,7 +376,8 @@ static PyObject *method_new_engine(PyObject *Py_UNUSED(module), PyObject *args)
 }
 
 static PyMethodDef functions[] = {METHOD(new_engine, METH_VARARGS), {NULL, NULL, 0, NULL}};
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_read_engine", .m_size = -1, .m_methods = functions};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_read_engine", .m_size = -1,
+                                        .m_methods = functions};
 
 PyMODINIT_FUNC PyInit__read_engine(void)
 {

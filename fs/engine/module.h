@@ -1,6 +1,6 @@
 /*
- * The engine as Python sees it. fs/engine/interface.py documents the methods. No Python object is made or released while the
- * engine's lock is held: the garbage collector could run, and a view takes that lock when it is freed.
+ * The engine as Python sees it. fs/engine/interface.py documents the methods. No Python object is made or released
+ * while the engine's lock is held: the garbage collector could run, and a view takes that lock when it is freed.
  */
 #pragma once
 

@@ -1,6 +1,6 @@
 /*
- * Reads runs from the files of the node's cache (chunkserver/client/node_cache.py). A miss is left to Python, which has the
- * cache server fetch the whole chunk; while that server takes no misses, it goes to the chunkservers.
+ * Reads runs from the files of the node's cache (chunkserver/client/node_cache.py). A miss is left to Python, which has
+ * the cache server fetch the whole chunk; while that server takes no misses, it goes to the chunkservers.
  */
 #include "engine.h"
 
@@ -41,7 +41,8 @@ static bool read_verified(const char *path, const struct range *at, bool is_dire
     is_read = !fstat(fd, &found) && found.st_uid == geteuid() &&
               pread(fd, hashes, hashes_bytes, at->chunk_bytes) == (ssize_t)hashes_bytes &&
               checksum_hashes_fit(hashes, hashes_bytes, at->hash) &&
-              ((is_direct && read_directly(fd, at, buffer)) || pread(fd, buffer, at->length, at->offset) == (ssize_t)at->length) &&
+              ((is_direct && read_directly(fd, at, buffer)) ||
+               pread(fd, buffer, at->length, at->offset) == (ssize_t)at->length) &&
               checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->offset));
     if (is_read && llabs(time(NULL) - found.st_mtime) > TOUCH_S)
         futimens(fd, NULL);
@@ -54,8 +55,10 @@ void node_cache_fetch(struct engine *engine, struct worker *worker)
     struct run *run = queue_first(&engine->disks);
     struct range at = run->at; /* the run may be taken away, and freed */
     char *buffer = buffer_take(engine, at.length), path[sizeof engine->node_cache.directory + 64], *end = path;
-    size_t wanted = at.length > BLOCK_BYTES || SLIST_EMPTY(&run->waiters) ? at.length : SLIST_FIRST(&run->waiters)->request->bytes;
-    bool is_read, is_direct = engine->node_cache.is_direct && wanted > BLOCK_BYTES / 4; /* small files share their blocks */
+    size_t wanted =
+        at.length > BLOCK_BYTES || SLIST_EMPTY(&run->waiters) ? at.length : SLIST_FIRST(&run->waiters)->request->bytes;
+    bool is_read,
+        is_direct = engine->node_cache.is_direct && wanted > BLOCK_BYTES / 4; /* small files share their blocks */
 
     end += sprintf(end, "%s/%02x/%016llx-", engine->node_cache.directory, at.hash[0], (unsigned long long)at.chunk);
     for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)

@@ -1,6 +1,6 @@
 /*
- * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). A link has one request in flight.
- * Nothing of a reply is trusted: sizes come from the metadata, and bytes count only if they have its hash.
+ * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). A link has one request in
+ * flight. Nothing of a reply is trusted: sizes come from the metadata, and bytes count only if they have its hash.
  */
 #include "engine.h"
 
@@ -9,12 +9,15 @@
 #include "transport/native/frame.h"
 #include "transport/native/msgpack.h"
 
-enum { METHOD_GET = 201, METHOD_GET_MANY = 208 };
+enum {
+    METHOD_GET = 201,
+    METHOD_GET_MANY = 208
+};
 
 #define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
 #define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */
-#define CLOSED_AVOID_MS 1000             /* it may have restarted */
-#define LATE_AVOID_MS 10000              /* by then the map shows whether it is down */
+#define CLOSED_AVOID_MS 1000 /* it may have restarted */
+#define LATE_AVOID_MS 10000 /* by then the map shows whether it is down */
 
 struct batch {
     uint32_t target;
@@ -63,7 +66,8 @@ static int send_request(const struct batch *batch, int timeout_ms)
     unsigned char bytes[FRAME_HEADER_BYTES + CONTROL_BYTES_MAX];
     struct packer to = {.at = bytes + FRAME_HEADER_BYTES, .left = CONTROL_BYTES_MAX};
     /* The server must not give up first: its error would hide that it is slow. */
-    struct frame frame = {.kind = FRAME_REQUEST, .request_id = ++batch->link->last_request, .deadline_ms = 2u * timeout_ms};
+    struct frame frame = {
+        .kind = FRAME_REQUEST, .request_id = ++batch->link->last_request, .deadline_ms = 2u * timeout_ms};
 
     frame.method = batch->count > 1 ? METHOD_GET_MANY : METHOD_GET;
     (batch->count > 1 ? pack_get_many : pack_get)(&to, batch);
@@ -72,10 +76,12 @@ static int send_request(const struct batch *batch, int timeout_ms)
     return stream_send(batch->link->stream, &(struct iovec){bytes, (size_t)(to.at - bytes)}, 1, batch->deadline_ms);
 }
 
-static int receive_blocks(const struct batch *batch, struct item *item, const unsigned char *hashes, size_t hashes_bytes)
+static int receive_blocks(const struct batch *batch, struct item *item, const unsigned char *hashes,
+                          size_t hashes_bytes)
 {
     const struct range *at = &item->run->at;
-    bool fits = hashes_bytes == checksum_hashes_bytes(at->chunk_bytes) && checksum_hashes_fit(hashes, hashes_bytes, at->hash);
+    bool fits =
+        hashes_bytes == checksum_hashes_bytes(at->chunk_bytes) && checksum_hashes_fit(hashes, hashes_bytes, at->hash);
 
     for (size_t done = 0; done < at->length; done += VERIFIED_BYTES) {
         size_t size = smaller(at->length - done, VERIFIED_BYTES);
@@ -83,7 +89,8 @@ static int receive_blocks(const struct batch *batch, struct item *item, const un
 
         if (failure)
             return failure;
-        fits = fits && checksum_blocks_fit(item->buffer + done, size, hashes + checksum_hashes_bytes(at->offset + done));
+        fits =
+            fits && checksum_blocks_fit(item->buffer + done, size, hashes + checksum_hashes_bytes(at->offset + done));
     }
     item->is_verified = fits;
     return 0;

@@ -7,8 +7,9 @@
 
 bool range_is_valid(const struct range *range)
 {
-    return range->chunk && range->chunk_bytes <= CHUNK_BYTES_MAX && range->offset < range->chunk_bytes && range->length &&
-           range->length <= range->chunk_bytes - range->offset && range->permit_bytes <= sizeof range->permit;
+    return range->chunk && range->chunk_bytes <= CHUNK_BYTES_MAX && range->offset < range->chunk_bytes &&
+           range->length && range->length <= range->chunk_bytes - range->offset &&
+           range->permit_bytes <= sizeof range->permit;
 }
 
 static void make_urgent(struct run *run)
@@ -25,7 +26,8 @@ static void make_urgent(struct run *run)
 static void add_parts(struct engine *engine, struct request *request, const struct range *range, uint32_t which)
 {
     for (uint32_t at = range->offset, end = at + range->length; at < end;) {
-        struct run *found = cache_find(engine, range, at), *run = found ? found : cache_add(engine, range, at, engine->unit_bytes);
+        struct run *found = cache_find(engine, range, at),
+                   *run = found ? found : cache_add(engine, range, at, engine->unit_bytes);
         struct part *part = &request->parts[request->count];
 
         /* A run that ends inside a block is of a shorter chunk than the range says. */
@@ -136,7 +138,8 @@ static void prefetch(struct engine *engine, const struct range *range)
     size_t at = range->offset, end = at + range->length;
 
     while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2) {
-        struct run *found = cache_find(engine, range, at), *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
+        struct run *found = cache_find(engine, range, at),
+                   *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
 
         if (!run)
             return;

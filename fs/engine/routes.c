@@ -110,7 +110,8 @@ static int compare_ids(const void *id, const void *target)
 
 struct target *routes_target(struct engine *engine, uint32_t id)
 {
-    return engine->targets ? bsearch(&id, engine->targets, engine->targets_count, sizeof *engine->targets, compare_ids) : NULL;
+    return engine->targets ? bsearch(&id, engine->targets, engine->targets_count, sizeof *engine->targets, compare_ids)
+                           : NULL;
 }
 
 /* For a small chunk one GET costs less than asking where it lies. */
@@ -119,7 +120,8 @@ static bool may_be_local(const struct target *target, const struct range *range,
     return range->chunk_bytes > SMALL_CHUNK_BYTES_MAX && now_ms >= target->remote_until_ms;
 }
 
-/* In the order of Placement.replicas() in fs/chunks/placement.py, so that Python meets the same damage, and reports it. */
+/* In the order of Placement.replicas() in fs/chunks/placement.py, so that Python meets the same damage, and reports it.
+ */
 static struct target *choose(struct engine *engine, const struct range *range, int64_t now_ms)
 {
     uint32_t at = engine->group_at && !engine->is_closed ? engine->group_at[range->chunk >> SEQUENCE_BITS] : 0;
@@ -153,7 +155,8 @@ void route(struct engine *engine, struct run *run)
     }
     run->target = target->id;
     is_local = run->local != NOT_LOCAL && engine->hanging < WORKERS_MAX / 4 && may_be_local(target, &run->at, now_ms);
-    if (!*engine->node_cache.directory || now_ms < engine->node_cache.avoid_until_ms || engine->hanging >= WORKERS_MAX / 4)
+    if (!*engine->node_cache.directory || now_ms < engine->node_cache.avoid_until_ms ||
+        engine->hanging >= WORKERS_MAX / 4)
         run->is_past_node_cache = true;
     if (!run->is_past_node_cache || (is_local && local_has(engine, run))) {
         queue_add(&engine->disks, run);

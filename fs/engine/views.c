@@ -31,8 +31,7 @@ static void view_free(PyObject *self)
 }
 
 PyTypeObject view_type = {
-    PyVarObject_HEAD_INIT(NULL, 0)
-    .tp_name = "_read_engine.View",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "_read_engine.View",
     .tp_basicsize = sizeof(View),
     .tp_dealloc = view_free,
     .tp_as_buffer = &(PyBufferProcs){view_get_buffer, NULL},

@@ -124,7 +124,7 @@ static void before_fork(void)
     struct engine *engine;
 
     pthread_mutex_lock(&process_lock);
-    LIST_FOREACH(engine, &engines, in_process)
+    LIST_FOREACH (engine, &engines, in_process)
         engine_lock(engine);
 }
 
@@ -132,22 +132,22 @@ static void after_fork(void)
 {
     struct engine *engine;
 
-    LIST_FOREACH(engine, &engines, in_process)
+    LIST_FOREACH (engine, &engines, in_process)
         pthread_mutex_unlock(&engine->lock);
     pthread_mutex_unlock(&process_lock);
 }
 
-/* A child has none of the threads, and must not keep its parent's connections and segments open. It frees nothing, because a
- * worker may have been using it. */
+/* A child has none of the threads, and must not keep its parent's connections and segments open. It frees nothing,
+ * because a worker may have been using it. */
 static void in_child(void)
 {
     struct engine *engine;
     struct link *link;
 
-    LIST_FOREACH(engine, &engines, in_process) {
+    LIST_FOREACH (engine, &engines, in_process) {
         engine->is_closed = true;
         engine->users++;
-        LIST_FOREACH(link, &engine->links, in_engine)
+        LIST_FOREACH (link, &engine->links, in_engine)
             close(stream_fd(link->stream));
         LIST_INIT(&engine->links);
         for (struct segment *segment = engine->segments; segment < engine->segments + SEGMENTS_MAX; segment++) {
@@ -216,7 +216,7 @@ void engine_close(struct engine *engine)
     queue_reroute(engine, &engine->disks, 0);
     for (size_t i = 0; i < engine->servers_count; i++)
         server_avoid(engine, engine->servers[i], 0);
-    LIST_FOREACH(link, &engine->links, in_engine) {
+    LIST_FOREACH (link, &engine->links, in_engine) {
         if (link->state == BUSY)
             stream_interrupt(link->stream);
         while (link->state == BUSY)

@@ -1,5 +1,5 @@
-/* Packs rows of the store into the payload of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py).
- * Also finds the pages that mds/leader/read_ahead.py reads ahead. */
+/* Packs rows of the store into the payload of a Listing. Python reads the rows again if one is damaged
+ * (mds/query/listings.py). Also finds the pages that mds/leader/read_ahead.py reads ahead. */
 #include <Python.h>
 #include <endian.h>
 #include <fcntl.h>
@@ -9,7 +9,14 @@
 #include "transport/native/lmdb_file.h"
 #include "transport/native/msgpack.h"
 
-enum { PREFIX_BYTES = 9, SEAL_BYTES = 8, ROW_BYTES_MAX = 512, KIND_SHIFT = 12, SLOTS = 31, KEYS_MAX = 256 };
+enum {
+    PREFIX_BYTES = 9,
+    SEAL_BYTES = 8,
+    ROW_BYTES_MAX = 512,
+    KIND_SHIFT = 12,
+    SLOTS = 31,
+    KEYS_MAX = 256
+};
 
 /* A row D or E of mds/store/keys.py. ``name`` points into ``bytes``, which has key and value. */
 struct row {
@@ -70,7 +77,8 @@ struct listing {
 
 static bool is_past(const struct listing *page, const struct lmdb_cursor *at, enum lookup found)
 {
-    return found == ABSENT || (found == FOUND && memcmp(at->key, page->first, Py_MIN(at->key_bytes, (size_t)PREFIX_BYTES)) > 0);
+    return found == ABSENT ||
+           (found == FOUND && memcmp(at->key, page->first, Py_MIN(at->key_bytes, (size_t)PREFIX_BYTES)) > 0);
 }
 
 /* False: something is damaged. */
@@ -83,8 +91,10 @@ __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb
 
     finder.pages += LMDB_PAGE_BYTES_MAX / sizeof *rows.pages, finder.slots = SLOTS;
     if (found == ABSENT && rows.key)
-        found = memcmp(rows.key, page->first, Py_MIN(rows.key_bytes, (size_t)page->first_bytes)) < 0 ? lmdb_next(&rows) : FOUND;
-    for (; found == FOUND && rows.key_bytes >= PREFIX_BYTES && !memcmp(rows.key, page->first, PREFIX_BYTES); found = lmdb_next(&rows)) {
+        found = memcmp(rows.key, page->first, Py_MIN(rows.key_bytes, (size_t)page->first_bytes)) < 0 ? lmdb_next(&rows)
+                                                                                                     : FOUND;
+    for (; found == FOUND && rows.key_bytes >= PREFIX_BYTES && !memcmp(rows.key, page->first, PREFIX_BYTES);
+         found = lmdb_next(&rows)) {
         if ((page->is_full = page->count == page->count_max))
             return true;
         if (!parse(&rows, &row) || (page->finds_kinds && !row.kind && !add_kind(&finder, &row)))
@@ -99,14 +109,16 @@ __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb
     return is_past(page, &rows, found) && (found == ABSENT || is_past(page, &rows, lmdb_next(&rows)));
 }
 
-/* Without ``pages`` the file cannot be read, or has another commit. They have room for ``more`` beyond the cursor's own. */
+/* Without ``pages`` the file cannot be read, or has another commit. They have room for ``more`` beyond the cursor's
+ * own. */
 static struct lmdb_cursor open_rows(const char *path, uint64_t commit, size_t more)
 {
     struct lmdb_cursor rows = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
     struct lmdb_meta meta;
 
     if (lmdb_read_meta(rows.fd, &meta) && meta.commit == commit) {
-        rows.page_bytes = meta.free_pages.page_bytes, rows.root = meta.tables.root, rows.slots = LMDB_PAGE_BYTES_MAX / rows.page_bytes;
+        rows.page_bytes = meta.free_pages.page_bytes, rows.root = meta.tables.root,
+        rows.slots = LMDB_PAGE_BYTES_MAX / rows.page_bytes;
         rows.pages = calloc(1, LMDB_PAGE_BYTES_MAX + more * rows.page_bytes);
     }
     return rows;
@@ -155,14 +167,16 @@ static PyObject *pack_names(PyObject *Py_UNUSED(self), PyObject *args)
 
     pack_array(&to, page.count);
     names = memcpy(names - (to.at - head), head, to.at - head);
-    PyObject *result = Py_BuildValue(is_read ? "y#y#KO" : "", names, page.names_end - names, page.kinds, (Py_ssize_t)page.count,
-                                     page.last_cookie, page.is_full ? Py_False : Py_True);
+    PyObject *result = Py_BuildValue(is_read ? "y#y#KO" : "", names, page.names_end - names, page.kinds,
+                                     (Py_ssize_t)page.count, page.last_cookie, page.is_full ? Py_False : Py_True);
     free(page.kinds);
     return close_rows(&rows, result);
 }
 
-static PyMethodDef methods[] = {{"pack_names", pack_names, METH_VARARGS, NULL}, {"own_pages", own_pages, METH_VARARGS, NULL}, {0}};
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_listings", .m_size = -1, .m_methods = methods};
+static PyMethodDef methods[] = {
+    {"pack_names", pack_names, METH_VARARGS, NULL}, {"own_pages", own_pages, METH_VARARGS, NULL}, {0}};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_listings", .m_size = -1,
+                                        .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__listings(void)
 {

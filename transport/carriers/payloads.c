@@ -1,6 +1,6 @@
 /*
- * Jobs that hash, copy, send or receive a large payload without the interpreter, in a thread of their own or the caller's. A job
- * parses and decides nothing: it ends early when its socket is quiet, and Python goes on from there.
+ * Jobs that hash, copy, send or receive a large payload without the interpreter, in a thread of their own or the
+ * caller's. A job parses and decides nothing: it ends early when its socket is quiet, and Python goes on from there.
  *
  * A job holds its buffers and its session until it is freed. Between its start and the join only its thread changes it.
  */
@@ -17,10 +17,15 @@
 
 #define PORTION_BYTES (128u << 10) /* of plain text at a time; it stays in the processor's cache */
 #define STACK_BYTES (256u << 10)
-#define QUIET_MS 20  /* a slow peer keeps no thread */
+#define QUIET_MS 20 /* a slow peer keeps no thread */
 #define TURN_MS 100 /* so that Python sees that the peer is alive */
 
-enum kind { HASH, SEND, RECEIVE, GATHER };
+enum kind {
+    HASH,
+    SEND,
+    RECEIVE,
+    GATHER
+};
 
 struct job {
     int kind, socket;
@@ -152,7 +157,8 @@ static void move_buffers(struct job *job)
     }
 }
 
-static void (*const run[])(struct job *) = {[HASH] = hash_all, [SEND] = move_buffers, [RECEIVE] = move_buffers, [GATHER] = gather};
+static void (*const run[])(struct job *) = {
+    [HASH] = hash_all, [SEND] = move_buffers, [RECEIVE] = move_buffers, [GATHER] = gather};
 
 static void *work(void *argument)
 {
@@ -210,13 +216,15 @@ static struct job *job_new(int kind, PyObject *buffers)
     for (Py_buffer *next = job->buffers; job->count < count; job->count++, next++) {
         bool is_filled = kind == RECEIVE || (kind == GATHER && !job->count);
 
-        if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, job->count), next, is_filled ? PyBUF_WRITABLE : PyBUF_SIMPLE)) {
+        if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, job->count), next,
+                               is_filled ? PyBUF_WRITABLE : PyBUF_SIMPLE)) {
             job_free(job);
             return NULL;
         }
         hashes_bytes += checksum_hashes_bytes(next->len);
     }
-    if ((job->rest.at = job->scratch = malloc(kind == HASH ? BLOCK_BYTES + hashes_bytes : CIPHER_BYTES_MAX(PORTION_BYTES))))
+    if ((job->rest.at = job->scratch =
+             malloc(kind == HASH ? BLOCK_BYTES + hashes_bytes : CIPHER_BYTES_MAX(PORTION_BYTES))))
         return job;
     job_free(job);
     return (void *)PyErr_NoMemory();
@@ -263,7 +271,8 @@ static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *capsule)
         return NULL;
     if (!join(job))
         return Py_BuildValue("iys", 0, "", "the connection belongs to the parent process");
-    return Py_BuildValue("ny#z", job->done_bytes, job->rest.at, job->rest.left, job->error ? strerror(job->error) : job->tls_failure);
+    return Py_BuildValue("ny#z", job->done_bytes, job->rest.at, job->rest.left,
+                         job->error ? strerror(job->error) : job->tls_failure);
 }
 
 static PyMethodDef methods[] = {
@@ -275,7 +284,8 @@ static PyMethodDef methods[] = {
     {0},
 };
 
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_payloads", .m_size = -1, .m_methods = methods};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_payloads", .m_size = -1,
+                                        .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__payloads(void)
 {

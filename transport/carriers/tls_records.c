@@ -1,8 +1,8 @@
 /*
  * Encrypts and decrypts many records of a TLS session in one call, between buffers of Python.
  *
- * Python's ssl module takes a call for each record, and two more copies. Here the session's BIO is a window onto the caller's
- * buffer, and exists only for that call.
+ * Python's ssl module takes a call for each record, and two more copies. Here the session's BIO is a window onto the
+ * caller's buffer, and exists only for that call.
  */
 #include "payloads.h"
 
@@ -17,7 +17,8 @@
 struct session {
     SSL *tls;
     pthread_mutex_t lock; /* held for one call, which waits for nothing */
-    pthread_mutex_t next; /* held while waiting for that, or a job would take it again and again before the event loop wakes */
+    pthread_mutex_t
+        next; /* held while waiting for that, or a job would take it again and again before the event loop wakes */
     struct window *readable, *writable; /* of that call */
 };
 

@@ -1,6 +1,7 @@
 /*
- * Another way than its socket for the bytes of a stream: RDMA verbs (transport/rdma/verbs_channel.h). That is an extension of its own,
- * so that only machines with RDMA need libibverbs. Python passes a channel as a capsule, which must outlive the stream.
+ * Another way than its socket for the bytes of a stream: RDMA verbs (transport/rdma/verbs_channel.h). That is an
+ * extension of its own, so that only machines with RDMA need libibverbs. Python passes a channel as a capsule, which
+ * must outlive the stream.
  */
 #pragma once
 

@@ -31,7 +31,8 @@ bool checksum_hashes_fit(const void *hashes, size_t size, const unsigned char ch
 bool checksum_blocks_fit(const void *blocks, size_t size, const unsigned char *hashes)
 {
     for (size_t at = 0; at < size; at += BLOCK_BYTES, hashes += BLOCK_HASH_BYTES) {
-        uint64_t canonical = htobe64(checksum_of((const char *)blocks + at, size - at < BLOCK_BYTES ? size - at : BLOCK_BYTES));
+        uint64_t canonical =
+            htobe64(checksum_of((const char *)blocks + at, size - at < BLOCK_BYTES ? size - at : BLOCK_BYTES));
 
         if (memcmp(&canonical, hashes, BLOCK_HASH_BYTES))
             return false;

@@ -55,10 +55,11 @@ bool frame_decode(const unsigned char bytes[FRAME_HEADER_BYTES], struct frame *f
         .payload_bytes = le32toh(header.payload_bytes),
         .deadline_ms = le32toh(header.deadline_ms),
     };
-    if (le32toh(header.magic) != MAGIC || header.version != VERSION || header.flags || header.checksum != checksum(&header))
+    if (le32toh(header.magic) != MAGIC || header.version != VERSION || header.flags ||
+        header.checksum != checksum(&header))
         return false;
     if (header.kind == FRAME_ERROR)
         return frame->status && !frame->payload_bytes && frame->control_bytes <= FRAME_ERROR_BYTES_MAX;
-    return header.kind >= FRAME_HELLO && header.kind <= FRAME_NOTIFY && frame->control_bytes <= FRAME_CONTROL_BYTES_MAX &&
-           frame->payload_bytes <= FRAME_PAYLOAD_BYTES_MAX;
+    return header.kind >= FRAME_HELLO && header.kind <= FRAME_NOTIFY &&
+           frame->control_bytes <= FRAME_CONTROL_BYTES_MAX && frame->payload_bytes <= FRAME_PAYLOAD_BYTES_MAX;
 }

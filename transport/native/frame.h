@@ -11,7 +11,13 @@
 #define FRAME_PAYLOAD_BYTES_MAX ((64u << 20) + 65536)
 #define FRAME_ERROR_BYTES_MAX 512 /* the text of an ERROR, which stands in place of its control bytes */
 
-enum frame_kind { FRAME_HELLO = 1, FRAME_REQUEST, FRAME_REPLY, FRAME_ERROR, FRAME_NOTIFY };
+enum frame_kind {
+    FRAME_HELLO = 1,
+    FRAME_REQUEST,
+    FRAME_REPLY,
+    FRAME_ERROR,
+    FRAME_NOTIFY
+};
 
 /* Fields that do not apply to the kind are 0. */
 struct frame {

@@ -11,7 +11,11 @@
 #define DEPTH_MAX 16
 #define NO_PAGE UINT64_MAX
 
-enum { BRANCH = 1, LEAF = 2, OWN_PAGES = 1 };
+enum {
+    BRANCH = 1,
+    LEAF = 2,
+    OWN_PAGES = 1
+};
 
 struct page {
     uint64_t number;
@@ -21,7 +25,7 @@ struct page {
 
 /* The key follows, and in a leaf the value. */
 struct __attribute__((packed)) node {
-    uint32_t low;  /* leaf: the value's size; branch: the low bits of the child's number */
+    uint32_t low; /* leaf: the value's size; branch: the low bits of the child's number */
     uint16_t high; /* leaf: flags */
     uint16_t key_bytes;
     unsigned char key[];
@@ -66,7 +70,8 @@ static bool take_row(struct lmdb_cursor *cursor)
     cursor->value_bytes = !node || node->high & OWN_PAGES ? 0 : node->low;
     if (cursor->leaf->flags != LEAF || !node_at(cursor->leaf, cursor->page_bytes, cursor->at, cursor->value_bytes))
         return false;
-    cursor->key = node->key, cursor->key_bytes = node->key_bytes, cursor->value = node->key + node->key_bytes, cursor->own_page = 0;
+    cursor->key = node->key, cursor->key_bytes = node->key_bytes, cursor->value = node->key + node->key_bytes,
+    cursor->own_page = 0;
     if (node->high & OWN_PAGES && node_at(cursor->leaf, cursor->page_bytes, cursor->at, sizeof cursor->own_page))
         memcpy(&cursor->own_page, cursor->value, sizeof cursor->own_page);
     return true;
@@ -106,7 +111,9 @@ enum lookup lmdb_next(struct lmdb_cursor *cursor)
         return take_row(cursor) ? FOUND : UNKNOWN;
     if (!cursor->next_bytes)
         return ABSENT;
-    return lmdb_seek(cursor, memcpy(key, cursor->next, sizeof key), cursor->next_bytes) == UNKNOWN || cursor->at ? UNKNOWN : FOUND;
+    return lmdb_seek(cursor, memcpy(key, cursor->next, sizeof key), cursor->next_bytes) == UNKNOWN || cursor->at
+               ? UNKNOWN
+               : FOUND;
 }
 
 /* With another byte order or word size, LMDB's files differ, and so would the rows. */

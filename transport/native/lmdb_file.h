@@ -21,7 +21,11 @@ struct lmdb_meta {
     uint64_t last_page, commit;
 };
 
-enum lookup { FOUND, ABSENT, UNKNOWN /* the file is damaged, unreadable, of another format, or changes too fast */ };
+enum lookup {
+    FOUND,
+    ABSENT,
+    UNKNOWN /* the file is damaged, unreadable, of another format, or changes too fast */
+};
 
 /* Set the fields up to ``pages``: room for ``slots`` pages, each beginning with 8 zeros. After UNKNOWN, seek again. */
 struct lmdb_cursor {

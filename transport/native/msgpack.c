@@ -2,10 +2,25 @@
 
 #include <string.h>
 
-/* First bytes. Where a type has several widths, each is twice that before it. FIX types have their length in the low bits. */
+/* First bytes. Where a type has several widths, each is twice that before it. FIX types have their length in the low
+ * bits. */
 enum {
-    FIX_MAP = 0x80, FIX_ARRAY = 0x90, FIX_STR = 0xa0, NIL = 0xc0, UNUSED = 0xc1, TRUE = 0xc3, BIN_8 = 0xc4, EXT_8 = 0xc7, FLOAT_32 = 0xca,
-    UINT_8 = 0xcc, INT_8 = 0xd0, FIX_EXT_1 = 0xd4, STR_8 = 0xd9, ARRAY_16 = 0xdc, MAP_16 = 0xde, FIX_NEGATIVE = 0xe0,
+    FIX_MAP = 0x80,
+    FIX_ARRAY = 0x90,
+    FIX_STR = 0xa0,
+    NIL = 0xc0,
+    UNUSED = 0xc1,
+    TRUE = 0xc3,
+    BIN_8 = 0xc4,
+    EXT_8 = 0xc7,
+    FLOAT_32 = 0xca,
+    UINT_8 = 0xcc,
+    INT_8 = 0xd0,
+    FIX_EXT_1 = 0xd4,
+    STR_8 = 0xd9,
+    ARRAY_16 = 0xdc,
+    MAP_16 = 0xde,
+    FIX_NEGATIVE = 0xe0,
 };
 
 static uint64_t fail(struct unpacker *from)
@@ -72,18 +87,37 @@ static uint64_t skip_one(struct unpacker *from)
     unsigned type = take_number(from, 1);
 
     switch (type) {
-    case FIX_MAP ... FIX_ARRAY - 1: return 2 * (type - FIX_MAP);
-    case FIX_ARRAY ... FIX_STR - 1: return type - FIX_ARRAY;
-    case ARRAY_16 ... MAP_16 - 1: return take_number(from, 2u << (type - ARRAY_16));
-    case MAP_16 ... FIX_NEGATIVE - 1: return 2 * take_number(from, 2u << (type - MAP_16));
-    case UNUSED: return fail(from);
-    case FIX_STR ... NIL - 1: take(from, type - FIX_STR); break;
-    case BIN_8 ... EXT_8 - 1: take(from, take_number(from, 1u << (type - BIN_8))); break;
-    case EXT_8 ... FLOAT_32 - 1: take(from, 1 + take_number(from, 1u << (type - EXT_8))); break;
-    case FLOAT_32 ... UINT_8 - 1: take(from, 4u << (type - FLOAT_32)); break;
-    case UINT_8 ... FIX_EXT_1 - 1: take(from, 1u << (type - UINT_8) % 4); break;
-    case FIX_EXT_1 ... STR_8 - 1: take(from, 1 + (1u << (type - FIX_EXT_1))); break;
-    case STR_8 ... ARRAY_16 - 1: take(from, take_number(from, 1u << (type - STR_8))); break;
+    case FIX_MAP ... FIX_ARRAY - 1:
+        return 2 * (type - FIX_MAP);
+    case FIX_ARRAY ... FIX_STR - 1:
+        return type - FIX_ARRAY;
+    case ARRAY_16 ... MAP_16 - 1:
+        return take_number(from, 2u << (type - ARRAY_16));
+    case MAP_16 ... FIX_NEGATIVE - 1:
+        return 2 * take_number(from, 2u << (type - MAP_16));
+    case UNUSED:
+        return fail(from);
+    case FIX_STR ... NIL - 1:
+        take(from, type - FIX_STR);
+        break;
+    case BIN_8 ... EXT_8 - 1:
+        take(from, take_number(from, 1u << (type - BIN_8)));
+        break;
+    case EXT_8 ... FLOAT_32 - 1:
+        take(from, 1 + take_number(from, 1u << (type - EXT_8)));
+        break;
+    case FLOAT_32 ... UINT_8 - 1:
+        take(from, 4u << (type - FLOAT_32));
+        break;
+    case UINT_8 ... FIX_EXT_1 - 1:
+        take(from, 1u << (type - UINT_8) % 4);
+        break;
+    case FIX_EXT_1 ... STR_8 - 1:
+        take(from, 1 + (1u << (type - FIX_EXT_1)));
+        break;
+    case STR_8 ... ARRAY_16 - 1:
+        take(from, take_number(from, 1u << (type - STR_8)));
+        break;
     }
     return 0;
 }

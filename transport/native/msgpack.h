@@ -1,8 +1,9 @@
 /*
  * Reads and writes the part of msgpack that requests for chunks use. Nothing is allocated, and nothing recurses.
  *
- * A failure sticks: after it each call does nothing and returns 0, so a caller checks ``failed`` once, before it uses a value.
- * A message is an array of its fields. Trailing fields may be missing, and a later release may add some: skip those.
+ * A failure sticks: after it each call does nothing and returns 0, so a caller checks ``failed`` once, before it uses a
+ * value. A message is an array of its fields. Trailing fields may be missing, and a later release may add some: skip
+ * those.
  */
 #pragma once
 

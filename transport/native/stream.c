@@ -1,6 +1,6 @@
 /*
- * OpenSSL reads and writes one record of 16 KiB at a time. A BIO of our own puts a buffer in between, so that one system call
- * moves many records. That for output belongs to the thread, so that idle connections stay small.
+ * OpenSSL reads and writes one record of 16 KiB at a time. A BIO of our own puts a buffer in between, so that one
+ * system call moves many records. That for output belongs to the thread, so that idle connections stay small.
  */
 #include "transport/native/stream.h"
 
@@ -20,7 +20,7 @@
 #include "transport/native/tls_sessions.h"
 
 #define BULK_BYTES (144u << 10) /* eight records and a frame's head; it stays in the processor's cache */
-#define SMALL_BYTES 4096        /* for requests, and for the heads of replies without TLS */
+#define SMALL_BYTES 4096 /* for requests, and for the heads of replies without TLS */
 
 struct stream {
     int fd;
@@ -67,13 +67,15 @@ static bool wait_for(struct stream *stream, short event)
 
 static bool may_retry(struct stream *stream, short event)
 {
-    return errno == EAGAIN || errno == EINTR ? wait_for(stream, event) : fail(stream, errno == EPIPE ? ECONNRESET : errno);
+    return errno == EAGAIN || errno == EINTR ? wait_for(stream, event)
+                                             : fail(stream, errno == EPIPE ? ECONNRESET : errno);
 }
 
 static bool send_raw(struct stream *stream, struct iovec *parts, size_t count)
 {
     while (count) {
-        ssize_t sent = sendmsg(stream->fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = count}, MSG_DONTWAIT | MSG_NOSIGNAL);
+        ssize_t sent =
+            sendmsg(stream->fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = count}, MSG_DONTWAIT | MSG_NOSIGNAL);
 
         if (sent < 0) {
             if (!may_retry(stream, POLLOUT))
@@ -88,7 +90,8 @@ static bool send_raw(struct stream *stream, struct iovec *parts, size_t count)
     return true;
 }
 
-/* Up to ``size`` bytes; 0 on failure. What the socket has beyond them goes into the input buffer, in the same system call. */
+/* Up to ``size`` bytes; 0 on failure. What the socket has beyond them goes into the input buffer, in the same system
+ * call. */
 static size_t receive_raw(struct stream *stream, void *buffer, size_t size)
 {
     struct iovec parts[] = {{buffer, size}, {stream->input, stream->capacity}};
@@ -149,7 +152,8 @@ static long bio_control(BIO *bio, int command, long number, void *pointer)
 
 static void prepare_tls(void)
 {
-    if (pthread_key_create(&output_key, free) || !(buffered_socket = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "shoalfs stream")))
+    if (pthread_key_create(&output_key, free) ||
+        !(buffered_socket = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "shoalfs stream")))
         return;
     BIO_meth_set_read_ex(buffered_socket, bio_read);
     BIO_meth_set_write_ex(buffered_socket, bio_write);
@@ -171,7 +175,8 @@ static int adopt_tls(struct stream *stream, const void *binding, size_t size)
     BIO_set_data(bio, stream);
     BIO_set_init(bio, true);
     SSL_set_bio(stream->tls, bio, bio);
-    /* With Python's modes OpenSSL would return, and free its buffer, after each record. A server has many idle sessions. */
+    /* With Python's modes OpenSSL would return, and free its buffer, after each record. A server has many idle
+     * sessions. */
     SSL_clear_mode(stream->tls, SSL_MODE_ENABLE_PARTIAL_WRITE | (stream->is_server ? 0 : SSL_MODE_RELEASE_BUFFERS));
     return 0;
 }
@@ -277,7 +282,8 @@ struct pollfd stream_watch(struct stream *stream)
     /* Input in the buffers causes no event, but room for the answer does. */
     bool has_input = stream->start < stream->end || (stream->tls && SSL_pending(stream->tls));
 
-    return (struct pollfd){stream->channel ? stream->channel->watch(stream->channel) : stream->fd, has_input ? POLLOUT : POLLIN, 0};
+    return (struct pollfd){stream->channel ? stream->channel->watch(stream->channel) : stream->fd,
+                           has_input ? POLLOUT : POLLIN, 0};
 }
 
 bool stream_has_news(struct stream *stream)

@@ -2,8 +2,8 @@
  * A connection, with or without TLS, on which Python has done the handshake, the checks of the peer and the hello
  * (`Bare` in transport/carriers/bare_link.py). One thread at a time uses a stream, and needs no interpreter's lock.
  *
- * Sending and receiving return 0 or an errno: ETIMEDOUT at the deadline, ECONNRESET if the peer has closed, EPROTO if TLS fails.
- * After any of them the stream can only be closed. Deadlines are on the clock of stream_now_ms().
+ * Sending and receiving return 0 or an errno: ETIMEDOUT at the deadline, ECONNRESET if the peer has closed, EPROTO if
+ * TLS fails. After any of them the stream can only be closed. Deadlines are on the clock of stream_now_ms().
  */
 #pragma once
 
@@ -17,9 +17,9 @@
 
 struct stream;
 
-/* Continues the connection on a duplicate of ``fd``. ``binding`` is empty without TLS. Call it with the interpreter's lock, in the
- * thread that made the connection; tls_sessions_observe() must have run before that was made. NULL, with errno: Python's
- * connection is unchanged. ENOTSUP says that this Python has another OpenSSL. */
+/* Continues the connection on a duplicate of ``fd``. ``binding`` is empty without TLS. Call it with the interpreter's
+ * lock, in the thread that made the connection; tls_sessions_observe() must have run before that was made. NULL, with
+ * errno: Python's connection is unchanged. ENOTSUP says that this Python has another OpenSSL. */
 struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, bool is_server);
 
 /* Right after stream_adopt(): the bytes go through this channel, unless it is NULL. */
@@ -34,7 +34,8 @@ void stream_interrupt(struct stream *stream);
 /* Sends all parts, of which there are at most IOV_MAX, and changes ``parts``. Over TLS each part begins a record. */
 int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_t deadline_ms);
 
-/* Receives exactly ``size`` bytes. Small amounts come from a buffer, so it is cheap to receive a frame piece by piece. */
+/* Receives exactly ``size`` bytes. Small amounts come from a buffer, so it is cheap to receive a frame piece by piece.
+ */
 int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms);
 
 /* Its socket. */

@@ -3,7 +3,8 @@
 #include <pthread.h>
 #include <signal.h>
 
-/* Returns an errno, or 0. The thread blocks all signals, which are for the interpreter. ``stack_bytes`` 0: the default. */
+/* Returns an errno, or 0. The thread blocks all signals, which are for the interpreter. ``stack_bytes`` 0: the default.
+ */
 static inline int thread_start(pthread_t *thread, size_t stack_bytes, void *(*work)(void *), void *argument)
 {
     pthread_attr_t attributes;

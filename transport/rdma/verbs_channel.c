@@ -19,7 +19,12 @@ struct header { /* messages.py; little-endian */
     uint16_t inline_bytes, credits, slots, flags;
 };
 
-enum traffic { MESSAGES_SENT, MESSAGES_RECEIVED, BULK_SENT_BYTES, BULK_RECEIVED_BYTES };
+enum traffic {
+    MESSAGES_SENT,
+    MESSAGES_RECEIVED,
+    BULK_SENT_BYTES,
+    BULK_RECEIVED_BYTES
+};
 
 static void *at_address(uint64_t address)
 {
@@ -73,22 +78,35 @@ static void post_again(struct verbs_channel *verbs, uint64_t number)
 
 static bool may_post(const struct verbs_channel *verbs, unsigned credits_kept)
 {
-    return !verbs->error && verbs->state.credits > credits_kept && verbs->state.sends - verbs->state.completed < SEND_SLOTS;
+    return !verbs->error && verbs->state.credits > credits_kept &&
+           verbs->state.sends - verbs->state.completed < SEND_SLOTS;
 }
 
-/* One message with ``size`` bytes of the parts, which returns all that is owed. Returns the first part that may have more. */
+/* One message with ``size`` bytes of the parts, which returns all that is owed. Returns the first part that may have
+ * more. */
 static struct iovec *post(struct verbs_channel *verbs, struct iovec *parts, size_t size, bool is_bulk)
 {
     struct handover *state = &verbs->state;
     size_t bulk_bytes = is_bulk ? size : 0, offset = is_bulk ? take_slot(verbs) : 0;
-    struct header header = {htole32(bulk_bytes), htole16(size - bulk_bytes), htole16(state->credits_owed), htole16(verbs->slots_owed), 0};
+    struct header header = {htole32(bulk_bytes), htole16(size - bulk_bytes), htole16(state->credits_owed),
+                            htole16(verbs->slots_owed), 0};
     struct ibv_sge bulk = {state->bulk_address + offset, bulk_bytes, state->local_key};
     struct ibv_sge message = {
-        state->sends_address + state->sends % SEND_SLOTS * RDMA_MESSAGE_BYTES, sizeof header + size - bulk_bytes, state->local_key,
+        state->sends_address + state->sends % SEND_SLOTS * RDMA_MESSAGE_BYTES,
+        sizeof header + size - bulk_bytes,
+        state->local_key,
     };
-    struct ibv_send_wr send = {.wr_id = SEND_ID | state->sends, .sg_list = &message, .num_sge = 1, .opcode = IBV_WR_SEND}, *bad;
+    struct ibv_send_wr send = {.wr_id = SEND_ID | state->sends,
+                               .sg_list = &message,
+                               .num_sge = 1,
+                               .opcode = IBV_WR_SEND},
+                       *bad;
     struct ibv_send_wr write = {
-        .wr_id = send.wr_id, .next = &send, .sg_list = &bulk, .num_sge = 1, .opcode = IBV_WR_RDMA_WRITE,
+        .wr_id = send.wr_id,
+        .next = &send,
+        .sg_list = &bulk,
+        .num_sge = 1,
+        .opcode = IBV_WR_RDMA_WRITE,
         .wr.rdma = {state->landing_address + offset, state->landing_key},
     };
     char *to = at_address(is_bulk ? bulk.addr : message.addr + sizeof header);
@@ -110,7 +128,8 @@ static struct iovec *post(struct verbs_channel *verbs, struct iovec *parts, size
 
 static void give_back(struct verbs_channel *verbs)
 {
-    if ((verbs->state.credits_owed >= RDMA_CREDITS / 2 || verbs->slots_owed >= RDMA_BULK_SLOTS / 2) && may_post(verbs, 0))
+    if ((verbs->state.credits_owed >= RDMA_CREDITS / 2 || verbs->slots_owed >= RDMA_BULK_SLOTS / 2) &&
+        may_post(verbs, 0))
         post(verbs, NULL, 0, false);
 }
 
@@ -118,7 +137,8 @@ static void give_back(struct verbs_channel *verbs)
 
 static bool is_allowed(const struct verbs_channel *verbs, const struct header *header, size_t size)
 {
-    if (size != sizeof *header + header->inline_bytes || header->flags & ~END || verbs->state.credits + header->credits > RDMA_CREDITS ||
+    if (size != sizeof *header + header->inline_bytes || header->flags & ~END ||
+        verbs->state.credits + header->credits > RDMA_CREDITS ||
         verbs->arrival_count + verbs->state.credits_owed >= RDMA_CREDITS)
         return false;
     if (verbs->state.is_acceptor)
@@ -131,7 +151,8 @@ static bool keep_message(struct verbs_channel *verbs, uint64_t number, size_t si
 {
     struct header *raw = at_address(receive_buffer(verbs, number)->addr);
     struct header header = {
-        le32toh(raw->bulk_bytes), le16toh(raw->inline_bytes), le16toh(raw->credits), le16toh(raw->slots), le16toh(raw->flags),
+        le32toh(raw->bulk_bytes), le16toh(raw->inline_bytes), le16toh(raw->credits),
+        le16toh(raw->slots),      le16toh(raw->flags),
     };
 
     if (!is_allowed(verbs, &header, size)) {

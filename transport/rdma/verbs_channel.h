@@ -1,6 +1,7 @@
 /*
- * Continues the byte stream of link.py on a queue pair that Python has connected, with the same messages, credits and slots. So the
- * peer may be Python. Python neither posts nor polls any more, and destroys the pair after verbs_channel_end().
+ * Continues the byte stream of link.py on a queue pair that Python has connected, with the same messages, credits and
+ * slots. So the peer may be Python. Python neither posts nor polls any more, and destroys the pair after
+ * verbs_channel_end().
  *
  * It is for reads: only the acceptor sends bulk data. Each side copies the bytes once, to or from registered memory.
  */

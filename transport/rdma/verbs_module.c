@@ -1,5 +1,6 @@
 /*
- * What Python calls; native_channel.py describes it. The context of a channel's capsule is the function that destroys its pair.
+ * What Python calls; native_channel.py describes it. The context of a channel's capsule is the function that destroys
+ * its pair.
  */
 #include <Python.h>
 #include <fcntl.h>
@@ -20,19 +21,21 @@ static bool peek(const void *address, void *copy, ssize_t size)
     return is_copied;
 }
 
-/* pyverbs has no accessor for it, and the layout of its objects is private. That of the library's structures is public, so each word
- * of the object is tried: the right one leads to this number, and over three pointers to this descriptor. */
+/* pyverbs has no accessor for it, and the layout of its objects is private. That of the library's structures is public,
+ * so each word of the object is tried: the right one leads to this number, and over three pointers to this descriptor.
+ */
 static struct ibv_qp *find_pair(PyObject *object, uint32_t number, int events_fd)
 {
-    for (size_t at = sizeof *object; at + sizeof(void *) <= (size_t)Py_TYPE(object)->tp_basicsize; at += sizeof(void *)) {
+    for (size_t at = sizeof *object; at + sizeof(void *) <= (size_t)Py_TYPE(object)->tp_basicsize;
+         at += sizeof(void *)) {
         struct ibv_comp_channel events;
         struct ibv_qp *address, pair;
         struct ibv_cq queue;
 
         memcpy(&address, (char *)object + at, sizeof address);
-        if (peek(address, &pair, sizeof pair) && pair.qp_num == number && pair.qp_type == IBV_QPT_RC && pair.send_cq == pair.recv_cq &&
-            peek(pair.recv_cq, &queue, sizeof queue) && peek(queue.channel, &events, sizeof events) && events.fd == events_fd &&
-            events.context == pair.context)
+        if (peek(address, &pair, sizeof pair) && pair.qp_num == number && pair.qp_type == IBV_QPT_RC &&
+            pair.send_cq == pair.recv_cq && peek(pair.recv_cq, &queue, sizeof queue) &&
+            peek(queue.channel, &events, sizeof events) && events.fd == events_fd && events.context == pair.context)
             return address;
     }
     return NULL;
@@ -86,8 +89,10 @@ static PyObject *is_adopted(PyObject *Py_UNUSED(module), PyObject *capsule)
     return channel ? PyBool_FromLong(channel->socket_fd >= 0) : NULL;
 }
 
-static PyMethodDef methods[] = {{"channel", channel, METH_VARARGS, NULL}, {"is_adopted", is_adopted, METH_O, NULL}, {0}};
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_verbs_channel", .m_size = -1, .m_methods = methods};
+static PyMethodDef methods[] = {
+    {"channel", channel, METH_VARARGS, NULL}, {"is_adopted", is_adopted, METH_O, NULL}, {0}};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_verbs_channel", .m_size = -1,
+                                        .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__verbs_channel(void)
 {

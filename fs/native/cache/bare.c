@@ -50,7 +50,8 @@ bool attributes_here(const struct fuse_in_header *header, const void *body, size
         send_reply(header->unique, ENODATA, NULL, 0);
     } else {
         memcpy(&asked, body, sizeof asked);
-        send_reply(header->unique, 0, &none, asked.size ? 0 : sizeof none); /* 0: the caller asks for the length of the list */
+        send_reply(header->unique, 0, &none,
+                   asked.size ? 0 : sizeof none); /* 0: the caller asks for the length of the list */
     }
     answered++;
     return true;

@@ -1,6 +1,6 @@
 /*
- * Answers GETXATTR and LISTXATTR for inodes that have no extended attributes and no access control list. `ls -l` asks for two
- * attributes of every file. Python offers such inodes, and withdraws each before it can get an attribute
+ * Answers GETXATTR and LISTXATTR for inodes that have no extended attributes and no access control list. `ls -l` asks
+ * for two attributes of every file. Python offers such inodes, and withdraws each before it can get an attribute
  * (fs/meta/lease_table.py). Nothing is answered after the lease clock has run out.
  */
 #pragma once

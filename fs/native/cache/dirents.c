@@ -16,12 +16,19 @@ struct entries {
     uint64_t after;
 };
 
-/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it ended.
- * A page without a handle is dropped. Its buffers are released with the next listing, which has the interpreter's lock. */
-static struct page { uint64_t handle; struct entries entries, rest; bool eof; Py_buffer names, kinds; } pages[PAGES];
+/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it
+ * ended. A page without a handle is dropped. Its buffers are released with the next listing, which has the
+ * interpreter's lock. */
+static struct page {
+    uint64_t handle;
+    struct entries entries, rest;
+    bool eof;
+    Py_buffer names, kinds;
+} pages[PAGES];
 static char reply[128 * 1024];
 
-/* Drops the entries up to ``cookie``, and packs the next ones into ``reply``. Returns their size; -1: they are malformed. */
+/* Drops the entries up to ``cookie``, and packs the next ones into ``reply``. Returns their size; -1: they are
+ * malformed. */
 __attribute__((flatten)) static ssize_t pack(struct page *page, uint64_t cookie, size_t room)
 {
     struct entries rest = page->entries = cookie >= page->rest.after ? page->rest : page->entries;
@@ -94,8 +101,10 @@ static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
     for (struct page *other = pages; other < pages + PAGES; other++)
         if (!other->handle || (handle && other == &pages[handle % PAGES]))
             release(other);
-    page.rest = (struct entries){{.at = page.names.buf, .left = page.names.len}, page.kinds.buf, page.kinds.len, cookie};
-    if (unpack_array(&page.rest.names) != page.rest.count || page.rest.names.failed || (size = pack(&page, cookie, room)) < 0)
+    page.rest =
+        (struct entries){{.at = page.names.buf, .left = page.names.len}, page.kinds.buf, page.kinds.len, cookie};
+    if (unpack_array(&page.rest.names) != page.rest.count || page.rest.names.failed ||
+        (size = pack(&page, cookie, room)) < 0)
         return PyErr_Format(PyExc_ValueError, "not the names of a listing, with a kind for each");
     if (handle) {
         page.handle = handle, page.eof = eof, page.entries.after = cookie;

@@ -6,7 +6,21 @@
 #include "core/name_table.h"
 
 /* The fields of an Inode (mds/messages/records.py) that the kernel receives. */
-enum { INO, SIZE, USED, MODE, NLINK, UID, GID, RDEV, NUMBERS, ATIME = NUMBERS, MTIME, CTIME, FIELDS };
+enum {
+    INO,
+    SIZE,
+    USED,
+    MODE,
+    NLINK,
+    UID,
+    GID,
+    RDEV,
+    NUMBERS,
+    ATIME = NUMBERS,
+    MTIME,
+    CTIME,
+    FIELDS
+};
 static const char *const field_names[FIELDS] = {"ino", "size_bytes", "used_bytes", "mode",     "nlink",   "uid",
                                                 "gid", "rdev",       "atime_ns",   "mtime_ns", "ctime_ns"};
 static PyObject *fields[FIELDS]; /* interned; kept for ever */

@@ -1,8 +1,9 @@
 /*
  * The handles that were opened here, in memory that outlives the process: a successor has to know which files are open.
  *
- * The memory is an array of struct kept_open, which fs/handover/handles.py reads. A handle is made of the kernel's number of its
- * OPEN, and has one place in the array. It is written before the reply to OPEN, and cleared before the reply to RELEASE.
+ * The memory is an array of struct kept_open, which fs/handover/handles.py reads. A handle is made of the kernel's
+ * number of its OPEN, and has one place in the array. It is written before the reply to OPEN, and cleared before the
+ * reply to RELEASE.
  */
 #pragma once
 
@@ -20,7 +21,7 @@ struct kept_open {
 
 bool opens_are_kept(void);
 bool keep_open(uint64_t handle, uint64_t node); /* false: its slot is in use */
-bool drop_kept_open(uint64_t handle);           /* false: it is not recorded */
+bool drop_kept_open(uint64_t handle); /* false: it is not recorded */
 
 /* Call when the session ends. The lock is held. */
 void kept_opens_end(void);

@@ -98,8 +98,8 @@ static void drop(struct loaded *file)
     drop_if_empty(directory);
 }
 
-/* Drops the files that have inline bytes (if ``with_data``), and those that were last read before this time. That may free the
- * directory. */
+/* Drops the files that have inline bytes (if ``with_data``), and those that were last read before this time. That may
+ * free the directory. */
 static void drop_in(struct loaded_directory *directory, bool with_data, int64_t read_before_s)
 {
     for (struct loaded *file = directory ? TAILQ_FIRST(&directory->files) : NULL, *next; file; file = next) {
@@ -166,10 +166,12 @@ void loaded_put(const struct loaded *fields, const void *extents, const char *da
     struct loaded *file = loaded_find(fields->attr.ino);
     struct loaded_directory *directory;
 
-    if (!file && (loaded_find_name(fields->key.parent, fields->key.bytes, fields->key.length) || !(file = add(fields, extents))))
+    if (!file &&
+        (loaded_find_name(fields->key.parent, fields->key.bytes, fields->key.length) || !(file = add(fields, extents))))
         return;
     directory = loaded_use(file);
-    if (size && size == file->attr.size && fields->data_version == file->data_version && !file->data && (file->data = malloc(size))) {
+    if (size && size == file->attr.size && fields->data_version == file->data_version && !file->data &&
+        (file->data = malloc(size))) {
         memcpy(file->data, data, size);
         table.bytes += size;
         directory->data_bytes += size;
@@ -188,8 +190,9 @@ static PyObject *load(PyObject *Py_UNUSED(self), PyObject *args)
     struct loaded fields = {0};
     size_t count;
 
-    if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &parent, &name, &length, &inode, &data_version, &keep, &is_bare, &in_cache,
-                          &data, &size, &extents) || !attributes_parse(inode, &fields.attr))
+    if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &parent, &name, &length, &inode, &data_version, &keep, &is_bare,
+                          &in_cache, &data, &size, &extents) ||
+        !attributes_parse(inode, &fields.attr))
         return NULL;
     count = (size_t)PyBytes_GET_SIZE(extents) / sizeof(struct extent);
     if (length > NAME_BYTES_MAX || !extents_are_valid(PyBytes_AS_STRING(extents), (size_t)PyBytes_GET_SIZE(extents)))
@@ -268,7 +271,8 @@ static PyObject *loaded_name(PyObject *Py_UNUSED(self), PyObject *args)
         return NULL;
     if (!(file = loaded_find(node)))
         Py_RETURN_NONE;
-    return Py_BuildValue("Ky#I", (unsigned long long)file->key.parent, file->key.bytes, (Py_ssize_t)file->key.length, file->attr.nlink);
+    return Py_BuildValue("Ky#I", (unsigned long long)file->key.parent, file->key.bytes, (Py_ssize_t)file->key.length,
+                         file->attr.nlink);
 }
 
 PyMethodDef loaded_methods[] = {

@@ -1,9 +1,9 @@
 /*
- * Files that Python has loaded in bulk, and of which it keeps nothing (fs/vfs/directory_loader.py). A record has all that
- * LOOKUP, GETATTR, GETXATTR, OPEN and READ need, for a file that is leased with one of its names.
+ * Files that Python has loaded in bulk, and of which it keeps nothing (fs/vfs/directory_loader.py). A record has all
+ * that LOOKUP, GETATTR, GETXATTR, OPEN and READ need, for a file that is leased with one of its names.
  *
- * Python unloads a file whenever it has anything to do with its inode or that name, and then asks the leader as for any other
- * file. While a loaded file is open it also has an entry in opens.c, which counts the opens.
+ * Python unloads a file whenever it has anything to do with its inode or that name, and then asks the leader as for any
+ * other file. While a loaded file is open it also has an entry in opens.c, which counts the opens.
  */
 #pragma once
 
@@ -20,7 +20,7 @@ struct loaded {
     TAILQ_ENTRY(loaded) in_directory;
     struct fuse_attr attr;
     uint64_t data_version;
-    char *data;         /* all bytes of an inline file, until the kernel has them */
+    char *data; /* all bytes of an inline file, until the kernel has them */
     uint32_t opened_in; /* as in opens.c; so is ``keep`` */
     uint8_t extents_count;
     bool keep : 1, is_bare : 1, in_cache : 1, is_prefetched : 1;

@@ -1,4 +1,5 @@
-/* Loads files straight from the leader's replies to READDIR and FETCH_FILES (mds/messages). Python decodes what is unusual. */
+/* Loads files straight from the leader's replies to READDIR and FETCH_FILES (mds/messages). Python decodes what is
+ * unusual. */
 #include "cache/loaded.h"
 
 #include "cache/entries.h"
@@ -7,8 +8,34 @@
 #define EXTENTS_MAX 4
 
 /* Places of fields in their messages. A stored inode may end before IN_CACHE, and a Fetched before its permits. */
-enum { INO, MODE, NLINK, UID, GID, RDEV, SIZE, USED, ATIME, MTIME, CTIME, DATA_VERSION = 13, XATTR_BYTES = 20, ACL, IN_CACHE = 30 };
-enum { OFFSET, LENGTH, CHUNK, CHUNK_OFFSET, CHUNK_BYTES, HASH, EXTENT_FIELDS = 8, FETCHED_FIELDS = 4, NAME_FIELDS = 3 };
+enum {
+    INO,
+    MODE,
+    NLINK,
+    UID,
+    GID,
+    RDEV,
+    SIZE,
+    USED,
+    ATIME,
+    MTIME,
+    CTIME,
+    DATA_VERSION = 13,
+    XATTR_BYTES = 20,
+    ACL,
+    IN_CACHE = 30
+};
+enum {
+    OFFSET,
+    LENGTH,
+    CHUNK,
+    CHUNK_OFFSET,
+    CHUNK_BYTES,
+    HASH,
+    EXTENT_FIELDS = 8,
+    FETCHED_FIELDS = 4,
+    NAME_FIELDS = 3
+};
 
 /* Returns how many fields the message has beyond these. */
 static size_t begin(struct unpacker *from, size_t fields)
@@ -54,10 +81,21 @@ static void parse_inode(struct unpacker *from, struct loaded *file)
     unpack_skip(from, further > between ? further - between - 1 : 0);
     file->data_version = of[DATA_VERSION];
     file->attr = (struct fuse_attr){
-        .ino = of[INO], .mode = of[MODE], .nlink = of[NLINK], .uid = of[UID], .gid = of[GID], .rdev = of[RDEV],
-        .size = of[SIZE], .blocks = (of[USED] + SECTOR_BYTES - 1) / SECTOR_BYTES, .blksize = BLOCK_SIZE_BYTES,
-        .atime = of[ATIME] / NS, .mtime = of[MTIME] / NS, .ctime = of[CTIME] / NS,
-        .atimensec = of[ATIME] % NS, .mtimensec = of[MTIME] % NS, .ctimensec = of[CTIME] % NS,
+        .ino = of[INO],
+        .mode = of[MODE],
+        .nlink = of[NLINK],
+        .uid = of[UID],
+        .gid = of[GID],
+        .rdev = of[RDEV],
+        .size = of[SIZE],
+        .blocks = (of[USED] + SECTOR_BYTES - 1) / SECTOR_BYTES,
+        .blksize = BLOCK_SIZE_BYTES,
+        .atime = of[ATIME] / NS,
+        .mtime = of[MTIME] / NS,
+        .ctime = of[CTIME] / NS,
+        .atimensec = of[ATIME] % NS,
+        .mtimensec = of[MTIME] % NS,
+        .ctimensec = of[CTIME] % NS,
     };
 }
 
@@ -69,8 +107,10 @@ static uint64_t parse_extent(struct unpacker *from, struct extent *extent, uint6
 
     for (int i = 0; i < HASH; i++)
         of[i] = unpack_uint(from);
-    *extent = (struct extent){start, start + of[LENGTH],
-                              {.chunk = of[CHUNK], .chunk_bytes = of[CHUNK_BYTES], .offset = of[CHUNK_OFFSET], .length = of[LENGTH]}};
+    *extent = (struct extent){
+        start,
+        start + of[LENGTH],
+        {.chunk = of[CHUNK], .chunk_bytes = of[CHUNK_BYTES], .offset = of[CHUNK_OFFSET], .length = of[LENGTH]}};
     copy_bytes(from, extent->range.hash, CHUNK_HASH_BYTES);
     copy_bytes(from, NULL, 0);
     copy_bytes(from, NULL, 0);
@@ -97,8 +137,8 @@ static bool load_one(struct unpacker from, struct loaded *file, uint64_t ino, co
         return false;
     for (size_t i = 0; i < permits; i++)
         extents[i].range.permit_bytes = copy_bytes(&from, extents[i].range.permit, sizeof extents->range.permit);
-    if (from.failed || !ino || file->attr.ino != ino || !file->attr.nlink || file->attr.size != (count ? end : data_bytes) ||
-        !extents_are_valid(extents, count * sizeof *extents))
+    if (from.failed || !ino || file->attr.ino != ino || !file->attr.nlink ||
+        file->attr.size != (count ? end : data_bytes) || !extents_are_valid(extents, count * sizeof *extents))
         return false;
     file->extents_count = (uint8_t)count;
     loaded_put(file, extents, data, data_bytes);
@@ -145,8 +185,9 @@ static PyObject *load_fetched(PyObject *Py_UNUSED(self), PyObject *args)
     size_t count, used_bytes = 0, at = 0;
     Py_buffer payload __attribute__((cleanup(PyBuffer_Release))) = {0};
 
-    if (!PyArg_ParseTuple(args, "Ky#O!O!y#y*", &parent, &names.at, &names.left, &PyTuple_Type, &inos, &PySet_Type, &left_out,
-                          &items.at, &items.left, &payload) || !(unusual = PyList_New(0)))
+    if (!PyArg_ParseTuple(args, "Ky#O!O!y#y*", &parent, &names.at, &names.left, &PyTuple_Type, &inos, &PySet_Type,
+                          &left_out, &items.at, &items.left, &payload) ||
+        !(unusual = PyList_New(0)))
         return NULL;
     unpack_array(&names);
     count = unpack_array(&items);
@@ -165,8 +206,9 @@ static PyObject *load_fetched(PyObject *Py_UNUSED(self), PyObject *args)
         if ((data_bytes = unpack_uint(&head)) > payload.len - used_bytes || names.failed || items.failed || head.failed)
             break;
         if (PySet_Contains(left_out, PyTuple_GET_ITEM(inos, at)) || !load_one(item, &file, ino, data, data_bytes))
-            append(&unusual, Py_BuildValue("Ky#y#y#", (unsigned long long)file.key.parent, file.key.bytes, file.key.length,
-                                           item.at, item.left - items.left, data, (Py_ssize_t)data_bytes));
+            append(&unusual,
+                   Py_BuildValue("Ky#y#y#", (unsigned long long)file.key.parent, file.key.bytes, file.key.length,
+                                 item.at, item.left - items.left, data, (Py_ssize_t)data_bytes));
         used_bytes += data_bytes;
     }
     if (!unusual || (at == count && !items.failed))

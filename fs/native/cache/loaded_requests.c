@@ -10,8 +10,8 @@
 #define AHEAD_FILE_BYTES_MAX (1u << 20)
 #define NS 1000000000
 
-/* Inodes whose attributes the kernel may have cached from here, also unloaded ones: Python does not know them, and has to
- * invalidate them if the leases end early. The older set is dropped once all its replies have expired. */
+/* Inodes whose attributes the kernel may have cached from here, also unloaded ones: Python does not know them, and has
+ * to invalidate them if the leases end early. The older set is dropped once all its replies have expired. */
 static struct shown {
     struct node_table nodes;
     double until_s;
@@ -175,8 +175,8 @@ static PyObject *opened_file(PyObject *Py_UNUSED(self), PyObject *args)
         return NULL;
     if (!(file = loaded_find(node)) || !file->keep)
         Py_RETURN_NONE;
-    return Py_BuildValue("KLIii", (unsigned long long)file->data_version, (long long)file->attr.atime, file->attr.atimensec,
-                         file->extents_count, file->in_cache);
+    return Py_BuildValue("KLIii", (unsigned long long)file->data_version, (long long)file->attr.atime,
+                         file->attr.atimensec, file->extents_count, file->in_cache);
 }
 
 static PyObject *set_loaded_atime(PyObject *Py_UNUSED(self), PyObject *args)
@@ -199,10 +199,7 @@ static PyObject *loaded_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(ar
 }
 
 PyMethodDef loaded_requests_methods[] = {
-    {"unload_all", unload_all, METH_NOARGS, NULL},
-    {"prefetch_loaded", prefetch_loaded, METH_VARARGS, NULL},
-    {"opened_file", opened_file, METH_VARARGS, NULL},
-    {"set_loaded_atime", set_loaded_atime, METH_VARARGS, NULL},
-    {"loaded_counts", loaded_counts, METH_NOARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {"unload_all", unload_all, METH_NOARGS, NULL},       {"prefetch_loaded", prefetch_loaded, METH_VARARGS, NULL},
+    {"opened_file", opened_file, METH_VARARGS, NULL},    {"set_loaded_atime", set_loaded_atime, METH_VARARGS, NULL},
+    {"loaded_counts", loaded_counts, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL},
 };

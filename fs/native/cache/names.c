@@ -14,7 +14,7 @@
 struct offered_name {
     struct named key;
     uint64_t node; /* the inode of the name; 0: the name does not exist */
-    bool used;     /* since make_room() last visited it */
+    bool used; /* since make_room() last visited it */
     struct offered_name *next, *previous; /* in the same directory, in no order */
     char bytes[];
 };

@@ -1,12 +1,13 @@
 /*
  * Answers LOOKUP of names, and GETATTR of inodes, that Python has offered.
  *
- * A kernel that keeps no names (before Linux 6.16) asks for each name of a path at each use, so what Python has answered once
- * is offered, and answered here from then on. Any other kernel keeps the answer: for it only names are offered that it has not
- * asked for yet, and each is removed once it was looked up. The attributes stay: the kernel asks for them again after a read.
+ * A kernel that keeps no names (before Linux 6.16) asks for each name of a path at each use, so what Python has
+ * answered once is offered, and answered here from then on. Any other kernel keeps the answer: for it only names are
+ * offered that it has not asked for yet, and each is removed once it was looked up. The attributes stay: the kernel
+ * asks for them again after a read.
  *
- * A name and the attributes of the inode that it leads to (node_attributes.h) are offered and withdrawn separately. A name
- * without attributes is Python's to answer.
+ * A name and the attributes of the inode that it leads to (node_attributes.h) are offered and withdrawn separately. A
+ * name without attributes is Python's to answer.
  */
 #pragma once
 

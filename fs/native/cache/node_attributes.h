@@ -6,7 +6,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#define NODE_ATTRIBUTES_MAX 262144 /* inodes; further ones are not added. As many as Python caches (fs/meta/lease_table.py) */
+#define NODE_ATTRIBUTES_MAX \
+    262144 /* inodes; further ones are not added. As many as Python caches (fs/meta/lease_table.py) */
 
 /* Replaces earlier attributes. False: the table is full or there is no memory; the inode then has none here. */
 bool node_attributes_offer(uint64_t node, const struct fuse_attr *attr);

@@ -12,7 +12,8 @@
 #include "core/reply.h"
 #include "core/requests.h"
 
-#define OPENED_HERE ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
+#define OPENED_HERE \
+    ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
 
 #define OPEN_TABLE_MAX 262144 /* inodes; further ones are not added */
 #define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(); further ones are dropped */
@@ -31,9 +32,9 @@ struct open_entry {
 static struct node_table table = {.entry_size = sizeof(struct open_entry), .count_max = OPEN_TABLE_MAX};
 
 static struct {
-    uint64_t opened;         /* opens so far; the next handle is derived from it */
-    uint64_t held;           /* Invariant: the sum of the opens in the table */
-    bool refused;            /* no process may open anything */
+    uint64_t opened; /* opens so far; the next handle is derived from it */
+    uint64_t held; /* Invariant: the sum of the opens in the table */
+    bool refused; /* no process may open anything */
     uint64_t just_opened[JUST_OPENED_MAX]; /* inodes, each once */
     size_t just_opened_count;
     uint32_t round; /* incremented by each call of just_opened() */
@@ -71,12 +72,14 @@ static bool open_entry(struct open_entry *entry, const struct fuse_in_header *he
             return false;
     }
     opened.open_flags = entry->keep ? FOPEN_KEEP_CACHE : 0;
-    if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* otherwise the caller no longer waits for the reply */
+    if (!send_reply(header->unique, 0, &opened,
+                    sizeof opened)) { /* otherwise the caller no longer waits for the reply */
         entry->opens++;
         opens.held++;
         entry->keep = true; /* from now on the kernel's pages have only these contents */
         opens.opened++;
-        if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round && opens.just_opened_count < JUST_OPENED_MAX) {
+        if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round &&
+            opens.just_opened_count < JUST_OPENED_MAX) {
             entry->opened_in = opens.round;
             opens.just_opened[opens.just_opened_count++] = entry->node;
         }
@@ -308,12 +311,8 @@ static PyObject *refuse_opens(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(arg
 }
 
 PyMethodDef opens_methods[] = {
-    {"offer", offer_open, METH_VARARGS, NULL},
-    {"withdraw", withdraw, METH_VARARGS, NULL},
-    {"withdraw_all", withdraw_all, METH_NOARGS, NULL},
-    {"just_opened", just_opened, METH_NOARGS, NULL},
-    {"any_open", any_open, METH_NOARGS, NULL},
-    {"opened", opened, METH_NOARGS, NULL},
-    {"refuse_opens", refuse_opens, METH_NOARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {"offer", offer_open, METH_VARARGS, NULL},         {"withdraw", withdraw, METH_VARARGS, NULL},
+    {"withdraw_all", withdraw_all, METH_NOARGS, NULL}, {"just_opened", just_opened, METH_NOARGS, NULL},
+    {"any_open", any_open, METH_NOARGS, NULL},         {"opened", opened, METH_NOARGS, NULL},
+    {"refuse_opens", refuse_opens, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL},
 };

@@ -1,4 +1,5 @@
-/* The kernel's references to loaded files, where it reports no opens (fs/fuse/kernel_inodes.py). They outlast the unloading. */
+/* The kernel's references to loaded files, where it reports no opens (fs/fuse/kernel_inodes.py). They outlast the
+ * unloading. */
 #include "cache/loaded.h"
 
 #include "core/node_table.h"
@@ -16,7 +17,8 @@ bool references_add(const struct loaded *file)
     struct references *one = node_table_put(&table, attr->ino);
 
     if (one)
-        *one = (struct references){attr->ino, one->count + 1, attr->size, attr->mtime, file->data_version, attr->mtimensec};
+        *one = (struct references){attr->ino,   one->count + 1,     attr->size,
+                                   attr->mtime, file->data_version, attr->mtimensec};
     return one != NULL;
 }
 
@@ -50,7 +52,8 @@ static PyObject *take_references(PyObject *Py_UNUSED(self), PyObject *args)
         return NULL;
     first = node ? node_table_find(&table, node) : node_table_next(&table, NULL);
     for (struct references *one = first; list && one; one = node ? NULL : node_table_next(&table, one)) {
-        PyObject *fields = Py_BuildValue("KKKLIK", one->node, one->count, one->size, one->mtime, one->mtimensec, one->data_version);
+        PyObject *fields =
+            Py_BuildValue("KKKLIK", one->node, one->count, one->size, one->mtime, one->mtimensec, one->data_version);
 
         if (!fields || PyList_Append(list, fields))
             Py_CLEAR(list);
@@ -64,7 +67,9 @@ static PyObject *take_references(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 PyMethodDef references_methods[] = {
-    {"drop_references", drop_references, METH_VARARGS, "drop_references(node, count) -> int\n\nReturns how many were not counted here."},
-    {"take_references", take_references, METH_VARARGS, "take_references(node) -> list[References]\n\nOf this file; 0: of all."},
+    {"drop_references", drop_references, METH_VARARGS,
+     "drop_references(node, count) -> int\n\nReturns how many were not counted here."},
+    {"take_references", take_references, METH_VARARGS,
+     "take_references(node) -> list[References]\n\nOf this file; 0: of all."},
     {NULL, NULL, 0, NULL},
 };

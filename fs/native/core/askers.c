@@ -5,8 +5,8 @@
 
 struct asker {
     uint64_t thread; /* the thread id in the kernel's requests */
-    uint64_t asked;  /* the counter at its last request; 0: none yet */
-    uint64_t node;   /* of the entry that answered that request; 0: none did */
+    uint64_t asked; /* the counter at its last request; 0: none yet */
+    uint64_t node; /* of the entry that answered that request; 0: none did */
     double sent_s;
 };
 
@@ -74,7 +74,11 @@ static PyObject *entries_sent(PyObject *Py_UNUSED(self), PyObject *args)
 
     for (struct asker *asker = NULL; found && (asker = node_table_next(&askers, asker));)
         if (asker->node && now_s - asker->sent_s < within_s) {
-            struct { uint64_t thread; double age_s; uint64_t node; } one = {(uint32_t)asker->thread, now_s - asker->sent_s, asker->node};
+            struct {
+                uint64_t thread;
+                double age_s;
+                uint64_t node;
+            } one = {(uint32_t)asker->thread, now_s - asker->sent_s, asker->node};
 
             PyBytes_ConcatAndDel(&found, PyBytes_FromStringAndSize((const char *)&one, sizeof one));
         }

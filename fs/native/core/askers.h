@@ -1,6 +1,7 @@
 /*
- * Records when threads of programs last sent a request. A thread that sends another request has received, and the kernel has
- * processed, the reply to its previous one. Python uses that in fs/meta/listings_in_flight.py and fs/fuse/entries_in_flight.py.
+ * Records when threads of programs last sent a request. A thread that sends another request has received, and the
+ * kernel has processed, the reply to its previous one. Python uses that in fs/meta/listings_in_flight.py and
+ * fs/fuse/entries_in_flight.py.
  */
 #pragma once
 

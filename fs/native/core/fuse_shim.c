@@ -9,9 +9,9 @@
  *
  * It uses only what is the same in all releases of libfuse from 3.10 on, so that one source serves all distributions.
  *
- * As in pyfuse3, a process has one session and one thread of Python that serves it. The tables have a lock (receivers.h). A
- * request's buffer is valid until fuse_session_process_buf() returns, so whatever outlives that is copied. Every length
- * that the kernel sends is checked against the number of bytes received.
+ * As in pyfuse3, a process has one session and one thread of Python that serves it. The tables have a lock
+ * (receivers.h). A request's buffer is valid until fuse_session_process_buf() returns, so whatever outlives that is
+ * copied. Every length that the kernel sends is checked against the number of bytes received.
  *
  * Messages: linux/fuse.h. Interposition: dlsym(3), RTLD_NEXT.
  */
@@ -49,15 +49,15 @@
 
 #define NEXT_REQUEST_S 100e-6 /* a program that walks a tree without a pause sends its next request sooner */
 
-#define BEFORE_DATA 4096                /* room for the headers of a WRITE, as libfuse has it */
-#define WRITE_MAX_LEAST (128 * 1024)    /* with less, another request could be longer than a WRITE */
+#define BEFORE_DATA 4096 /* room for the headers of a WRITE, as libfuse has it */
+#define WRITE_MAX_LEAST (128 * 1024) /* with less, another request could be longer than a WRITE */
 
 typedef int (*receive_function)(struct fuse_session *, struct fuse_buf *);
 
 static struct {
     process_function process; /* libfuse's own */
     receive_function receive;
-    PyObject *take;           /* owned; NULL: no request goes to Python as raw bytes */
+    PyObject *take; /* owned; NULL: no request goes to Python as raw bytes */
     bool taken[OPCODES];
     int fd; /* the session's descriptor, owned by libfuse; -1 before INIT and after detach() */
     struct handshake terms;
@@ -89,8 +89,9 @@ static bool is_taken(const struct fuse_in_header *header)
 
 static PyObject *fields_of(const struct fuse_in_header *header, const void *body, size_t size)
 {
-    return Py_BuildValue("IKKIIIy#", header->opcode, (unsigned long long)header->unique, (unsigned long long)header->nodeid,
-                         header->uid, header->gid, header->pid, (const char *)body, (Py_ssize_t)size);
+    return Py_BuildValue("IKKIIIy#", header->opcode, (unsigned long long)header->unique,
+                         (unsigned long long)header->nodeid, header->uid, header->gid, header->pid, (const char *)body,
+                         (Py_ssize_t)size);
 }
 
 /* Offers the request to Python. True: reply() will answer it, or it was answered here. The lock is held. */
@@ -113,8 +114,9 @@ static bool answer_or_hand_over(const struct fuse_buf *buffer, const struct fuse
     bool is_answered;
 
     tables_lock();
-    is_answered = shim.fd >= 0 && !serve_has_declined(buffer->mem) &&
-                  (answer_concurrently(buffer->mem, buffer->size) || answer_for_new_files(buffer->mem, buffer->size, false));
+    is_answered =
+        shim.fd >= 0 && !serve_has_declined(buffer->mem) &&
+        (answer_concurrently(buffer->mem, buffer->size) || answer_for_new_files(buffer->mem, buffer->size, false));
     if (!is_answered)
         hand_over_concerned(header, (const char *)buffer->mem + sizeof *header, buffer->size - sizeof *header);
     tables_unlock();
@@ -346,27 +348,16 @@ static PyMethodDef methods[] = {
     {NULL, NULL, 0, NULL},
 };
 
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_fuse_shim", .m_size = -1, .m_methods = methods};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_fuse_shim", .m_size = -1,
+                                        .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
-        askers_methods,
-        bare_methods,
-        dirents_methods,
-        entries_methods,
-        kept_opens_methods,
-        lease_clock_methods,
-        loaded_methods,
-        loaded_replies_methods,
-        loaded_requests_methods,
-        made_handover_methods,
-        makes_methods,
-        names_methods,
-        opens_methods,
-        reads_methods,
-        references_methods,
-        trace_methods,
+        askers_methods,          bare_methods,          dirents_methods,    entries_methods,
+        kept_opens_methods,      lease_clock_methods,   loaded_methods,     loaded_replies_methods,
+        loaded_requests_methods, made_handover_methods, makes_methods,      names_methods,
+        opens_methods,           reads_methods,         references_methods, trace_methods,
     };
     PyObject *module;
 

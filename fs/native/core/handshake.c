@@ -11,9 +11,9 @@
 #define IO_BYTES_MAX (1U << 20) /* FUSE_IO_BYTES_MAX of base/limits.py */
 
 /* The upper half of the flags has no name in the headers of older distributions. */
-#define FLAGS2_ASKED 16        /* offset in struct fuse_init_in */
-#define FLAGS2_ANSWERED 32     /* in struct fuse_init_out */
-#define UPPER_HALF (1U << 30)  /* FUSE_INIT_EXT: the upper half is present */
+#define FLAGS2_ASKED 16 /* offset in struct fuse_init_in */
+#define FLAGS2_ANSWERED 32 /* in struct fuse_init_out */
+#define UPPER_HALF (1U << 30) /* FUSE_INIT_EXT: the upper half is present */
 
 /* The flags of an INIT, of which ``size`` bytes are there. */
 static uint64_t flags_asked(const char *body, size_t size)

@@ -14,10 +14,10 @@
 typedef void (*process_function)(struct fuse_session *, const struct fuse_buf *);
 
 struct handshake {
-    uint64_t wanted;     /* flags to be added to the reply */
+    uint64_t wanted; /* flags to be added to the reply */
     uint16_t background; /* max_background of the reply; 0: unchanged */
-    uint64_t granted;    /* result: the wanted flags that the kernel supports */
-    uint32_t write_max;  /* result: bytes of the longest WRITE; 0: not in the reply */
+    uint64_t granted; /* result: the wanted flags that the kernel supports */
+    uint32_t write_max; /* result: bytes of the longest WRITE; 0: not in the reply */
 };
 
 /* Calls libfuse's ``process`` for the INIT in ``buffer``, and answers the kernel. Afterwards the session's

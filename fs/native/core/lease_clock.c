@@ -6,7 +6,7 @@
 #include "core/askers.h"
 
 static struct {
-    double until_s;         /* CLOCK_BOOTTIME */
+    double until_s; /* CLOCK_BOOTTIME */
     double entry_s, attr_s; /* the longest time for which the kernel may cache a reply */
 } leases;
 

@@ -17,7 +17,8 @@ double lease_left_s(void);
 /* False: the kernel must not cache names. */
 bool kernel_keeps_names(void);
 
-/* How long the kernel may cache the name and the attributes of a reply, given the remaining lease time. An entry is recorded (askers.h). */
+/* How long the kernel may cache the name and the attributes of a reply, given the remaining lease time. An entry is
+ * recorded (askers.h). */
 void set_entry_validity(const struct fuse_in_header *header, struct fuse_entry_out *answer, double left_s);
 void set_attr_validity(struct fuse_attr_out *answer, double left_s);
 

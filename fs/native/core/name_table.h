@@ -16,7 +16,7 @@ struct named {
 
 struct name_table {
     struct named **slots; /* NULL: none yet */
-    size_t mask;          /* number of slots minus one; that number is a power of two, at least twice the count */
+    size_t mask; /* number of slots minus one; that number is a power of two, at least twice the count */
     size_t count;
 };
 

@@ -9,9 +9,9 @@
 
 struct node_table {
     size_t entry_size; /* at least 8: an entry's first field is its number; 0: a free slot */
-    size_t count_max;  /* beyond this, insertions fail */
-    char *slots;       /* NULL: none yet */
-    size_t mask;       /* number of slots minus one; that number is a power of two, at least twice the count */
+    size_t count_max; /* beyond this, insertions fail */
+    char *slots; /* NULL: none yet */
+    size_t mask; /* number of slots minus one; that number is a power of two, at least twice the count */
     size_t count;
 };
 

@@ -14,7 +14,8 @@
 #include "core/serve.h"
 #include "transport/native/threads.h"
 
-/* A concurrent request adds one to the score, and any other takes PENALTY. So the threads receive from two in three on. */
+/* A concurrent request adds one to the score, and any other takes PENALTY. So the threads receive from two in three on.
+ */
 #define SCORE_TO_BEGIN 64
 #define SCORE_MAX 256
 #define PENALTY 2
@@ -162,7 +163,8 @@ static void start_threads(void)
         one->events = epoll_create1(EPOLL_CLOEXEC);
         one->message = serve_new_buffer(receivers.size);
         if (!one->message ||
-            epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.fd, &(struct epoll_event){.events = EPOLLIN | EPOLLEXCLUSIVE}) ||
+            epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.fd,
+                      &(struct epoll_event){.events = EPOLLIN | EPOLLEXCLUSIVE}) ||
             epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.end, &(struct epoll_event){.events = EPOLLIN}) ||
             thread_start(&one->thread, 0, work, one))
             free_receiver(one);

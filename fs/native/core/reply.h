@@ -26,7 +26,7 @@ struct deferred_reply {
     char body[32768];
 };
 
-/* From now on send_reply() of this thread keeps a reply that fits, and returns 0. The kernel waits for every request that was
- * read, unless the connection has ended. */
+/* From now on send_reply() of this thread keeps a reply that fits, and returns 0. The kernel waits for every request
+ * that was read, unless the connection has ended. */
 void reply_defer_to(struct deferred_reply *reply);
 void reply_send_deferred(void);

@@ -15,7 +15,11 @@
 #include "core/reply.h"
 #include "core/trace.h"
 
-enum { TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53 }; /* missing in older headers */
+enum {
+    TMPFILE = 51,
+    STATX = 52,
+    COPY_FILE_RANGE_64 = 53
+}; /* missing in older headers */
 
 /* As in fs/base/fetch_ioctl.py, without the length. */
 #define FETCH_IOCTL 0x4000D501u
@@ -36,7 +40,8 @@ static bool deny_ioctl(const struct fuse_in_header *header, const void *body, si
 }
 
 /* Only a mount without open requests counts the kernel's references. There is no reply. */
-static bool ignore_forget(const struct fuse_in_header *Py_UNUSED(header), const void *Py_UNUSED(body), size_t Py_UNUSED(size))
+static bool ignore_forget(const struct fuse_in_header *Py_UNUSED(header), const void *Py_UNUSED(body),
+                          size_t Py_UNUSED(size))
 {
     return !opens_are_refused();
 }
@@ -46,51 +51,51 @@ static bool ignore_forget(const struct fuse_in_header *Py_UNUSED(header), const 
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
-    [FUSE_LOOKUP]          = {{lookup_loaded, lookup_here}, deny_here, .concerns = ITS_NAME, WAITED_FOR},
-    [FUSE_FORGET]          = {{0}, ignore_forget,        .concerns = NO_FILE},
-    [FUSE_GETATTR]         = {{stat_loaded, stat_here}, describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_SETATTR]         = {{0}, set_made,             .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
-    [FUSE_READLINK]        = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_SYMLINK]         = {{0},                       .concerns = ITS_NEW_NAME, CHANGES},
-    [FUSE_MKNOD]           = {{0},                       .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mknod_in), CHANGES},
-    [FUSE_MKDIR]           = {{0},                       .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mkdir_in), CHANGES},
-    [FUSE_UNLINK]          = {{0},                       .concerns = ITS_NAME, CHANGES, WAITED_FOR},
-    [FUSE_RMDIR]           = {{0},                       .concerns = EVERY_FILE, CHANGES},
-    [FUSE_RENAME]          = {{0},                       .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES},
-    [FUSE_LINK]            = {{0},                       .concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES},
-    [FUSE_OPEN]            = {{open_here},               .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READ]            = {{read_loaded, read_here, read_from_chunks}, .concerns = ITS_FILE},
-    [FUSE_WRITE]           = {{0}, write_made,           .concerns = ITS_FILE, CHANGES},
-    [FUSE_STATFS]          = {{0},                       .concerns = ITS_FILE},
-    [FUSE_RELEASE]         = {{close_here}, close_made,  .concerns = ITS_FILE},
-    [FUSE_FSYNC]           = {{0},                       .concerns = ITS_FILE},
-    [FUSE_SETXATTR]        = {{0},                       .concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_GETXATTR]        = {{attributes_here}, deny_attribute_of_made, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_LISTXATTR]       = {{attributes_here},         .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_REMOVEXATTR]     = {{0},                       .concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_FLUSH]           = {{close_here}, close_made,  .concerns = ITS_FILE},
-    [FUSE_INIT]            = {{0},                       .concerns = ITS_FILE},
-    [FUSE_OPENDIR]         = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READDIR]         = {{list_here},               .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_RELEASEDIR]      = {{list_here},               .concerns = ITS_FILE},
-    [FUSE_FSYNCDIR]        = {{0},                       .concerns = ITS_DIRECTORY},
-    [FUSE_GETLK]           = {{0},                       .concerns = ITS_FILE},
-    [FUSE_SETLK]           = {{0},                       .concerns = ITS_FILE},
-    [FUSE_SETLKW]          = {{0},                       .concerns = ITS_FILE},
-    [FUSE_ACCESS]          = {{0},                       .concerns = ITS_FILE},
-    [FUSE_CREATE]          = {{0}, make_here,            .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
-    [FUSE_INTERRUPT]       = {{0},                       .concerns = NO_FILE},
-    [FUSE_IOCTL]           = {{deny_ioctl},              .concerns = ITS_FILE},
-    [FUSE_POLL]            = {{0},                       .concerns = ITS_FILE},
-    [FUSE_BATCH_FORGET]    = {{0}, ignore_forget,        .concerns = NO_FILE},
-    [FUSE_FALLOCATE]       = {{0},                       .concerns = ITS_FILE, CHANGES},
-    [FUSE_READDIRPLUS]     = {{list_here},               .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_RENAME2]         = {{0},                       .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES},
-    [FUSE_LSEEK]           = {{0},                       .concerns = ITS_FILE},
-    [FUSE_COPY_FILE_RANGE] = {{0},                       .concerns = EVERY_FILE, CHANGES},
-    [TMPFILE]              = {{0},                       .concerns = ITS_FILE, CHANGES},
-    [STATX]                = {{0},                       .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [COPY_FILE_RANGE_64]   = {{0},                       .concerns = EVERY_FILE, CHANGES},
+    [FUSE_LOOKUP] = {{lookup_loaded, lookup_here}, deny_here, .concerns = ITS_NAME, WAITED_FOR},
+    [FUSE_FORGET] = {{0}, ignore_forget, .concerns = NO_FILE},
+    [FUSE_GETATTR] = {{stat_loaded, stat_here}, describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_SETATTR] = {{0}, set_made, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
+    [FUSE_READLINK] = {{0}, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_SYMLINK] = {{0}, .concerns = ITS_NEW_NAME, CHANGES},
+    [FUSE_MKNOD] = {{0}, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mknod_in), CHANGES},
+    [FUSE_MKDIR] = {{0}, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mkdir_in), CHANGES},
+    [FUSE_UNLINK] = {{0}, .concerns = ITS_NAME, CHANGES, WAITED_FOR},
+    [FUSE_RMDIR] = {{0}, .concerns = EVERY_FILE, CHANGES},
+    [FUSE_RENAME] = {{0}, .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES},
+    [FUSE_LINK] = {{0}, .concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES},
+    [FUSE_OPEN] = {{open_here}, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_READ] = {{read_loaded, read_here, read_from_chunks}, .concerns = ITS_FILE},
+    [FUSE_WRITE] = {{0}, write_made, .concerns = ITS_FILE, CHANGES},
+    [FUSE_STATFS] = {{0}, .concerns = ITS_FILE},
+    [FUSE_RELEASE] = {{close_here}, close_made, .concerns = ITS_FILE},
+    [FUSE_FSYNC] = {{0}, .concerns = ITS_FILE},
+    [FUSE_SETXATTR] = {{0}, .concerns = ITS_RIGHTS, CHANGES},
+    [FUSE_GETXATTR] = {{attributes_here}, deny_attribute_of_made, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_LISTXATTR] = {{attributes_here}, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_REMOVEXATTR] = {{0}, .concerns = ITS_RIGHTS, CHANGES},
+    [FUSE_FLUSH] = {{close_here}, close_made, .concerns = ITS_FILE},
+    [FUSE_INIT] = {{0}, .concerns = ITS_FILE},
+    [FUSE_OPENDIR] = {{0}, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_READDIR] = {{list_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_RELEASEDIR] = {{list_here}, .concerns = ITS_FILE},
+    [FUSE_FSYNCDIR] = {{0}, .concerns = ITS_DIRECTORY},
+    [FUSE_GETLK] = {{0}, .concerns = ITS_FILE},
+    [FUSE_SETLK] = {{0}, .concerns = ITS_FILE},
+    [FUSE_SETLKW] = {{0}, .concerns = ITS_FILE},
+    [FUSE_ACCESS] = {{0}, .concerns = ITS_FILE},
+    [FUSE_CREATE] = {{0}, make_here, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
+    [FUSE_INTERRUPT] = {{0}, .concerns = NO_FILE},
+    [FUSE_IOCTL] = {{deny_ioctl}, .concerns = ITS_FILE},
+    [FUSE_POLL] = {{0}, .concerns = ITS_FILE},
+    [FUSE_BATCH_FORGET] = {{0}, ignore_forget, .concerns = NO_FILE},
+    [FUSE_FALLOCATE] = {{0}, .concerns = ITS_FILE, CHANGES},
+    [FUSE_READDIRPLUS] = {{list_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_RENAME2] = {{0}, .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES},
+    [FUSE_LSEEK] = {{0}, .concerns = ITS_FILE},
+    [FUSE_COPY_FILE_RANGE] = {{0}, .concerns = EVERY_FILE, CHANGES},
+    [TMPFILE] = {{0}, .concerns = ITS_FILE, CHANGES},
+    [STATX] = {{0}, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [COPY_FILE_RANGE_64] = {{0}, .concerns = EVERY_FILE, CHANGES},
 };
 
 const struct request_kind *request_kind(uint32_t opcode)

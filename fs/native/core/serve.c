@@ -21,17 +21,17 @@ static struct {
     void *memory; /* NULL: the extension cannot receive */
     size_t size;
     size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
-    bool failing;   /* reading has failed: libfuse is to see the error itself, and end the session */
+    bool failing; /* reading has failed: libfuse is to see the error itself, and end the session */
     bool is_in_step; /* Python waits in serve_next() */
-    void *given;     /* has the request that pyfuse3 received last, until that is processed */
+    void *given; /* has the request that pyfuse3 received last, until that is processed */
     void **given_to; /* where pyfuse3 stores that pointer; NULL: it has no buffer of ours */
-    void *spare;     /* NULL while pyfuse3 has a buffer */
-    int wake;       /* an eventfd that was written to and not read yet; -1: none */
+    void *spare; /* NULL while pyfuse3 has a buffer */
+    int wake; /* an eventfd that was written to and not read yet; -1: none */
 } serving = {.fd = -1, .wake = -1};
 
 /*
- * Have all pages of a buffer mapped. The kernel does not fault pages in for a process that is being killed, and fails the request
- * that it was copying (fuse_copy_fill() in fs/fuse/dev.c): that one could not be sent again to a successor.
+ * Have all pages of a buffer mapped. The kernel does not fault pages in for a process that is being killed, and fails
+ * the request that it was copying (fuse_copy_fill() in fs/fuse/dev.c): that one could not be sent again to a successor.
  */
 void *serve_new_buffer(size_t size)
 {
@@ -162,7 +162,11 @@ static void wake_trio(int wake)
         serving.wake = wake;
 }
 
-enum waker { FROM_KERNEL, FROM_EVENTS, FROM_CLOCK };
+enum waker {
+    FROM_KERNEL,
+    FROM_EVENTS,
+    FROM_CLOCK
+};
 
 static enum waker sleep_for_both(int events, double left_s)
 {

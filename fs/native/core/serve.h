@@ -1,6 +1,7 @@
 /*
- * Receives requests instead of libfuse. Requests that the native extension can answer are answered at once. The first one that
- * it cannot answer waits here until pyfuse3 receives it. So a busy mount answers many requests without running Python.
+ * Receives requests instead of libfuse. Requests that the native extension can answer are answered at once. The first
+ * one that it cannot answer waits here until pyfuse3 receives it. So a busy mount answers many requests without running
+ * Python.
  *
  * While trio sleeps, serve_idle() waits for requests and for trio's events together.
  */
@@ -11,7 +12,12 @@
 #include <stddef.h>
 #include <sys/types.h>
 
-enum serve_outcome { SERVE_UNABLE = -1, SERVE_EMPTY = 0, SERVE_WAITING = 1, SERVE_MORE = 2 };
+enum serve_outcome {
+    SERVE_UNABLE = -1,
+    SERVE_EMPTY = 0,
+    SERVE_WAITING = 1,
+    SERVE_MORE = 2
+};
 
 /* Memory for a request; NULL if there is none. */
 void *serve_new_buffer(size_t size);
@@ -29,19 +35,20 @@ enum serve_outcome serve_some(int limit);
 
 /* Puts the waiting request into ``*memory``, which is NULL or from malloc(), and is replaced. -EINTR: there is none. */
 ssize_t serve_receive(void **memory);
-/* Whether this is a READ that serve_receive() has passed on. It must not go to the engine again, which may have returned it. */
+/* Whether this is a READ that serve_receive() has passed on. It must not go to the engine again, which may have
+ * returned it. */
 bool serve_has_declined(const void *memory);
-/* The request in ``*memory`` is processed. If it was received here, that becomes NULL: pyfuse3 has a buffer for each of its
- * workers, and a thousand of them would keep a MiB each. */
+/* The request in ``*memory`` is processed. If it was received here, that becomes NULL: pyfuse3 has a buffer for each of
+ * its workers, and a thousand of them would keep a MiB each. */
 void serve_take_back(void **memory);
 
 /* Whether requests are received here and not by libfuse. */
 bool serve_is_able(void);
 
 /*
- * Sleep instead of trio, at most ``timeout_s``, and answer requests meanwhile. Returns when ``events`` (trio's epoll) is
- * readable, or after making ``wake`` readable, an eventfd that trio waits for too; serve_some() reads it. The caller does not
- * hold the interpreter's lock.
+ * Sleep instead of trio, at most ``timeout_s``, and answer requests meanwhile. Returns when ``events`` (trio's epoll)
+ * is readable, or after making ``wake`` readable, an eventfd that trio waits for too; serve_some() reads it. The caller
+ * does not hold the interpreter's lock.
  */
 void serve_idle(int events, int wake, double timeout_s);
 
@@ -49,6 +56,7 @@ void serve_idle(int events, int wake, double timeout_s);
  * waits for serve_receive(). False: ``events`` is readable, or the time has passed. */
 bool serve_linger(int events, double timeout_s);
 
-/* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created, written or
- * closed meanwhile. Returns the request that waits now, whose body has ``*size`` bytes; NULL: there is none. */
+/* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created,
+ * written or closed meanwhile. Returns the request that waits now, whose body has ``*size`` bytes; NULL: there is none.
+ */
 const struct fuse_in_header *serve_next(uint64_t answered, double timeout_s, size_t *size);

@@ -75,7 +75,8 @@ void trace_request(const struct fuse_in_header *header, const void *body, size_t
     if (began_s >= trace.until_s)
         trace.is_on = false;
     else if (slot->unique != header->unique)
-        *slot = (struct traced){header->unique, header->nodeid, asked.offset, began_s, header->opcode, header->uid, header->pid, 0};
+        *slot = (struct traced){header->unique, header->nodeid, asked.offset, began_s,
+                                header->opcode, header->uid,    header->pid,  0};
     pthread_mutex_unlock(&lock);
 }
 

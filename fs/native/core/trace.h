@@ -1,9 +1,10 @@
 /*
- * Times the requests that the extension answers, while a profile runs (fs/fuse/profiler.py). Otherwise each hook costs one
- * load. Any thread may call the hooks.
+ * Times the requests that the extension answers, while a profile runs (fs/fuse/profiler.py). Otherwise each hook costs
+ * one load. Any thread may call the hooks.
  *
- * At most TRACED_MAX requests are kept until Python takes them. Of more, an even sample is kept, so the work of Python does
- * not grow with the load. A READ is chosen by its file and offset, so that a sample still shows what is read twice.
+ * At most TRACED_MAX requests are kept until Python takes them. Of more, an even sample is kept, so the work of Python
+ * does not grow with the load. A READ is chosen by its file and offset, so that a sample still shows what is read
+ * twice.
  */
 #pragma once
 

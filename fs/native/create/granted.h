@@ -1,5 +1,5 @@
-/* Directories in which files are created without a request to Python (makes.h): the attributes of each, and every name that
- * exists in it or may exist. */
+/* Directories in which files are created without a request to Python (makes.h): the attributes of each, and every name
+ * that exists in it or may exist. */
 #pragma once
 
 #include <linux/fuse.h>
@@ -18,10 +18,10 @@ struct made_name {
 
 struct grant {
     uint64_t node;
-    uint32_t uid;            /* the user who may create files in it regardless of groups, besides root */
-    uint32_t small_files;    /* that were closed here since Python last took over an open one */
-    bool over;               /* no more creates or negative lookups are answered */
-    bool described;          /* the attributes are current */
+    uint32_t uid; /* the user who may create files in it regardless of groups, besides root */
+    uint32_t small_files; /* that were closed here since Python last took over an open one */
+    bool over; /* no more creates or negative lookups are answered */
+    bool described; /* the attributes are current */
     struct fuse_attr attr;
     struct name_table names; /* all names that exist in it or may exist */
 };

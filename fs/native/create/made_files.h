@@ -1,5 +1,5 @@
-/* The files created here that Python has not taken over yet (makes.h). Each is in the list of open or of closed files, and is
- * found by its inode number. */
+/* The files created here that Python has not taken over yet (makes.h). Each is in the list of open or of closed files,
+ * and is found by its inode number. */
 #pragma once
 
 #include <linux/fuse.h>
@@ -25,7 +25,7 @@ struct made_file {
     uint32_t set_mode, set_uid, set_gid;
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
-    bool reported;      /* a program has seen the times since their last change, so they must not change */
+    bool reported; /* a program has seen the times since their last change, so they must not change */
     char *data;
     size_t size, room;
     struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */

@@ -12,8 +12,8 @@
 /* Whether Python has registered the receiver of new files. Before that no file may be created. */
 bool made_files_have_taker(void);
 
-/* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds the
- * interpreter's lock. */
+/* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds
+ * the interpreter's lock. */
 void hand_over_concerned(const struct fuse_in_header *header, const void *body, size_t size);
 
 /* Call when the session ends. Python has taken over all files before. */

@@ -8,12 +8,12 @@
 
 #include "core/reply.h"
 
-#define TIME_S_MIN (-(1LL << 31))    /* before 1901 or after 2262 Python finds the nearest time that can be stored */
+#define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
 #define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, missing in older headers; each chown(2) sets it */
 
-/* The kernel requests the attributes after each open with O_TRUNC. Python answers for a closed file, except when they are
- * set: git, rsync and unzip do that after the close. */
+/* The kernel requests the attributes after each open with O_TRUNC. Python answers for a closed file, except when they
+ * are set: git, rsync and unzip do that after the close. */
 bool describe_made(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
 {
     struct made_file *file = made_files_find(&made_files, header->nodeid);
@@ -59,7 +59,8 @@ static bool can_count(uint64_t seconds, uint32_t nanoseconds)
 
 /* What the leader will allow the file's creator to set (mds/ops/namespace/create.py), excluding times that only the
  * leader may choose. */
-static bool may_set(const struct fuse_in_header *header, const struct made_file *file, const struct fuse_setattr_in *asked)
+static bool may_set(const struct fuse_in_header *header, const struct made_file *file,
+                    const struct fuse_setattr_in *asked)
 {
     const uint32_t known = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME | FATTR_FH | FATTR_LOCKOWNER;
 

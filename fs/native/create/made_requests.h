@@ -9,8 +9,8 @@
 
 #include "create/made_files.h"
 
-bool describe_made(const struct fuse_in_header *header, const void *body, size_t size);          /* GETATTR */
-bool set_made(const struct fuse_in_header *header, const void *body, size_t size);               /* SETATTR */
-bool write_made(const struct fuse_in_header *header, const void *body, size_t size);             /* WRITE, at the end */
+bool describe_made(const struct fuse_in_header *header, const void *body, size_t size); /* GETATTR */
+bool set_made(const struct fuse_in_header *header, const void *body, size_t size); /* SETATTR */
+bool write_made(const struct fuse_in_header *header, const void *body, size_t size); /* WRITE, at the end */
 bool deny_attribute_of_made(const struct fuse_in_header *header, const void *body, size_t size); /* GETXATTR */
-bool close_made(const struct fuse_in_header *header, const void *body, size_t size);             /* FLUSH and RELEASE */
+bool close_made(const struct fuse_in_header *header, const void *body, size_t size); /* FLUSH and RELEASE */

@@ -19,7 +19,7 @@
 
 static struct {
     uint64_t next, end; /* reserved inode numbers */
-    uint64_t handles;   /* also the number of files created */
+    uint64_t handles; /* also the number of files created */
 } makes;
 
 bool deny_here(const struct fuse_in_header *header, const void *body, size_t size)

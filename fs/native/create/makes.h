@@ -1,14 +1,14 @@
 /*
  * Creates files without a request to Python, in directories under a write lease (fs/pending/local_create.py).
  *
- * Python grants such a directory together with every name that exists in it or may exist: any other name does not. So LOOKUP
- * of other names is answered here, and CREATE takes one of the inode numbers that Python has provided. Sequential writes and
- * the close are handled here too (made_requests.h), until Python takes the file over (made_handover.h): shortly after the
- * close, when the file stays open for long, and before any other request that concerns it. From then on Python handles the
- * file as if it had created it.
+ * Python grants such a directory together with every name that exists in it or may exist: any other name does not. So
+ * LOOKUP of other names is answered here, and CREATE takes one of the inode numbers that Python has provided.
+ * Sequential writes and the close are handled here too (made_requests.h), until Python takes the file over
+ * (made_handover.h): shortly after the close, when the file stays open for long, and before any other request that
+ * concerns it. From then on Python handles the file as if it had created it.
  *
- * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and Python
- * takes them over before it sees the request.
+ * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and
+ * Python takes them over before it sees the request.
  */
 #pragma once
 

@@ -3,11 +3,11 @@
 #include <string.h>
 
 #define BUCKETS 64
-#define STREAMS 8                   /* of the files in one bucket */
+#define STREAMS 8 /* of the files in one bucket */
 #define WINDOW_BYTES_MAX (16u << 20) /* READAHEAD_BYTES_MAX of base/limits.py */
-#define WINDOW_SHARE 8              /* of the cache, so that several streams do not evict each other's bytes */
-#define STEP_BYTES (2u << 20)       /* one request, and one huge page */
-#define LARGE_BYTES (128u << 10)    /* the kernel's own readahead; its READs may skip pages that it has */
+#define WINDOW_SHARE 8 /* of the cache, so that several streams do not evict each other's bytes */
+#define STEP_BYTES (2u << 20) /* one request, and one huge page */
+#define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
 
 static struct stream {
     uint64_t node, first, next, asked;
@@ -47,8 +47,8 @@ size_t contents_search(const struct contents *file, uint64_t offset)
     return low;
 }
 
-enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct range ranges[RANGES_MAX],
-                              size_t *count)
+enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end,
+                              struct range ranges[RANGES_MAX], size_t *count)
 {
     *count = 0;
     for (size_t i = contents_search(file, offset); offset < end; i++) {
@@ -84,8 +84,10 @@ static struct stream *stream_of(uint64_t node, uint64_t offset, uint64_t end)
     return bucket;
 }
 
-/* The window is twice what the stream has read before, which bounds the waste. It moves in steps that make large requests. */
-void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset, uint64_t end)
+/* The window is twice what the stream has read before, which bounds the waste. It moves in steps that make large
+ * requests. */
+void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset,
+                         uint64_t end)
 {
     struct stream *stream = stream_of(node, offset, end);
     uint64_t window = least(2 * (offset - stream->first), least(WINDOW_BYTES_MAX, engine->cache_bytes / WINDOW_SHARE));

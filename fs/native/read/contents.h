@@ -19,7 +19,11 @@ struct contents {
     size_t count;
 };
 
-enum coverage { IN_CHUNKS, ONLY_IN_PYTHON, NOT_OFFERED };
+enum coverage {
+    IN_CHUNKS,
+    ONLY_IN_PYTHON,
+    NOT_OFFERED
+};
 
 /* Whether ``bytes`` are extents as struct contents wants them. */
 bool extents_are_valid(const void *bytes, size_t size);
@@ -28,8 +32,9 @@ bool extents_are_valid(const void *bytes, size_t size);
 size_t contents_search(const struct contents *file, uint64_t offset);
 
 /* Fills ``ranges`` with the bytes [offset, end), as far as it can. */
-enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct range ranges[RANGES_MAX],
-                              size_t *count);
+enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end,
+                              struct range ranges[RANGES_MAX], size_t *count);
 
 /* Records a READ of [offset, end), and prefetches if it continues a stream. */
-void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset, uint64_t end);
+void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset,
+                         uint64_t end);

@@ -13,7 +13,12 @@ _Static_assert(ENGINE_PARTS_MAX <= REPLY_PARTS_MAX, "every answer is one reply")
 
 struct read {
     struct read_request request;
-    enum { FETCHING, REPLYING, RETURNED, REFUSED } state; /* REFUSED: in no list, and the engine's thread frees it */
+    enum {
+        FETCHING,
+        REPLYING,
+        RETURNED,
+        REFUSED
+    } state; /* REFUSED: in no list, and the engine's thread frees it */
     TAILQ_ENTRY(read) in_list;
 };
 
@@ -52,7 +57,8 @@ static void answer(void *context, const struct iovec *parts, size_t count)
         for (size_t i = 0; i < count; i++)
             reads.counts.answered_bytes += parts[i].iov_len;
         pthread_mutex_unlock(&reads.lock);
-        send_parts(read->request.header.unique, parts, count); /* if it fails, the caller no longer waits for the reply */
+        send_parts(read->request.header.unique, parts,
+                   count); /* if it fails, the caller no longer waits for the reply */
         pthread_mutex_lock(&reads.lock);
         forget(read);
         pthread_cond_signal(&reads.replied);
@@ -60,7 +66,8 @@ static void answer(void *context, const struct iovec *parts, size_t count)
     pthread_mutex_unlock(&reads.lock);
 }
 
-bool in_flight_add(struct engine_api *engine, const struct read_request *request, const struct range *ranges, size_t count)
+bool in_flight_add(struct engine_api *engine, const struct read_request *request, const struct range *ranges,
+                   size_t count)
 {
     struct read *read = malloc(sizeof *read);
 
@@ -98,7 +105,7 @@ bool in_flight_has(uint64_t node)
     struct read *read;
 
     pthread_mutex_lock(&reads.lock);
-    TAILQ_FOREACH(read, &reads.all, in_list)
+    TAILQ_FOREACH (read, &reads.all, in_list)
         if (read->request.header.nodeid == node)
             break;
     pthread_mutex_unlock(&reads.lock);

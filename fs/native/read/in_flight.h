@@ -1,6 +1,6 @@
 /*
- * READs that the read engine has taken. Each is answered exactly once: by a thread of the engine, with verified bytes; by
- * Python, to which it is returned if that fails; or with EIO when the session ends.
+ * READs that the read engine has taken. Each is answered exactly once: by a thread of the engine, with verified bytes;
+ * by Python, to which it is returned if that fails; or with EIO when the session ends.
  */
 #pragma once
 
@@ -23,7 +23,8 @@ void in_flight_begin(int wake);
 void in_flight_end(void);
 
 /* False: the engine declines. */
-bool in_flight_add(struct engine_api *engine, const struct read_request *request, const struct range *ranges, size_t count);
+bool in_flight_add(struct engine_api *engine, const struct read_request *request, const struct range *ranges,
+                   size_t count);
 /* Takes a READ that was returned. False: there is none. */
 bool in_flight_take_returned(struct read_request *request);
 /* Whether a READ of this inode was added, and is neither answered nor taken back. */

@@ -4,7 +4,7 @@
 
 #define SEEN_MAX 128
 #define LARGE_BYTES (256u << 10) /* smaller READs of offered extents are not recorded, nor the first of a file */
-#define WAKE_AT 16               /* READs, if all are of offered extents */
+#define WAKE_AT 16 /* READs, if all are of offered extents */
 
 static struct {
     struct seen {
@@ -30,7 +30,8 @@ void read_log_note(const struct read_request *request, bool is_offered)
 
     if (reads.wake < 0 || reads.count == SEEN_MAX || !body->offset || (is_offered && body->size < LARGE_BYTES))
         return;
-    reads.seen[reads.count++] = (struct seen){request->header.nodeid, body->offset, body->size, request->header.pid, is_offered};
+    reads.seen[reads.count++] =
+        (struct seen){request->header.nodeid, body->offset, body->size, request->header.pid, is_offered};
     if (!reads.has_woken && (!is_offered || reads.count >= WAKE_AT))
         reads.has_woken = !eventfd_write(reads.wake, 1);
 }

@@ -19,8 +19,8 @@ struct file {
 
 static struct node_table files = {.entry_size = sizeof(struct file), .count_max = FILES_MAX};
 static size_t extents_count, extents_max; /* of all files */
-static PyObject *engine_object;           /* owned; keeps ``engine`` alive */
-static struct engine_api *engine;         /* NULL: no READ is taken */
+static PyObject *engine_object; /* owned; keeps ``engine`` alive */
+static struct engine_api *engine; /* NULL: no READ is taken */
 
 static enum coverage take(struct read_request *request, const struct contents *file)
 {
@@ -88,7 +88,8 @@ size_t read_returned(void *message)
     /* Merges and moves replace chunks without a recall. The gap makes Python offer the extents around it again. */
     file = node_table_find(&files, request.header.nodeid);
     if (file && (at = contents_search(&file->contents, request.body.offset)) < file->contents.count) {
-        memmove(&file->contents.extents[at], &file->contents.extents[at + 1], (--file->contents.count - at) * sizeof(struct extent));
+        memmove(&file->contents.extents[at], &file->contents.extents[at + 1],
+                (--file->contents.count - at) * sizeof(struct extent));
         extents_count--;
     }
     memcpy(message, &request, sizeof request);
@@ -153,7 +154,9 @@ static bool replace(struct contents *file, const struct extent *offered, size_t 
     if (extents_count - file->count + total > extents_max || !(extents = malloc(total * sizeof *extents)))
         return false;
     for (size_t i = 0; i < total; i++)
-        extents[i] = i < first ? file->extents[i] : i < first + count ? offered[i - first] : file->extents[file->count - (total - i)];
+        extents[i] = i < first           ? file->extents[i]
+                     : i < first + count ? offered[i - first]
+                                         : file->extents[file->count - (total - i)];
     free(file->extents);
     extents_count += total - file->count;
     file->extents = extents;

@@ -1,6 +1,7 @@
 /*
- * Plays the device for transport/rdma/verbs_channel.c, with a peer that now and then sends anything. All memory is allocated to
- * size, so the sanitizers see each overrun. Prints the bytes moved, and the connections that ended with a violation.
+ * Plays the device for transport/rdma/verbs_channel.c, with a peer that now and then sends anything. All memory is
+ * allocated to size, so the sanitizers see each overrun. Prints the bytes moved, and the connections that ended with a
+ * violation.
  */
 #include <assert.h>
 #include <stdio.h>
@@ -46,7 +47,8 @@ static int poll_queue(struct ibv_cq *queue, int room, struct ibv_wc *completion)
     header[3] = mostly(rand() % 4 ? 0 : RDMA_CREDITS - verbs.state.credits);
     header[4] = mostly(is_acceptor ? rand() % (verbs.slots_used + 1) : 0);
     header[5] = mostly(0);
-    *completion = (struct ibv_wc){.wr_id = number, .status = !!mostly(0), .byte_len = mostly(12 + inlined) % (RDMA_MESSAGE_BYTES + 1)};
+    *completion = (struct ibv_wc){
+        .wr_id = number, .status = !!mostly(0), .byte_len = mostly(12 + inlined) % (RDMA_MESSAGE_BYTES + 1)};
     return 1;
 }
 
@@ -77,8 +79,11 @@ int main(int count, char **arguments)
     static char sends[SEND_SLOTS * RDMA_MESSAGE_BYTES], bulk[RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES], data[DATA_BYTES];
     unsigned long long traffic[4] = {0}, violations = 0;
     struct handover state = {
-        .sends_address = (uintptr_t)sends, .bulk_address = (uintptr_t)bulk, .receives_address = (uintptr_t)buffers,
-        .traffic_address = (uintptr_t)traffic, .credits = RDMA_CREDITS,
+        .sends_address = (uintptr_t)sends,
+        .bulk_address = (uintptr_t)bulk,
+        .receives_address = (uintptr_t)buffers,
+        .traffic_address = (uintptr_t)traffic,
+        .credits = RDMA_CREDITS,
     };
 
     for (int number = 0; number < BUFFERS; number++)

@@ -1,8 +1,9 @@
 /* For User-Mode Linux on a processor whose registers take more room than it knows of (AMX).
  *
  * The kernel takes the whole extended state or nothing (x86 NT_X86_XSTATE of ptrace(2): EFAULT), and Linux 6.1 under
- * UML has 2696 bytes for it (HOST_FP_SIZE, arch/x86/um/user-offsets.c). Loaded before it, this sees to the rest: what UML
- * sets is laid over what the process has, what UML gets is cut. Programs in the guest must not use what lies beyond.
+ * UML has 2696 bytes for it (HOST_FP_SIZE, arch/x86/um/user-offsets.c). Loaded before it, this sees to the rest: what
+ * UML sets is laid over what the process has, what UML gets is cut. Programs in the guest must not use what lies
+ * beyond.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
