@@ -249,6 +249,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     memory: ByteSize | None = None
     """Limit for the total memory of the mount, at least 256MiB. It lowers `dirty_bytes`, `cache_bytes` and the sizes of
     all internal tables (docs/operations/holder.md). Not set: no limit."""
+    receivers: Annotated[int, Meta(ge=1, le=64)] | None = None
+    """Threads that answer the kernel's requests for cached files (docs/internals/native.md). Each takes 1 MiB. Not set:
+    one for every two processors, at most 8."""
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: the mount sends one copy, and the chunkservers
     forward it. Use `chain` if the mount's network link is slower than the links between the servers."""

@@ -71,6 +71,7 @@ _REPORTED_MAX: Final = 8  # different reasons that are reported
 _FLUSH_AT_END_S = 60.0
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
+_DEFAULT_RECEIVERS_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +100,11 @@ class MountOptions:
         budget = Budget(int(self.table.dirty_bytes), int(self.table.cache_bytes))
         outside_bytes = HELD_BYTES if self.is_held else 0
         return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
+
+    @property
+    def receivers(self) -> int:
+        affordable = int(len(os.sched_getaffinity(0)) // 2 * self.budget.share)
+        return self.table.receivers or max(1, min(affordable, _DEFAULT_RECEIVERS_MAX))
 
     @property
     def of_parts(self) -> PartOptions:
@@ -384,7 +390,7 @@ async def _answer_kernel(
             await operations.begun.wait()
             _allow_caching(options, kernel)
             if loader.shim is not None:
-                loader.shim.use_threads(max(1, int(len(os.sched_getaffinity(0)) // 2 * options.budget.share)))
+                loader.shim.use_threads(options.receivers)
             if resumed is not None:
                 resumed.switch()
                 return

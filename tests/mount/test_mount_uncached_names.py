@@ -18,7 +18,7 @@ import pytest
 from harness.cluster import Cluster, wait_until
 
 LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-UNCACHED = "entry_timeout_ms=0"
+UNCACHED = "entry_timeout_ms=0,receivers=8"
 
 
 @pytest.fixture

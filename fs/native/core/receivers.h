@@ -11,7 +11,7 @@
 #include <stdbool.h>
 #include <stddef.h>
 
-#define RECEIVERS_MAX 8
+#define RECEIVERS_MAX 64
 
 /* Recursive. A thread that holds it without the interpreter's lock never waits for that. */
 void tables_lock(void);
