@@ -92,7 +92,7 @@ def parse_options(text: str) -> dict[str, object]:
             raise UserError(f"mount: -o {option}: unknown option: {remedy}")
         if not equals:
             settings[known[key]] = True
-        elif key.endswith("_ms") and value.isdecimal():
+        elif (key.endswith("_ms") or key == "receivers") and value.isdecimal():
             settings[known[key]] = int(value)
         else:
             settings[known[key]] = value
