@@ -12,9 +12,9 @@
 #include <stdatomic.h>
 
 #include "timing.h"
+#include "transport/native/constants.h"
 
 #define DISK_VISITS_MAX 16
-#define DISK_STALL_MS 1000
 #define SUSPECTS_MAX 16
 #define RECENT_READS 131072 /* of 1 MiB each, about what a target's share of a page cache may hold */
 #define CLUSTER_ID_BYTES 16

@@ -7,11 +7,7 @@
 
 #include "records.h"
 #include "transport/native/frame.h"
-
-enum {
-    METHOD_GET = 201,
-    METHOD_GET_MANY = 208
-};
+#include "transport/native/constants.h"
 
 struct request {
     struct frame frame;

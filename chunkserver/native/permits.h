@@ -8,7 +8,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define PERMIT_BYTES 28
+#include "transport/native/constants.h"
 
 struct permits;
 

@@ -9,9 +9,10 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
+#include "transport/native/constants.h"
+
 #define MAGIC "SHOALCHK"
 #define FORMAT 1
-#define DIRECT_BYTES_MIN (1u << 20)
 
 enum {
     LIVE = 1,

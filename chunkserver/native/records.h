@@ -6,13 +6,10 @@
 
 #include "disk.h"
 #include "index_file.h"
+#include "transport/native/constants.h"
 
-#define RECORD_ALIGN_BYTES 4096
 #define HUGE_PAGE_BYTES (2u << 20)
 #define GET_BYTES_MAX (8u << 20) /* a larger GET is declined */
-#define GET_MANY_BYTES_MAX (2u << 20)
-#define GET_MANY_CHUNKS_MAX 256
-#define GET_MANY_CHUNK_BYTES_MAX (512u << 10)
 
 /* The wire codes of base/errors.py. */
 enum code {

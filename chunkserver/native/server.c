@@ -9,8 +9,8 @@
 
 #include "messages.h"
 #include "transport/native/threads.h"
+#include "transport/native/constants.h"
 
-#define STALL_TIMEOUT_MS 30000 /* for the rest of a request, and for the peer to take an answer */
 #define IDLE_MS 10000
 #define STOP_MS 1000
 

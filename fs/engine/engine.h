@@ -16,8 +16,8 @@
 
 #include "api.h"
 #include "transport/native/stream.h"
+#include "transport/native/constants.h"
 
-#define PAGE_BYTES 4096
 #define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
 #define SMALL_CHUNK_BYTES_MAX (512u << 10) /* GET_MANY_CHUNK_BYTES_MAX of base/limits.py */
 #define BATCH_RUNS_MAX 64

@@ -11,7 +11,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#define TOUCH_S 600 /* as in Python */
+#include "transport/native/constants.h"
+
 #define CACHESTAT 451 /* the system call, since Linux 6.5 */
 
 /* False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past it. */

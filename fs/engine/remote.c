@@ -8,11 +8,7 @@
 
 #include "transport/native/frame.h"
 #include "transport/native/msgpack.h"
-
-enum {
-    METHOD_GET = 201,
-    METHOD_GET_MANY = 208
-};
+#include "transport/native/constants.h"
 
 #define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
 #define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */

@@ -31,6 +31,8 @@ class Step:
 STATIC = (
     Step("format", (f"{BIN}/ruff", "format", "--check", ".")),
     Step("lint", (f"{BIN}/ruff", "check", ".")),
+    Step("c-format", (sys.executable, "-m", "tests.runner.c_checks", "format")),
+    Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True),
     Step("imports", (f"{BIN}/lint-imports",), yields=True),
     Step("docs", (f"{BIN}/mkdocs", "build", "--strict", "--quiet", "--site-dir", ".shoal/site"), yields=True),
     Step("types", (f"{BIN}/mypy",), yields=True),

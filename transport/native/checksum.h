@@ -7,10 +7,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define BLOCK_BYTES 65536
-#define BLOCK_HASH_BYTES 8
-#define CHUNK_HASH_BYTES 16
-#define CHUNK_BYTES_MAX (64u << 20)
+#include "transport/native/constants.h"
+
 #define HASHES_BYTES_MAX (CHUNK_BYTES_MAX / BLOCK_BYTES * BLOCK_HASH_BYTES)
 
 /* The size of the hashes of all blocks of a chunk. */

@@ -10,13 +10,8 @@
 #include <infiniband/verbs.h>
 
 #include "transport/native/channel.h"
+#include "transport/native/constants.h"
 
-#define RDMA_CREDITS 32
-#define RDMA_CREDITS_KEPT 4
-#define RDMA_MESSAGE_BYTES 4096
-#define RDMA_BULK_SLOTS 8
-#define RDMA_BULK_SLOT_BYTES 262144
-#define RDMA_SIGNAL_EVERY 8
 #define SEND_SLOTS (2 * RDMA_CREDITS)
 
 /* `Handover` of native_channel.py. */

@@ -7,8 +7,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#define BLOCK_SIZE_BYTES (64 * 1024) /* fs/native/protocol.py */
-#define SECTOR_BYTES 512
+#include "transport/native/constants.h"
+
 #define NS 1000000000LL
 
 struct listed_entry {

@@ -6,7 +6,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define NAME_BYTES_MAX 255 /* NAME_MAX of limits.h, without the NUL that is not stored */
+#include "transport/native/constants.h"
 
 struct named {
     uint64_t parent; /* the kernel's node id */

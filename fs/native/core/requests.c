@@ -14,6 +14,7 @@
 #include "read/reads.h"
 #include "core/reply.h"
 #include "core/trace.h"
+#include "transport/native/constants.h"
 
 enum {
     TMPFILE = 51,
@@ -21,8 +22,6 @@ enum {
     COPY_FILE_RANGE_64 = 53
 }; /* missing in older headers */
 
-/* As in fs/base/fetch_ioctl.py, without the length. */
-#define FETCH_IOCTL 0x4000D501u
 #define IOCTL_LENGTH_BITS 0x3FFF0000u
 
 /* All ioctls except ours. Python up to 3.12 makes one in every open(), for isatty(3). */

@@ -3,7 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define GRANTS_MAX 320 /* git spreads its objects over 256 directories */
+#include "transport/native/constants.h"
+
 #define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond this, Python creates its files */
 
 static struct {

@@ -2,7 +2,6 @@
 
 import os
 import random
-import re
 import shutil
 from collections import Counter
 from contextlib import suppress
@@ -15,7 +14,7 @@ import trio
 from chunkserver_support import CLUSTER, content
 from harness.in_process.gated_server import gated_server, receive, until
 from harness.in_process.verbs import be_patient
-from shoalfs.base import errors, limits, permit
+from shoalfs.base import errors, permit
 from shoalfs.base.errors import (
     BadMessage,
     ChunkCorrupt,
@@ -26,7 +25,6 @@ from shoalfs.base.errors import (
     TargetDown,
 )
 from shoalfs.base.limits import KIB, MIB
-from shoalfs.base.metrics.timings import BOUNDS_S
 from shoalfs.chunkserver import native_reads
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, SYNC, GetChunk, GetChunks, SyncChunks
 from shoalfs.chunkserver.native import interface
@@ -76,17 +74,6 @@ def add_rows(store, chunks):
     with store._index.write() as changes:
         for chunk in chunks:
             changes.put(chunk, Row(99, 0, 1, 0, bytes(16)))
-
-
-def test_constants_are_those_of_python():
-    text = "".join(path.read_text() for path in Path(interface.__file__).parent.glob("*.[ch]"))
-    defined = re.findall(r"#define (\w+) \(?(\d+)(?:u << (\d+))?", text)
-    shared = {name: int(number) << int(shift or 0) for name, number, shift in defined if hasattr(limits, name)}
-    assert len(shared) >= 6
-    assert shared == {name: getattr(limits, name) for name in shared}
-    for name, code in re.findall(r"([A-Z_]+) = (\d{4})\b", text):
-        assert getattr(errors, name.title().replace("_", "")).code == int(code)
-    assert ", ".join(str(round(bound * 1e6)) for bound in BOUNDS_S) in text
 
 
 @pytest.mark.parametrize("carrier", ["unix", "tcp", "tls"])

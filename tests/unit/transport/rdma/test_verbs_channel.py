@@ -1,18 +1,11 @@
 """The C that posts and polls for native streams, without a device. tests/rdma/test_native_reads.py has one."""
 
-import re
 import subprocess
 
 import pytest
 
 from harness.programs import ROOT
-from shoalfs.base import limits
 from shoalfs.transport.native.compile import LANGUAGE, VERBS, for_this_machine
-
-
-def test_constants_are_those_of_python():
-    defined = dict(re.findall(r"#define (RDMA_\w+) (\d+)", (ROOT / "transport/rdma/verbs_channel.h").read_text()))
-    assert defined == {name: str(value) for name, value in vars(limits).items() if name.startswith("RDMA_")}
 
 
 @pytest.mark.long
