@@ -3,11 +3,13 @@
 The steps of publishing, after any of which the process may die and the call be repeated:
 
 1. fsync every file of the staged directory, whichever client wrote it.
-2. Mark the directory with its number and its final name. A mark counts only under that name, so a checkpoint that a
-   user renames or copies is never removed here.
+2. Write its manifest, and mark the directory. Both have its number and its final name, and count only under that name,
+   so a checkpoint that a user renames is never removed here. Release 0.3.0 writes and reads only the mark.
 3. Rename it, and make that durable.
-4. Point ``latest`` at the highest number.
+4. Check that the checkpoint with the highest number is complete, and point ``latest`` at it.
 5. Rename each checkpoint beyond the last few to a hidden name, and remove it.
+6. List the remaining names in the lock file. A copy takes this file early, whether it goes by name or by age, so it
+   identifies a checkpoint whose manifest has not arrived.
 """
 
 import errno
@@ -20,18 +22,23 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.limits import MIB
+from shoalfs.client import checkpoint_manifest as manifests
+from shoalfs.client.checkpoint_manifest import IncompleteCheckpoint, ListedFile, Manifest
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each
 from shoalfs.client.file import AsyncFile
 from shoalfs.host.mount_attributes import WRITTEN
 
 WAIT_S: Final = 30.0  # longer than a session lasts: until then a silent client, or any after a failover, may be writing
-STAGED_PREFIX: Final = ".publish-staged-"
 
 _LATEST: Final = "latest"
 _OWN_PREFIX: Final = ".publish-"
+_LOCK: Final = ".publish-lock"
+_STAGED_PREFIX: Final = ".publish-staged-"
 _REMOVED_PREFIX: Final = ".publish-removed-"
 _MARK: Final = "user.shoal.published"
+_HAS_MANIFEST: Final = "user.shoal.manifest"  # tells a copy that lacks its manifest from a checkpoint of 0.3.0
 _LISTINGS_MAX: Final = 10
 _ASK_AGAIN_S: Final = 0.05
 
@@ -42,6 +49,23 @@ class Published(NamedTuple):
     files: int
     size_bytes: int
     removed: list[str]
+
+
+class _Mark(NamedTuple):
+    """``name``: under which the directory was published."""
+
+    number: int
+    name: str
+
+
+def _in_order(marks: dict[str, _Mark]) -> list[str]:
+    """The checkpoints that were not renamed, oldest first."""
+    return sorted((name for name, mark in marks.items() if mark.name == name), key=marks.__getitem__)
+
+
+def staging_name() -> str:
+    """A name that no other save uses. The next :meth:`Checkpoints.begin_save` removes the directory."""
+    return _STAGED_PREFIX + secrets.token_hex(16)
 
 
 def check_arguments(name: str, keep: int | None) -> None:
@@ -61,47 +85,101 @@ class Checkpoints:
         self._path = partial(os.path.join, directory)
 
     async def newest(self) -> str | None:
-        """The name that was published last. After a crash it can be ahead of ``latest``."""
+        """The name of the complete checkpoint that was published last. After a crash it can be ahead of ``latest``.
+        None: the directory has no trace of a checkpoint."""
         if not await self._client.exists(self._directory):
             return None
-        numbers = await self._numbers() or await self._numbers()  # a listing can miss both names of a rotation
-        return max(numbers, key=numbers.__getitem__, default=None)
+        for _ in range(_LISTINGS_MAX):  # readers take no lock, so a rotation can remove what they are checking
+            with suppress(FileNotFoundError, IncompleteCheckpoint):
+                return await self._find_newest()
+        try:
+            return await self._find_newest()
+        except FileNotFoundError as error:
+            raise manifests.incomplete(self._directory, f"a checkpoint lacks {error.filename!r}") from error
 
-    async def stage(self, name: str, keep: int | None) -> None:
-        """Create the empty directory STAGED_PREFIX + ``name``, and free the space that interrupted saves still take."""
+    async def _find_newest(self) -> str | None:
+        linked, marks = await self._linked(), await self._marks()
+        names = _in_order(marks) or sorted(name for name, mark in marks.items() if mark.name == linked)
+        if linked and linked not in marks and await self._client.exists(self._path(linked)):
+            await manifests.check_complete(self._client, self._path(linked))
+            names = names or [linked]
+        if names:
+            await self._check_complete(names[-1])
+            return names[-1]
+        if linked:
+            text = f"the checkpoint {linked!r} is missing: restore it, or remove this symlink to start the run again"
+            raise IncompleteCheckpoint(errno.ENODATA, text, self._path(_LATEST))
+        recorded = await self._recorded()
+        for name in await self._subdirectories():
+            if name in recorded or (name in marks and not await self._is_staged(name)):
+                raise manifests.incomplete(self._path(name), "the only checkpoint was renamed, or copied in part")
+        return None
+
+    async def _linked(self) -> str | None:
+        """Where ``latest`` points. None: it is no symlink."""
+        with suppress(FileNotFoundError):
+            if (await self._client.stat(self._path(_LATEST), follow_symlinks=False)).is_symlink:
+                return os.fsdecode(await self._client.readlink(self._path(_LATEST))).rstrip("/")
+        return None
+
+    async def _recorded(self) -> set[str]:
+        """The names of step 6."""
+        with suppress(FileNotFoundError):
+            return set(os.fsdecode(await self._client.read(self._path(_LOCK), 0, MIB)).split("\0"))
+        return set()
+
+    async def _is_staged(self, name: str) -> bool:
+        """Whether the publisher of this marked directory has not got to step 3."""
+        manifest = await manifests.read_manifest(self._client, self._path(name))
+        return manifest is not None and manifest.staged_name == os.fsencode(name)
+
+    async def _check_complete(self, name: str) -> None:
+        attributes = await self._client.list_xattrs(self._path(name))
+        if _HAS_MANIFEST in attributes or _MARK not in attributes:
+            await manifests.check_complete(self._client, self._path(name))
+        elif not await self._client.scandir(self._path(name)):
+            raise manifests.incomplete(self._path(name), "the checkpoint is empty")
+
+    async def begin_save(self, name: str, keep: int | None) -> None:
+        """Free the space that interrupted saves still take. A save that is still running loses its files, and fails."""
         await self._client.makedirs(self._directory)
         await self._check_free(name)
-        async with self._locked():
+        async with self._locked() as lock:
             for other in await self._subdirectories():
-                if other.startswith(STAGED_PREFIX):
-                    await self._hide(other)
-            await self._rotate(await self._numbers(), keep)
-            await self._client.mkdir(self._path(STAGED_PREFIX + name))
+                if other.startswith(_STAGED_PREFIX):
+                    with suppress(FileNotFoundError):  # its save has just removed it
+                        await self._hide(other)
+            with suppress(IncompleteCheckpoint):  # the older ones stay until this save is published
+                await self._rotate(lock, keep)
 
     async def publish(
         self, staged: str, name: str, *, keep: int | None, expect_files: int | None, wait_s: float
     ) -> Published:
         client, final = self._client, self._path(name)
         async with self._locked() as lock:
-            numbers = await self._numbers()
-            is_repeated = name in numbers and not await client.exists(staged)
+            marks = await self._marks()
+            is_repeated = name in _in_order(marks) and not await client.exists(staged)
             if not is_repeated:
                 await self._check_free(name)
-            files, size_bytes = await self._sync_tree(final if is_repeated else staged, wait_s)
-            if not files or expect_files not in (None, files):
-                text = f"{files} files instead of {expect_files or 'some'}: publish when all ranks have written"
+            files, symlinks = await self._sync_tree(final if is_repeated else staged, wait_s)
+            if not files or expect_files not in (None, len(files)):
+                text = f"{len(files)} files instead of {expect_files or 'some'}: publish when all ranks have written"
                 raise OSError(errno.ENODATA, text, staged)
             if not is_repeated:
-                numbers[name] = max(numbers.values(), default=0) + 1
-                await client.set_xattr(staged, _MARK, b"%d %s" % (numbers[name], os.fsencode(name)))
+                number = max((mark.number for mark in marks.values()), default=0) + 1
+                names = os.fsencode(name), os.fsencode(os.path.basename(staged))
+                await manifests.write_manifest(client, staged, Manifest(1, number, *names, files, symlinks))
+                await client.set_xattr(staged, _HAS_MANIFEST, b"1")
+                await client.set_xattr(staged, _MARK, b"%d %s" % (number, os.fsencode(name)))
                 await client.rename(staged, final, replace=False)
                 await lock.sync()
-            return Published(files, size_bytes, await self._rotate(await self._numbers(), keep))
+            size_bytes = sum(file.size_bytes for file in files.values())
+            return Published(len(files), size_bytes, await self._rotate(lock, keep))
 
     @asynccontextmanager
     async def _locked(self) -> AsyncIterator[AsyncFile]:
         """One publisher at a time. The fsync of any file makes a mount's earlier changes of names durable."""
-        path = self._path(_OWN_PREFIX + "lock")
+        path = self._path(_LOCK)
         async with await self._client.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW) as lock, lock.locked():
             yield lock
             await lock.sync()
@@ -113,20 +191,17 @@ class Checkpoints:
             if not (await self._client.stat(self._path(_LATEST), follow_symlinks=False)).is_symlink:
                 raise OSError(errno.EEXIST, "this name is needed for a symlink: rename it", self._path(_LATEST))
 
-    async def _sync_tree(self, top: str, wait_s: float) -> tuple[int, int]:
-        """Returns the number of regular files, and their size."""
+    async def _sync_tree(self, top: str, wait_s: float) -> tuple[dict[bytes, ListedFile], list[bytes]]:
+        """Returns the regular files, and the symlinks."""
         if not (await self._client.stat(top, follow_symlinks=False)).is_dir:
             raise OSError(errno.ENOTDIR, "only a directory can be published", top)
         sync = partial(self._sync_file, deadline=trio.current_time() + wait_s)
-        left, sizes = [top], []
-        while left:
-            directory = left.pop()
-            found = [(os.path.join(directory, one.name), one.status) for one in await self._client.scandir(directory)]
-            left += [path for path, status in found if status.is_dir]
-            sizes += await do_each(sync, [path for path, status in found if status.is_file])
-        return len(sizes), sum(sizes)
+        found = await manifests.list_tree(self._client, top)
+        paths = [path for path, status in found.items() if status.is_file]
+        files = await do_each(sync, [os.path.join(top, os.fsdecode(path)) for path in paths])
+        return dict(zip(paths, files, strict=True)), [path for path, status in found.items() if status.is_symlink]
 
-    async def _sync_file(self, path: str, deadline: float) -> int:
+    async def _sync_file(self, path: str, deadline: float) -> ListedFile:
         try:
             while await self._client.get_xattr(path, WRITTEN.decode()) != b"false":
                 if trio.current_time() >= deadline:
@@ -138,35 +213,40 @@ class Checkpoints:
             raise
         async with await self._client.open(path) as file:
             await file.sync()
-            return (await file.status()).size_bytes
+            return await manifests.describe(file)
 
     async def _subdirectories(self) -> list[str]:
         return [entry.name for entry in await self._client.scandir(self._directory) if entry.status.is_dir]
 
-    async def _numbers(self) -> dict[str, int]:
+    async def _marks(self) -> dict[str, _Mark]:
         """If a directory vanishes meanwhile, there may be a newer checkpoint."""
         for _ in range(_LISTINGS_MAX):
             with suppress(FileNotFoundError):
-                return await self._listed_numbers()
-        return await self._listed_numbers()
+                return await self._listed_marks()
+        return await self._listed_marks()
 
-    async def _listed_numbers(self) -> dict[str, int]:
+    async def _listed_marks(self) -> dict[str, _Mark]:
         names = [name for name in await self._subdirectories() if not name.startswith(_OWN_PREFIX)]
-        return {name: number for name, number in zip(names, await do_each(self._number, names), strict=True) if number}
+        return {name: mark for name, mark in zip(names, await do_each(self._mark, names), strict=True) if mark}
 
-    async def _number(self, name: str) -> int:
-        """0: it is no checkpoint."""
-        if _MARK not in await self._client.list_xattrs(self._path(name)):  # which needs no permission
-            return 0
-        number, _, marked = (await self._client.get_xattr(self._path(name), _MARK)).partition(b" ")
-        return int(number) if number.isdigit() and len(number) < 20 and marked == os.fsencode(name) else 0
+    async def _mark(self, name: str) -> _Mark | None:
+        """None: the directory is not known to be a checkpoint."""
+        path = self._path(name)
+        if _MARK in await self._client.list_xattrs(path):  # which needs no permission
+            number, _, marked = (await self._client.get_xattr(path, _MARK)).partition(b" ")
+            return _Mark(int(number), os.fsdecode(marked)) if number.isdigit() and len(number) < 19 else None
+        with suppress(PermissionError):  # a private directory of another user
+            if manifest := await manifests.read_manifest(self._client, path):
+                return _Mark(manifest.number, os.fsdecode(manifest.name))
+        return None
 
-    async def _rotate(self, numbers: dict[str, int], keep: int | None) -> list[str]:
-        """Steps 4 and 5. Returns the names of the checkpoints that it has removed."""
+    async def _rotate(self, lock: AsyncFile, keep: int | None) -> list[str]:
+        """Steps 4 to 6. Returns the names of the checkpoints that it has removed."""
         with suppress(OSError):  # it is raised below, when `latest` has moved
             await self._remove_hidden()  # a full quota has no room for the symlink
-        names = sorted(numbers, key=numbers.__getitem__)
+        names = _in_order(await self._marks())
         if names:
+            await self._check_complete(names[-1])
             link = self._path(_OWN_PREFIX + _LATEST)
             with suppress(FileNotFoundError):
                 await self._client.unlink(link)
@@ -176,6 +256,9 @@ class Checkpoints:
         for name in old:
             await self._hide(name)
         await self._remove_hidden()
+        if record := os.fsencode("\0".join(names[len(old) :])):
+            await lock.write_at(0, record)
+            await lock.truncate(len(record))
         return old
 
     async def _hide(self, name: str) -> None:

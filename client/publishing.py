@@ -45,7 +45,8 @@ def publish(
 
 
 def latest_checkpoint(directory: Path, *, client: Client | None = None) -> str | None:
-    """The path of what was published last in the directory. None: nothing was, or it does not exist. Raises OSError."""
+    """The path of what was published last in the directory, or in the one of which it is a copy. None: nothing was, or
+    the directory does not exist. Raises OSError; with ENODATA if that checkpoint is incomplete, or all are missing."""
     name = with_checkpoints(os.fsdecode(directory), client, Checkpoints.newest)
     return None if name is None else os.path.join(os.fsdecode(directory), name)
 

@@ -2,14 +2,21 @@
 
 PyTorch calls the coordinator's writer before any rank writes, and after all have written. So this needs no collective
 of its own, and works alike in ``save`` and in the thread or process of ``async_save``.
+
+Each rank writes into a new directory with a random name, which it reports with its results. The coordinator collects
+exactly those files, so saves that overlap never share one. A common name could only reach the ranks in their plans,
+and a planner with ``enable_plan_caching`` replaces those by the plans of an earlier save.
 """
 
 import errno
 import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from shoalfs.client.adapters.clients import missing
-from shoalfs.client.checkpoints import STAGED_PREFIX, check_arguments
+from shoalfs.client.checkpoints import check_arguments, staging_name
 from shoalfs.client.paths import Path
 from shoalfs.client.publishing import publish, with_checkpoints
 
@@ -21,7 +28,7 @@ except ImportError as error:
 
 class PublishingWriter(FileSystemWriter):
     """``path``: the checkpoint's final name, in a mount. ``keep``: as in :func:`shoalfs.publish`. ``options``: those of
-    FileSystemWriter. Only one save at a time may run in a directory: each removes what earlier ones have staged."""
+    FileSystemWriter. Each save removes what others have staged in its directory: if two overlap, the earlier fails."""
 
     def __init__(self, path: Path, *, keep: int | None = None, **options: Any) -> None:
         self._keep = keep
@@ -29,10 +36,10 @@ class PublishingWriter(FileSystemWriter):
         super().__init__(self._aim_at(path), sync_files=True, **options)
 
     def _aim_at(self, path: Path) -> str:
-        """Returns where the checkpoint is staged."""
+        """Returns a path for the base class, which :meth:`_staging` replaces before anything is written."""
         self._directory, self._name = os.path.split(os.path.abspath(os.fsdecode(path)))
         check_arguments(self._name, self._keep)
-        return os.path.join(self._directory, STAGED_PREFIX + self._name)
+        return os.path.join(self._directory, staging_name())
 
     @property
     def checkpoint_id(self) -> str:
@@ -42,24 +49,52 @@ class PublishingWriter(FileSystemWriter):
         super().reset(self._aim_at(checkpoint_id) if checkpoint_id else None)
 
     def prepare_local_plan(self, plan: Any) -> Any:
-        """Only the coordinator creates the directory."""
+        """Unlike the base class, it creates no directory."""
         if not getattr(self, "use_collectives", True):
             raise ValueError("without collectives no rank knows when a checkpoint is whole: set use_collectives=True")
         return plan
 
     def prepare_global_plan(self, plans: list[Any]) -> Any:
-        with_checkpoints(self._directory, None, lambda checkpoints: checkpoints.stage(self._name, self._keep))
+        with_checkpoints(self._directory, None, lambda checkpoints: checkpoints.begin_save(self._name, self._keep))
         return super().prepare_global_plan(plans)
 
     def write_data(self, plan: Any, planner: Any) -> Any:
         """With ``thread_count`` above 1, PyTorch only prints the errors of its threads."""
-        written = super().write_data(plan, planner)
-        if len(written.wait()) != len(plan.items):
-            raise OSError(errno.EIO, "a thread has failed to write its part: see its error above", self.checkpoint_id)
+        with self._staging() as staged:
+            written = super().write_data(plan, planner)
+            if len(results := written.wait()) != len(plan.items):
+                text = "a thread has failed to write its part: see its error above"
+                raise OSError(errno.EIO, text, self.checkpoint_id)
+            for place in (result.storage_data for result in results):
+                place.relative_path = os.path.join(os.path.basename(staged), place.relative_path)
+            if not results:
+                shutil.rmtree(staged)
         return written
 
     def finish(self, metadata: Any, results: list[list[Any]]) -> None:
-        for name in {result.storage_data.relative_path for of_rank in results for result in of_rank}:
-            os.stat(os.path.join(self.path, name))  # raises if a rank has written somewhere else
-        super().finish(metadata, results)
-        publish(self.path, self.checkpoint_id, keep=self._keep)
+        places = [result.storage_data for of_rank in results for result in of_rank]
+        paths = {os.path.join(self._directory, place.relative_path) for place in places}
+        for place in places:
+            place.relative_path = os.path.basename(place.relative_path)
+        with self._staging() as staged:
+            own = os.stat(staged)
+            for path in paths:
+                os.rename(path, os.path.join(staged, os.path.basename(path)))
+            for directory in set(map(os.path.dirname, paths)):
+                shutil.rmtree(directory)  # threads without work leave empty files
+            super().finish(metadata, results)
+            publish(staged, self.checkpoint_id, keep=self._keep)
+            if not os.path.samestat(own, os.stat(self.checkpoint_id)):  # publish took the call for a repeated one
+                raise OSError(errno.EEXIST, "another job has published this step: stop one of them", self.checkpoint_id)
+
+    @contextmanager
+    def _staging(self) -> Iterator[str]:
+        """Create a new directory, into which the base class writes from now on."""
+        staged = os.path.join(self._directory, staging_name())
+        self.path = self.fs.init_path(staged)
+        try:
+            os.mkdir(staged)
+            yield staged
+        except FileNotFoundError as error:
+            text = "staged files are missing: run one save at a time in a directory, and mount it on all ranks"
+            raise OSError(errno.ENOENT, text, self.checkpoint_id) from error

@@ -77,3 +77,80 @@ async def test_publish_that_fails_at_any_step_leaves_whole_checkpoints_and_can_b
             assert await names(client) == {str(step), "latest"}
             assert await client.read("/latest/a") == b"%d" % step
         assert 8 < step < 29
+
+
+async def copy(client, paths, target):
+    """As tools do that drop extended attributes."""
+    for path in paths:
+        await client.makedirs(os.path.dirname(f"{target}/{path}"))
+        if path == "latest":
+            await client.symlink(await client.readlink(path), f"{target}/{path}")
+        else:
+            await client.write(f"{target}/{path}", await client.read(path))
+    return Checkpoints(client, target)
+
+
+FILES = ("1/a", "1/sub/b", "1/.publish-manifest")
+
+
+async def test_any_part_of_a_copied_run_is_complete_or_raises(tmp_path):
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        await stage(client, "1")
+        await publish(client, "1")
+        for bits in range(32):
+            part = {path for bit, path in enumerate((*FILES, "latest", ".publish-lock")) if bits >> bit & 1}
+            run = await copy(client, sorted(part), f"/copy-{bits}")
+            if part >= set(FILES):
+                assert await run.newest() == "1"
+            elif part <= {"1/a", "1/sub/b"} or part == {".publish-lock"}:  # as in a run before its first checkpoint
+                assert await run.newest() is None
+            else:
+                with refused(errno.ENODATA):
+                    await run.newest()
+
+
+@pytest.mark.parametrize(("path", "data"), [("a", b""), ("sub/b", b"\0"), (".publish-manifest", b"\x96\x01")])
+async def test_damaged_copy_raises_and_displaces_no_older_one(tmp_path, path, data):
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        for name in "12":
+            await stage(client, name)
+            await publish(client, name)
+            await copy(client, [one.replace("1", name) for one in FILES], "/copy")
+        run = await copy(client, ["latest"], "/copy")
+        await client.write(f"/copy/2/{path}", data)
+        with refused(errno.ENODATA):
+            await run.newest()
+        await run.begin_save("3", keep=1)
+        await client.remove_tree("/copy/2")
+        assert await run.newest() == "1"
+        await stage(client, "3")
+        assert (await run.publish("/staged", "3", keep=1, expect_files=2, wait_s=0)).removed == ["1"]
+
+
+async def test_only_checkpoint_renamed_or_lost_is_never_none(tmp_path):
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        run = Checkpoints(client, "/")
+        await stage(client, "1")
+        await publish(client, "1")
+        await client.rename("/1", "/best")
+        assert await run.newest() == "best"
+        for path in ("/best/.publish-manifest", "/latest"):
+            await client.unlink(path)
+            with refused(errno.ENODATA):
+                await run.newest()
+        await run.publish("/best", "again", keep=1, expect_files=2, wait_s=0)
+        assert await run.newest() == "again"
+
+
+async def test_stored_marks_and_manifests_are_read(tmp_path):
+    manifest_1 = b"\x96\x01\x08\xc4\x03new\xc4\x06staged\x81\xc4\x01a\x93\x01\x00\xce\xe8\xb7\xbe\x43\x90"
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        run = Checkpoints(client, "/")
+        await stage(client, "a")
+        await client.write("/staged/.publish-manifest", manifest_1)
+        assert await run.newest() is None
+        await copy(client, ["staged/a"], "/old")
+        await client.set_xattr("/old", "user.shoal.published", b"7 old")
+        assert await run.newest() == "old"
+        await client.rename("/staged", "/new")
+        assert await run.newest() == "new"

@@ -1,0 +1,114 @@
+"""The manifest of a checkpoint: a file in it that lists the others (docs/reference/formats.md).
+
+Most copies drop extended attributes, and any copy can be interrupted. The manifest identifies the copy of a checkpoint,
+and shows whether all of it has arrived. All functions raise OSError.
+"""
+
+import errno
+import os
+import zlib
+from contextlib import suppress
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.errors import do_each
+from shoalfs.client.file import AsyncFile
+from shoalfs.client.status import FileStatus
+
+MANIFEST: Final = ".publish-manifest"
+
+_BYTES_MAX: Final = 256 * MIB
+_TAIL_BYTES: Final = 4 * KIB
+
+
+class ListedFile(msgspec.Struct, array_like=True, frozen=True):
+    """``tail_crc`` detects a copy that set the size first, and was interrupted. ``ino`` saves reading the original."""
+
+    size_bytes: int
+    ino: int
+    tail_crc: int
+
+
+class Manifest(msgspec.Struct, array_like=True, frozen=True):
+    version: Literal[1]
+    number: Annotated[int, msgspec.Meta(gt=0, lt=1 << 62)]
+    name: bytes
+    staged_name: bytes
+    files: dict[bytes, ListedFile]
+    symlinks: list[bytes]
+
+
+class IncompleteCheckpoint(OSError):
+    """Its errno is ENODATA: programs take FileNotFoundError for a run without checkpoints."""
+
+
+def incomplete(path: str, problem: str) -> IncompleteCheckpoint:
+    remedy = "finish copying it, or remove it; if it is complete, `shoal publish` it under a new name"
+    return IncompleteCheckpoint(errno.ENODATA, f"{problem}: {remedy}", path)
+
+
+async def list_tree(client: AsyncClient, top: str) -> dict[bytes, FileStatus]:
+    """Everything below ``top`` except the manifest, by relative path."""
+    left, found = [b""], {}
+    while left:
+        directory = left.pop()
+        for name, status in await client.scandir(os.path.join(os.fsencode(top), directory)):
+            found[path := os.path.join(directory, name)] = status
+            if status.is_dir:
+                left.append(path)
+    found.pop(MANIFEST.encode(), None)
+    return found
+
+
+async def describe(file: AsyncFile) -> ListedFile:
+    status = await file.status()
+    tail = await file.read_at(max(0, status.size_bytes - _TAIL_BYTES), _TAIL_BYTES)
+    return ListedFile(status.size_bytes, status.ino, zlib.crc32(tail))
+
+
+async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> None:
+    path, data = os.path.join(top, MANIFEST), msgspec.msgpack.encode(manifest)
+    if len(data) > _BYTES_MAX:
+        raise OSError(errno.EFBIG, "too many files for a checkpoint: pack them into archives", top)
+    with suppress(FileNotFoundError):
+        await client.unlink(path)  # after `cp -l` it is also the manifest of another checkpoint
+    async with await client.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as file:
+        await file.write_at(0, data)
+        await file.sync()
+
+
+async def read_manifest(client: AsyncClient, top: str) -> Manifest | None:
+    """None: it is missing or damaged."""
+    try:
+        return msgspec.msgpack.decode(await client.read(os.path.join(top, MANIFEST), 0, _BYTES_MAX), type=Manifest)
+    except FileNotFoundError:
+        await client.stat(top)  # raises if the whole checkpoint was removed
+    except msgspec.DecodeError:
+        pass
+    return None
+
+
+async def check_complete(client: AsyncClient, top: str) -> None:
+    """Raises IncompleteCheckpoint unless all that the manifest lists is there. Further files are allowed."""
+    manifest = await read_manifest(client, top)
+    if manifest is None:
+        raise incomplete(top, f"the checkpoint's {MANIFEST} is missing or damaged")
+    found = await list_tree(client, top)
+
+    async def check(path: bytes) -> None:
+        name, listed = os.fsdecode(path), manifest.files.get(path)
+        if path not in found:
+            raise incomplete(top, f"the checkpoint lacks {name!r}")
+        if listed is None or (found[path].ino, found[path].size_bytes) == (listed.ino, listed.size_bytes):
+            return
+        async with await client.open(os.path.join(top, name)) as file:
+            now = await describe(file)
+        if now.size_bytes != listed.size_bytes:
+            raise incomplete(top, f"the checkpoint's {name!r} has {now.size_bytes} of {listed.size_bytes} bytes")
+        if now.tail_crc != listed.tail_crc:
+            raise incomplete(top, f"the checkpoint's {name!r} has other bytes than were published")
+
+    await do_each(check, [*manifest.files, *manifest.symlinks])
