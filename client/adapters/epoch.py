@@ -1,11 +1,13 @@
 """The batches of an epoch, shared out to ranks and workers. Pure."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 _FILES_ANNOUNCED: Final = 8192  # to one worker; a client keeps 16,384 files in its memory
+
+Shuffle: TypeAlias = Callable[[MutableSequence[int]], None]
 
 
 class Position(NamedTuple):
@@ -52,17 +54,15 @@ class Share:
 
 class Batch(list[int]):
     """The numbers of the files of a batch. ``coming``: further batches that the same worker will get, after those that
-    were announced before. ``is_first``: earlier announcements are void. ``by_groups``: the order is that of
-    `client/datasets/order.py`."""
+    were announced before. ``is_first``: earlier announcements are void. ``run_files``: as in
+    `client/adapters/window_order.py`."""
 
     coming: Sequence[list[int]] = ()
     is_first: bool = False
-    by_groups: bool = False
+    run_files: int = 1
 
 
-def announced(
-    batches: Iterable[list[int]], workers: int, batch_size: int, *, by_groups: bool = False
-) -> Iterator[Batch]:
+def announced(batches: Iterable[list[int]], workers: int, batch_size: int, *, run_files: int = 1) -> Iterator[Batch]:
     """The same batches, with what each worker gets later. ``workers`` get them in turn."""
     depth = max(1, _FILES_ANNOUNCED // batch_size)
     source = iter(batches)
@@ -74,7 +74,7 @@ def announced(
         if not window:
             return
         result = Batch(window.popleft())
-        result.is_first, result.by_groups = number < workers, by_groups
+        result.is_first, result.run_files = number < workers, run_files
         # window[n] comes n + 1 batches after this one.
         if result.is_first:
             result.coming = list(window)[workers - 1 :: workers]

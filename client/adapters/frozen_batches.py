@@ -13,29 +13,32 @@ def groups_for(paths: object, window_bytes: int, *, shuffle: bool) -> Groups | N
         return None
     if window_bytes < 0 or not shuffle or not isinstance(paths, Files):
         raise ValueError("window_bytes: needs a size above 0, shuffle=True, and files of shoalfs.open_dataset")
+    _ = paths.groups.place_of  # computed before the workers fork, so that they share it
     return paths.groups
 
 
 class FrozenBatches:
-    """``by_groups``: with each file all of its group are fetched, because the order of the epoch gives them to this
+    """With each file its whole run of ``run_files`` is fetched, because the order of the epoch gives it to this
     worker within one window. A file is dropped when it is read. Safe to use from several threads."""
 
-    def __init__(self, files: Files, *, by_groups: bool) -> None:
+    def __init__(self, files: Files, run_files: int) -> None:
         self._files = files
-        self._by_groups = by_groups
+        self._run_files = run_files
         self._held: dict[int, bytes] = {}
-        self._fetched: set[int] = set()  # groups
+        self._is_fetched = bytearray(len(files) // run_files + 1 if run_files > 1 else 0)  # by run
         self._fetching = threading.Lock()
 
     def fetch(self, indices: Sequence[int]) -> int:
         """Returns the size of these files. One that fails is left to :meth:`read`."""
-        if not self._by_groups:
+        if self._run_files == 1:
             self._hold(indices)
         elif not all(index in self._held for index in indices):
             with self._fetching:
-                groups = {self._files.groups.group_of[index] for index in indices} - self._fetched
-                self._hold([index for group in groups for index in self._files.groups.members[group]])
-                self._fetched |= groups
+                groups, length = self._files.groups, self._run_files
+                runs = {run for index in indices if not self._is_fetched[run := groups.place_of[index] // length]}
+                self._hold([index for run in runs for index in groups.file_at[run * length : (run + 1) * length]])
+                for run in runs:
+                    self._is_fetched[run] = True
         return sum(len(self._held.get(index, b"")) for index in indices)
 
     def _hold(self, indices: Sequence[int]) -> None:
@@ -43,7 +46,7 @@ class FrozenBatches:
         self._held.update({index: data for index, data in found if isinstance(data, bytes)})
 
     def read(self, indices: Sequence[int]) -> list[bytes | OSError]:
-        if self._by_groups:
+        if self._run_files > 1:
             self.fetch(indices)
         held = [self._held.pop(index, None) for index in indices]
         missing = [index for index, data in zip(indices, held, strict=True) if data is None]

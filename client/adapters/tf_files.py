@@ -10,11 +10,11 @@ from itertools import chain, count
 from typing import Any, Final, TypeVar
 
 from shoalfs.client.adapters.clients import explained, missing, shared_client
-from shoalfs.client.adapters.epoch import Share, announced
+from shoalfs.client.adapters.epoch import Share, Shuffle, announced
 from shoalfs.client.adapters.frozen_batches import FrozenBatches, groups_for
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
+from shoalfs.client.adapters.window_order import WindowOrder
 from shoalfs.client.connect import Target
-from shoalfs.client.datasets.order import Shuffle
 from shoalfs.client.datasets.version import Files
 from shoalfs.client.mount_paths import client_path
 from shoalfs.client.sync_client import Client
@@ -89,17 +89,18 @@ def file_dataset(
     """
     share = Share(len(paths), read_together, rank, ranks)
     groups, epochs = groups_for(paths, window_bytes, shuffle=shuffle), count(epoch)
+    windows = None if groups is None else WindowOrder(groups, share, 1, window_bytes)
     new_reader: Callable[[], FrozenBatches | _LiveBatches]
     if isinstance(paths, Files):
-        new_reader = partial(FrozenBatches, paths, by_groups=groups is not None)
+        new_reader = partial(FrozenBatches, paths, 1 if windows is None else windows.run_files)
     else:
         client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
         new_reader = partial(_LiveBatches, client, paths)
 
     def batches() -> Iterator[tuple[list[bytes], list[bytes], list[bytes]]]:
         to_ranks, in_rank = (random.Random(f"{seed} {one}").shuffle for one in (-1, next(epochs)))  # noqa: S311 - no secret
-        if groups is not None:
-            order = groups.batches(groups.share(to_ranks, rank, share.size), in_rank, window_bytes, read_together, 1)
+        if windows is not None:
+            order = windows.batches(to_ranks, in_rank)
         else:
             order = _batches(share, to_ranks, in_rank) if shuffle else share.batches(range(len(paths)))
         reader = new_reader()

@@ -95,7 +95,7 @@ class FileDataset(_ReadAheadDataset):
         if not isinstance(indices, Batch):
             return files.read(indices)
         if indices.is_first or self._frozen is None:
-            self._frozen = FrozenBatches(files, by_groups=indices.by_groups)
+            self._frozen = FrozenBatches(files, indices.run_files)
         return self._frozen.read(indices)
 
     def __getstate__(self) -> dict[str, Any]:

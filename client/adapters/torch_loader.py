@@ -14,6 +14,7 @@ from shoalfs.client.adapters.clients import missing
 from shoalfs.client.adapters.epoch import Batch, Position, Share, announced
 from shoalfs.client.adapters.frozen_batches import groups_for
 from shoalfs.client.adapters.torch_datasets import FileDataset, MountedDataset
+from shoalfs.client.adapters.window_order import WindowOrder, batches_by_chunks
 from shoalfs.client.datasets.version import Files
 from shoalfs.host import mountinfo
 
@@ -32,6 +33,10 @@ _REBUILT: Final = (
     "wrong samples: iterate the EpochLoader itself, or give the library a plain DataLoader of the same dataset"
 )
 _OF_VERSION: Final = " of version "
+_BY_CHUNKS: Final = (
+    "this epoch was begun by shoalfs 0.3.0, and is finished in its order, which mixes files that are sorted by class "
+    "poorly; later epochs are well mixed"
+)
 _OWN_ORDER: Final = (
     "EpochLoader takes no sampler or batch_sampler, because it makes the order itself: use a plain DataLoader of the "
     "same dataset, also for Lightning's predict"
@@ -49,6 +54,7 @@ class _Order:
         self.shuffle = shuffle
         self.groups: Groups | None = None  # shuffle by these, within ``window_bytes``
         self.window_bytes = 0
+        self.epoch_by_chunks: int | None = None  # the one that was resumed from a state of 0.3.0
         self.begin = Position(0, 0)  # of the current iteration
         self.reached = self.begin  # after the batch that the program got last
         self.next = self.begin  # where the next iteration begins
@@ -75,9 +81,12 @@ class _Order:
         share, (epoch, first) = self.share, self.begin
         if self.groups is not None:
             shuffle = random.Random(f"{self.seed} {epoch}").shuffle  # noqa: S311 - no secret
-            own = self.groups.share(shuffle, share.rank, share.size)
-            batches = self.groups.batches(own, shuffle, self.window_bytes, share.batch_size, self._workers)
-            return announced(islice(batches, first, None), self._workers, share.batch_size, by_groups=True)
+            if epoch == self.epoch_by_chunks:
+                batches, run_files = batches_by_chunks(self.groups, share, self._workers, self.window_bytes, shuffle), 1
+            else:
+                order = WindowOrder(self.groups, share, self._workers, self.window_bytes)
+                batches, run_files = order.batches(shuffle, shuffle), order.run_files
+            return announced(islice(batches, first, None), self._workers, share.batch_size, run_files=run_files)
         files = range(share.files)
         if self.shuffle:
             files = torch.randperm(share.files, generator=torch.Generator().manual_seed(self.seed + epoch))
@@ -172,8 +181,8 @@ class EpochLoader(DataLoader):
     Each iteration is an epoch of its own, shuffled by ``seed`` and the number of the epoch. Each of ``ranks`` gets its
     part, and as many batches as the others; by default they are those of torch.distributed, once it is initialized.
 
-    The option ``window_bytes``, for files of :func:`shoalfs.open_dataset`, shuffles chunks, and then the files within
-    this many bytes of chunks. So each chunk is fetched once in an epoch, by one worker of one rank.
+    The option ``window_bytes``, for files of :func:`shoalfs.open_dataset`, lets each worker read short runs of
+    neighbouring files at once, and mix them in this much memory. Batches stay about as mixed as without it.
     """
 
     def __init__(
@@ -219,7 +228,8 @@ class EpochLoader(DataLoader):
 
     def state_dict(self) -> dict[str, Any]:
         """Where the program is: after the batch that it got last."""
-        return {**self._order.reached._asdict(), **self._identity()}
+        reached = self._order.reached
+        return {**reached._asdict(), **self._identity(by_chunks=reached.epoch == self._order.epoch_by_chunks)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue after the batch that was the last one. Raises ValueError if that is impossible: in the middle of an
@@ -232,24 +242,30 @@ class EpochLoader(DataLoader):
                 f"the state is of version {saved}, and the data of {version or 'no version'}: open NAME@{saved}, or "
                 "call set_epoch instead to go on with other data"
             )
-        identity = self._identity()
-        if isinstance(state["files"], int):
+        has_window = self._order.groups is not None
+        by_chunks = has_window and state["batch"] > 0 and ", layout " in str(state["files"])
+        identity = self._identity(by_chunks=by_chunks)
+        if isinstance(state["files"], int) and not has_window:  # a number does not say in which order the epoch began
             identity["files"] = self._order.share.files
         for name, value in identity.items():
             if state["batch"] and state[name] != value:
                 raise ValueError(
                     f"{name} is {value} and was {state[name]}: it must not change in the middle of an epoch"
                 )
+        if by_chunks:
+            warnings.warn(_BY_CHUNKS, stacklevel=2)
+        self._order.epoch_by_chunks = state["epoch"] if by_chunks else None
         self._order.go_to(Position(state["epoch"], state["batch"]))
         self._order.is_resumed = True
 
-    def _identity(self) -> dict[str, Any]:
+    def _identity(self, *, by_chunks: bool) -> dict[str, Any]:
         """A further key would make torch.distributed.checkpoint refuse older checkpoints, which lack it."""
         share = self._order.share
         files = f"{share.files} paths with hash {self._paths_hash()} and shuffle={bool(self._order.shuffle)}"
         if (groups := self._order.groups) is not None:
-            layout = hashlib.blake2b(groups.group_of, digest_size=8).hexdigest()
-            files += f", window_bytes={self._order.window_bytes}, num_workers={self.num_workers}, layout {layout}"
+            word, layout = ("layout", groups.group_of) if by_chunks else ("places", groups.file_at)
+            files += f", window_bytes={self._order.window_bytes}, num_workers={self.num_workers}"
+            files += f", {word} {hashlib.blake2b(layout, digest_size=8).hexdigest()}"
         if version := self._version():
             files += _OF_VERSION + version
         return {"files": files, "seed": self._order.seed, "batch_size": share.batch_size, "ranks": share.ranks}

@@ -6,6 +6,8 @@ import signal
 import subprocess
 import sys
 import time
+import zlib
+from itertools import islice
 
 import pytest
 import torch
@@ -288,3 +290,22 @@ def test_frozen_epoch_resumes_only_on_the_same_version(cluster, there, data, win
     (there / "0").write_bytes(b"other")
     with pytest.raises(ValueError, match="the state is of version"):
         loader(freeze(cluster, there, "v2")).load_state_dict(epoch[-1][1])
+
+
+def test_epoch_saved_by_0_3_0_is_finished_in_its_order(cluster, there):
+    for number in range(2100):
+        (there / f"{number:04}").write_bytes(b"%d" % number)
+    files = shoalfs.open_dataset(freeze(cluster, there), state=str(cluster.state)).files()
+    loader, fresh = (EpochLoader(FileDataset(files), BATCH, window_bytes=16 << 20) for _ in range(2))
+    saved = "2100 paths with hash 1929819895dd3dd3 and shuffle=True, window_bytes=16777216, num_workers=0, "
+    saved += f"layout 3d4e93e93cbdfd89 of version {files.version.digest}"
+    state, rest = {"epoch": 0, "batch": 5, "files": saved, "seed": 0, "batch_size": BATCH, "ranks": 1}, []
+    for count in (3, None):
+        with pytest.warns(UserWarning, match="finished in its order"):
+            loader.load_state_dict(state)
+        rest += islice(loader, count)
+        state = loader.state_dict()
+    assert zlib.crc32(repr(rest).encode()) == 2118762788, "as that release went on"
+    fresh.load_state_dict(state)
+    assert (following := list(loader)) == list(fresh)
+    assert sorted(int(item) for batch in following for item in batch) == list(range(2100))

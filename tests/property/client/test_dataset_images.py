@@ -31,7 +31,6 @@ from shoalfs.client.datasets.manifest import (
     hashes_of,
 )
 from shoalfs.client.datasets.neighbours import Runs
-from shoalfs.client.datasets.order import Groups
 
 
 def random_tree(seed, count):
@@ -231,20 +230,3 @@ def test_path_that_makes_no_tree_is_refused(path):
         entries.add(b"file", empty := Row(FILE, 0, NO_BYTES, 0, 0))
         with pytest.raises(OSError, match="rename"):
             entries.add(path, empty)
-
-
-@pytest.mark.parametrize(("files", "ranks", "workers"), [(1, 3, 2), (5, 2, 4), (3000, 1, 1), (3001, 4, 3)])
-def test_epoch_by_groups_has_each_file_and_splits_few_groups(files, ranks, workers):
-    groups = Groups(Row(FILE, 110_000, NO_BYTES, 1 + 27 * number, 0) for number in range(files))
-    count, seen, fetches = -(-files // ranks), [], set()
-    for rank in range(ranks):
-        shuffle = random.Random(1).shuffle
-        batches = list(groups.batches(groups.share(shuffle, rank, count), shuffle, 16 * MIB, 32, workers))
-        assert [len(batch) for batch in batches] == [min(32, count - at) for at in range(0, count, 32)]
-        for number, batch in enumerate(batches):
-            seen += batch
-            fetches |= {(rank, number % workers, groups.group_of[file]) for file in batch}
-            assert len({groups.group_of[file] for file in batch}) <= 10  # of two windows
-    assert set(seen) == set(range(files))
-    assert len(fetches) <= len(groups.members) + ranks * workers
-    assert files < 32 or len({groups.group_of[file] for file in seen[:32]}) > 2
