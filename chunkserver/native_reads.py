@@ -68,15 +68,14 @@ class NativeReads:
             return False
         except OSError as error:
             if not self._has_warned:
-                why = "this Python has an OpenSSL of its own" if error.errno == errno.ENOTSUP else error.strerror
-                _log.warning("Python serves the reads of %s, on one core: %s", connection, why)
+                _log.warning("Python serves the reads of %s, on one core: %s", connection, error.strerror)
             self._has_warned = True
             return False
 
     def _take(self, connection: Connection, bare: Bare) -> Callable[[], None]:
         if len(self._adopted) >= self._adopted_max:
             raise Overloaded("too many connections for reads")
-        handle = self._native.adopt(bare.sock.fileno(), bare.binding, bare.channel)
+        handle = self._native.adopt(bare.sock.fileno(), bare.session, bare.channel)
         self._adopted[handle] = connection, bare
         self._set_access(handle, connection.client_name)
         self._native.serve(self._server, handle)

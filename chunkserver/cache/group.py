@@ -8,15 +8,13 @@ accepts connections with it, and dials with the certificate of its machine, whos
 import re
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.process.config import Address
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, everybody_reads
-
-if TYPE_CHECKING:
-    import ssl
+from shoalfs.transport.carriers.tls_session import Context
 
 PEERS_MAX: Final = 1024
 _NAME: Final = "cache-group"
@@ -53,14 +51,13 @@ class Group:
             raise UserError(f"{path}: every user can read the key of this group: chmod 600 {path}")
         machine = machine or TlsPaths(path, path, path)
         self._accepting = TlsContexts(TlsPaths(machine.ca, path, path))
-        self._dialling = TlsContexts(TlsPaths(path, machine.cert, machine.key))
+        # All members accept with the same certificate.
+        self._dialling = TlsContexts(TlsPaths(path, machine.cert, machine.key), checks_name=False)
 
     @property
-    def acceptor(self) -> "ssl.SSLContext":
+    def acceptor(self) -> Context:
         return self._accepting.acceptor
 
     @property
-    def dialler(self) -> "ssl.SSLContext":
-        context = self._dialling.dialler
-        context.check_hostname = False  # all members accept with the same certificate
-        return context
+    def dialler(self) -> Context:
+        return self._dialling.dialler

@@ -43,7 +43,7 @@ class Extension(Protocol):
     def disk_report(self, disk: DiskHandle, /) -> tuple[int, bytes, bytes]:
         """Since the last report: the chunks read, the timing of reads, and `struct range` for reads that failed."""
 
-    def adopt(self, fd: int, binding: bytes, channel: object, /) -> ConnectionHandle:
+    def adopt(self, fd: int, session: object, channel: object, /) -> ConnectionHandle:
         """As stream_adopt() in transport/native/stream.h. It has no access yet. Raises OSError."""
 
     def set_access(

@@ -6,7 +6,7 @@
 #include <Python.h>
 
 #include "server.h"
-#include "transport/native/tls_sessions.h"
+#include "transport/native/tls_session.h"
 
 struct served {
     struct server *server;
@@ -126,12 +126,11 @@ static void drop_connection(PyObject *capsule)
 static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
     struct connection *connection;
-    const char *binding;
+    struct tls_session *session;
     PyObject *capsule, *channel;
-    Py_ssize_t size;
     int fd;
 
-    if (!PyArg_ParseTuple(arguments, "iy#O", &fd, &binding, &size, &channel))
+    if (!PyArg_ParseTuple(arguments, "iO&O", &fd, as_tls_session, &session, &channel))
         return NULL;
     if (!(connection = calloc(1, sizeof *connection)) ||
         !(capsule = PyCapsule_New(connection, "connection", drop_connection))) {
@@ -139,7 +138,7 @@ static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
         return PyErr_NoMemory();
     }
     pthread_mutex_init(&connection->mutex, NULL);
-    if (!(connection->stream = stream_adopt(fd, binding, size, true))) {
+    if (!(connection->stream = stream_adopt(fd, session, true))) {
         PyErr_SetFromErrno(PyExc_OSError);
         Py_DECREF(capsule);
         return NULL;
@@ -306,6 +305,5 @@ static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_chunk
 
 PyMODINIT_FUNC PyInit__chunk_reads(void)
 {
-    tls_sessions_observe();
     return PyModule_Create(&definition);
 }

@@ -185,7 +185,7 @@ class ReadEngine:
                 async with self._chunks.dial_for_reads(address) as bare:
                     if bare is None:
                         raise OSError(errno.ENOTSUP, "only Python can move its bytes")
-                    self.native.add_link(server, bare.sock.fileno(), bare.binding, bare, bare.channel)
+                    self.native.add_link(server, bare.sock.fileno(), bare.session, bare, bare.channel)
                     self.counters["native_lines_opened"] += 1
                     return
         except (ShoalError, UserError) as error:

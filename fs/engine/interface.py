@@ -47,7 +47,7 @@ class Engine(Protocol):
     def wanted_links(self) -> list[int]:
         """Servers to dial. For each, :meth:`add_link` or :meth:`no_link` must follow."""
 
-    def add_link(self, server: int, fd: int, binding: bytes, owner: object, channel: object = None, /) -> None:
+    def add_link(self, server: int, fd: int, session: object, owner: object, channel: object = None, /) -> None:
         """Continue a connection on a duplicate of ``fd``, and keep ``owner`` as long, which keeps ``channel``.
         Raises OSError."""
 

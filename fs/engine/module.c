@@ -1,7 +1,7 @@
 /* The type Engine, and the methods with which Python supplies it: the map, connections, and local segments. */
 #include "module.h"
 
-#include "transport/native/tls_sessions.h"
+#include "transport/native/tls_session.h"
 
 #define REPORTED_MAX 256 /* servers or chunks in one answer */
 
@@ -69,17 +69,16 @@ static PyObject *method_add_link(PyObject *self, PyObject *args)
 {
     unsigned number;
     int fd;
-    const char *binding;
-    Py_ssize_t size;
+    struct tls_session *session;
     PyObject *owner, *channel = Py_None;
     struct server *server;
     struct engine *engine;
     struct link *link;
 
-    if (!PyArg_ParseTuple(args, "Iiy#O|O", &number, &fd, &binding, &size, &owner, &channel) ||
+    if (!PyArg_ParseTuple(args, "IiO&O|O", &number, &fd, as_tls_session, &session, &owner, &channel) ||
         !(server = server_of(self, number)))
         return NULL;
-    if (!(link = calloc(1, sizeof *link)) || !(link->stream = stream_adopt(fd, binding, (size_t)size, false))) {
+    if (!(link = calloc(1, sizeof *link)) || !(link->stream = stream_adopt(fd, session, false))) {
         PyErr_SetFromErrno(PyExc_OSError);
         free(link);
         return NULL;
@@ -381,6 +380,5 @@ static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_read_
 
 PyMODINIT_FUNC PyInit__read_engine(void)
 {
-    tls_sessions_observe();
     return PyType_Ready(&view_type) || PyType_Ready(&engine_type) ? NULL : PyModule_Create(&definition);
 }

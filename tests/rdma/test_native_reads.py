@@ -6,22 +6,13 @@ import pytest
 import trio
 
 from harness.in_process.gated_server import gated_server, until
-from harness.native.engine_rig import Rig
+from harness.native.engine_rig import ConnectedRig
 from shoalfs.base.errors import Overloaded
 from shoalfs.base.limits import KIB, MIB, RDMA_CREDITS
 from shoalfs.chunkserver.client.messages import GET, GetChunk
 from shoalfs.fs.engine import _read_engine
 
 SIZE = 110 * KIB
-
-
-class Engine(Rig):
-    """Has the one connection that the test gives it."""
-
-    def supply(self):
-        for server in self.engine.wanted_links():
-            self.engine.no_link(server, 600_000)
-        super().supply()
 
 
 def pool():
@@ -32,11 +23,11 @@ def pool():
 
 @asynccontextmanager
 async def engine_of(server, sizes):
-    with Engine(
+    with ConnectedRig(
         _read_engine, {chunk: server.put(chunk, size) for chunk, size in enumerate(sizes, 1)}, threads=1
     ) as rig:
         async with server.ordinary.dial_for_reads(server.address) as bare:
-            rig.engine.add_link(0, bare.sock.fileno(), bare.binding, bare, bare.channel)
+            rig.engine.add_link(0, bare.sock.fileno(), bare.session, bare, bare.channel)
         del bare
         yield rig
 

@@ -1,7 +1,6 @@
 """Takes a link apart, for native code that goes on with its connection (transport/native/stream.h)."""
 
 import socket
-import ssl
 from typing import NamedTuple
 
 from shoalfs.transport.carriers.socket_link import SocketLink
@@ -12,15 +11,13 @@ from shoalfs.transport.wire.link import Link
 
 
 class Bare(NamedTuple):
-    """``sock`` does not block, and is closed with its link. ``binding`` names the TLS session; it is empty without TLS.
+    """``sock`` does not block, and is closed with its link. ``session`` is None without TLS.
 
-    Keep this object until the stream is closed: newer Pythons shut a session down when they drop ``tls``, and
-    a queue pair ends with its ``channel``.
+    Keep this object until the stream is closed: a queue pair ends with its ``channel``.
     """
 
     sock: socket.socket
-    tls: ssl.SSLObject | None
-    binding: bytes
+    session: object  # transport/native/tls_session.h
     channel: object = None  # over RDMA: transport/native/channel.h
 
 
@@ -30,12 +27,11 @@ def bare(link: Link) -> Bare | None:
     if isinstance(link, Dialled | Accepted):
         if isinstance(link._path, VerbsLink):
             channel = link._path.offer_channel()
-            return None if channel is None else Bare(link._sock, None, b"", channel)
+            return None if channel is None else Bare(link._sock, None, channel)
         link = link._path
-    tls, binding = None, b""
+    session = None
     if isinstance(link, TlsLink):
-        tls, binding = link._tls, link._tls.get_channel_binding("tls-unique") or b""
-        if not binding or link._in.pending or link._unused or tls.pending():
+        if (parts := link.parts()) is None:
             return None
-        link = link._below
-    return Bare(link._sock, tls, binding) if isinstance(link, SocketLink) else None
+        link, session = parts
+    return Bare(link._sock, session) if isinstance(link, SocketLink) else None

@@ -4,14 +4,16 @@
  *
  * A job holds its buffers and its session until it is freed. Between its start and the join only its thread changes it.
  */
-#include "payloads.h"
-
+#include <Python.h>
 #include <poll.h>
 #include <stdatomic.h>
 #include <sys/eventfd.h>
 #include <sys/socket.h>
 
+#include "tls_context.h"
+#include "tls_records.h"
 #include "transport/native/checksum.h"
+#include "transport/native/constants.h"
 #include "transport/native/stream.h"
 #include "transport/native/threads.h"
 
@@ -19,13 +21,6 @@
 #define STACK_BYTES (256u << 10)
 #define QUIET_MS 20 /* a slow peer keeps no thread */
 #define TURN_MS 100 /* so that Python sees that the peer is alive */
-
-enum kind {
-    HASH,
-    SEND,
-    RECEIVE,
-    GATHER
-};
 
 struct job {
     int kind, socket;
@@ -36,7 +31,7 @@ struct job {
     atomic_bool is_stopped;
     int64_t until_ms;
     PyObject *session_owner;
-    struct session *session; /* NULL: no TLS */
+    struct session *session; /* NULL: no TLS, or the job is joined */
 
     size_t done_bytes;
     struct window rest; /* in ``scratch``: the hashes, or cipher text that is not sent or not decrypted */
@@ -94,11 +89,11 @@ static void gather(struct job *job)
 /* Sends or receives some bytes, and returns how many. 0: the job has to end. */
 static size_t move_some(struct job *job, char *at, size_t size)
 {
-    struct pollfd watched[] = {{job->socket, job->kind == SEND ? POLLOUT : POLLIN, 0}, {job->wake, POLLIN, 0}};
+    struct pollfd watched[] = {{job->socket, job->kind == JOB_SEND ? POLLOUT : POLLIN, 0}, {job->wake, POLLIN, 0}};
 
     while (!job->is_stopped && stream_now_ms() < job->until_ms) {
-        ssize_t count = job->kind == SEND ? send(job->socket, at, size, MSG_DONTWAIT | MSG_NOSIGNAL)
-                                          : recv(job->socket, at, size, MSG_DONTWAIT);
+        ssize_t count = job->kind == JOB_SEND ? send(job->socket, at, size, MSG_DONTWAIT | MSG_NOSIGNAL)
+                                              : recv(job->socket, at, size, MSG_DONTWAIT);
 
         if (count >= 0)
             return count;
@@ -152,13 +147,18 @@ static void move_buffers(struct job *job)
     for (Py_ssize_t i = 0; goes_on && i < job->count; i++) {
         struct window plain = {job->buffers[i].buf, job->buffers[i].len};
 
-        goes_on = (!job->session ? move_all : job->kind == SEND ? send_encrypted : receive_encrypted)(job, &plain);
+        if (!job->session)
+            goes_on = move_all(job, &plain);
+        else if (job->kind == JOB_SEND)
+            goes_on = send_encrypted(job, &plain);
+        else
+            goes_on = receive_encrypted(job, &plain);
         job->done_bytes += job->buffers[i].len - plain.left;
     }
 }
 
 static void (*const run[])(struct job *) = {
-    [HASH] = hash_all, [SEND] = move_buffers, [RECEIVE] = move_buffers, [GATHER] = gather};
+    [JOB_HASH] = hash_all, [JOB_SEND] = move_buffers, [JOB_RECEIVE] = move_buffers, [JOB_GATHER] = gather};
 
 static void *work(void *argument)
 {
@@ -183,13 +183,16 @@ static bool join(struct job *job)
         pthread_join(job->thread, NULL);
         job->has_thread = false;
     }
+    if (job->session)
+        session_release(job->session);
+    job->session = NULL;
     return true;
 }
 
 static void job_free(struct job *job)
 {
-    if (!join(job))
-        return;
+    assert(!job->has_thread);
+    assert(!job->session);
     while (job->count)
         PyBuffer_Release(&job->buffers[--job->count]);
     Py_XDECREF(job->session_owner);
@@ -199,7 +202,10 @@ static void job_free(struct job *job)
 
 static void drop(PyObject *capsule)
 {
-    job_free(PyCapsule_GetPointer(capsule, "job"));
+    struct job *job = PyCapsule_GetPointer(capsule, "job");
+
+    if (join(job))
+        job_free(job);
 }
 
 /* NULL: an exception is set. */
@@ -214,7 +220,7 @@ static struct job *job_new(int kind, PyObject *buffers)
     job->kind = kind;
     job->process = getpid();
     for (Py_buffer *next = job->buffers; job->count < count; job->count++, next++) {
-        bool is_filled = kind == RECEIVE || (kind == GATHER && !job->count);
+        bool is_filled = kind == JOB_RECEIVE || (kind == JOB_GATHER && !job->count);
 
         if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, job->count), next,
                                is_filled ? PyBUF_WRITABLE : PyBUF_SIMPLE)) {
@@ -223,8 +229,9 @@ static struct job *job_new(int kind, PyObject *buffers)
         }
         hashes_bytes += checksum_hashes_bytes(next->len);
     }
-    if ((job->rest.at = job->scratch =
-             malloc(kind == HASH ? BLOCK_BYTES + hashes_bytes : CIPHER_BYTES_MAX(PORTION_BYTES))))
+    job->scratch = malloc(kind == JOB_HASH ? BLOCK_BYTES + hashes_bytes : CIPHER_BYTES_MAX(PORTION_BYTES));
+    job->rest.at = job->scratch;
+    if (job->scratch)
         return job;
     job_free(job);
     return (void *)PyErr_NoMemory();
@@ -240,17 +247,22 @@ static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (!PyArg_ParseTuple(arguments, "iO!iOi", &kind, &PyTuple_Type, &buffers, &socket, &owner, &wake) ||
         (owner != Py_None && !as_session(owner, &session)))
         return NULL;
-    if (kind < HASH || kind > GATHER || (kind == GATHER && !PyTuple_GET_SIZE(buffers)))
+    if (kind < JOB_HASH || kind > JOB_GATHER || (kind == JOB_GATHER && !PyTuple_GET_SIZE(buffers)))
         return PyErr_Format(PyExc_ValueError, "there is no job of kind %d", kind);
     if (!(job = job_new(kind, buffers)))
         return NULL;
+    capsule = PyCapsule_New(job, "job", drop);
+    if (!capsule) {
+        job_free(job);
+        return NULL;
+    }
     job->socket = socket;
     job->wake = wake;
     job->session = session;
+    if (session)
+        session_hold(session);
     job->session_owner = Py_NewRef(owner);
-    if (!(capsule = PyCapsule_New(job, "job", drop))) {
-        job_free(job);
-    } else if (wake < 0) {
+    if (wake < 0) {
         Py_BEGIN_ALLOW_THREADS
         run[kind](job);
         Py_END_ALLOW_THREADS
@@ -276,7 +288,10 @@ static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *capsule)
 }
 
 static PyMethodDef methods[] = {
-    {"take", take_session, METH_VARARGS, NULL},
+    {"context", new_context, METH_VARARGS, NULL},
+    {"session", new_session, METH_VARARGS, NULL},
+    {"handshake", continue_handshake, METH_VARARGS, NULL},
+    {"peer", verified_peer, METH_O, NULL},
     {"decrypt", decrypt_records, METH_VARARGS, NULL},
     {"encrypt", encrypt_records, METH_VARARGS, NULL},
     {"start", start, METH_VARARGS, NULL},

@@ -22,6 +22,7 @@ JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
 JOBS_MAX: Final = 32  # of one process at a time
 
 Chunk: TypeAlias = Sequence[Buffer]
+Attributes: TypeAlias = list[tuple[int, str, str]]  # of a distinguished name: number of its part (RDN), kind, value
 
 _running: Final[dict[object, int]] = {}  # the socket of each job
 os.register_at_fork(after_in_child=_running.clear)
@@ -44,13 +45,28 @@ class Result(NamedTuple):
 
 
 class Extension(Protocol):
-    def take(self, binding: bytes, is_server: bool, /) -> object | None:
-        """The session with this channel binding, whose SSLObject must not read or write any more. None: this Python has
-        an OpenSSL of its own."""
+    def context(
+        self,
+        is_server: bool,
+        verifies_peer: bool,
+        security_level: int,
+        ca_pem: bytes | None,
+        ca_path: bytes | None,
+        cert_path: bytes | None,
+        key_path: bytes | None,
+        /,
+    ) -> object:
+        """A TLS context. Raises ValueError."""
 
-    def decrypt(self, session: object, cipher: Buffer, plain: memoryview, /) -> tuple[int, int, bool]:
-        """Decrypt until ``plain`` is full or ``cipher`` is used up. Returns the bytes used, the bytes filled, and
-        whether the peer has ended the session. Raises ConnectionError."""
+    def session(self, context: object, server_name: str | None, checks_name: bool, key_bytes_max: int, /) -> object:
+        """A TLS session. `Session` in tls_session.py describes the next four functions."""
+
+    def handshake(self, session: object, cipher: Buffer, /) -> tuple[int, bytes, bool, str | None, int]: ...
+
+    def peer(self, session: object, /) -> tuple[bytes, Attributes, list[tuple[str, str | Attributes]]] | None:
+        """The certificate in DER, its subject, and the kind and value of each alternative name."""
+
+    def decrypt(self, session: object, cipher: Buffer, plain: memoryview, /) -> tuple[int, int, bool]: ...
 
     def encrypt(self, session: object, plain: Buffer, /) -> bytes:
         """Raises ConnectionError."""
@@ -65,7 +81,7 @@ class Extension(Protocol):
 
 @cache
 def extension() -> Extension | None:
-    """None if it cannot be loaded. It finds only those sessions that are created after the first call."""
+    """None if it cannot be loaded."""
     return cast("Extension | None", loading.load("shoalfs.transport.carriers._payloads", Extension)[0])
 
 

@@ -142,9 +142,9 @@ class NamedLink(TlsLink):
     @property
     def info(self) -> LinkInfo:
         if self._info is None:
-            names, whole = self._tls.getpeercert(), self._tls.getpeercert(binary_form=True)
-            if not names or not whole:  # there was no handshake yet, or it proved nothing
-                return LinkInfo("tls", roles=certificate.RIGHTS["client"] if self._tls.server_side else None)
+            if self._peer is None:  # there was no handshake yet, or it proved nothing
+                return LinkInfo("tls", roles=certificate.RIGHTS["client"] if self._is_server else None)
+            whole, names = self._peer
             self._info = LinkInfo(
                 "tls",
                 peer=certificate.as_peer(names),

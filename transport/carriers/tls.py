@@ -1,9 +1,8 @@
 """TLS 1.3 with certificates on both sides, over any link.
 
 A peer is accepted if the cluster's authority has signed its certificate. The dialler also checks that the listener's
-certificate has the name or IP address that it dialled. ssl.SSLObject does no I/O, so the link below moves the bytes,
-and they are decrypted into the caller's buffer. Once the peer has accepted the session, a native extension encrypts and
-decrypts in its place, if there is one (tls_records.c), and its threads move large payloads (payloads.py).
+certificate has the name or IP address that it dialled. A session (tls_session.py) does no I/O, so the link below moves
+the bytes, and they are decrypted into the caller's buffer. Native threads move large payloads (payloads.py).
 """
 
 import logging
@@ -12,9 +11,9 @@ import re
 import ssl
 import stat
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
@@ -22,12 +21,13 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserErr
 from shoalfs.base.limits import KIB
 from shoalfs.transport.carriers.payloads import JOB_BYTES_MIN, Kind, extension, is_job
 from shoalfs.transport.carriers.socket_link import SocketLink
+from shoalfs.transport.carriers.tls_fallback import PythonContext
+from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, NativeContext, PeerCertificate, Settings
 from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
 _PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
 _RECEIVED_BYTES_MIN: Final = 32 * KIB
-_WRONG_NAME: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
 assert _PORTION_BYTES < JOB_BYTES_MIN  # a job of the link below would wait for a whole portion
 
@@ -45,36 +45,44 @@ class Contexts(Protocol):
     """The TLS settings for the next connection."""
 
     @property
-    def dialler(self) -> ssl.SSLContext: ...
+    def dialler(self) -> Context: ...
 
     @property
-    def acceptor(self) -> ssl.SSLContext: ...
+    def acceptor(self) -> Context: ...
 
 
 class TlsContexts:
     """The TLS settings for new connections. ``allows_anonymous``: diallers are not asked for a certificate.
+    ``checks_name``: a server's certificate must have the name that was dialled.
 
     Changed files are read again. While they do not fit together, as during a replacement, the old settings stay. Raises
     UserError if a file is missing or wrong at the start.
     """
 
-    def __init__(self, paths: TlsPaths, *, allows_anonymous: bool = False) -> None:
+    def __init__(self, paths: TlsPaths, *, allows_anonymous: bool = False, checks_name: bool = True) -> None:
         self._paths = paths
         self._allows_anonymous = allows_anonymous
+        self._checks_name = checks_name
         self._stamps = _stamps(paths)
         if everybody_reads(paths.key):
             log.warning("every user of this machine can read the TLS key %s: chmod 600 %s", paths.key, paths.key)
-        self._dialler, self._acceptor = _both(paths, allows_anonymous)
+        self._dialler, self._acceptor = self._load()
 
     @property
-    def dialler(self) -> ssl.SSLContext:
+    def dialler(self) -> Context:
         self._renew()
         return self._dialler
 
     @property
-    def acceptor(self) -> ssl.SSLContext:
+    def acceptor(self) -> Context:
         self._renew()
         return self._acceptor
+
+    def _load(self) -> tuple[Context, Context]:
+        return (
+            _from_files(self._paths, Settings(is_server=False, checks_name=self._checks_name)),
+            _from_files(self._paths, Settings(is_server=True, verifies_peer=not self._allows_anonymous)),
+        )
 
     def _renew(self) -> None:
         stamps = _stamps(self._paths)
@@ -82,7 +90,7 @@ class TlsContexts:
             return
         self._stamps = stamps
         try:
-            self._dialler, self._acceptor = _both(self._paths, self._allows_anonymous)
+            self._dialler, self._acceptor = self._load()
         except UserError as error:
             log.warning("the TLS files have changed but cannot be used, the previous ones stay in use: %s", error)
         else:
@@ -92,18 +100,18 @@ class TlsContexts:
 class WithoutCertificate:
     """The TLS settings of a dialler that shows no certificate. ``authority``: the CA certificate, in PEM, that must
     have signed the server's. None: any server will do, so nothing secret may be sent, and nothing that it answers is
-    proved."""
+    proved. Raises UserError."""
 
     def __init__(self, authority: bytes | None) -> None:
-        self.dialler = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.dialler.minimum_version = ssl.TLSVersion.TLSv1_3
-        if authority is None:
-            self.dialler.check_hostname, self.dialler.verify_mode = False, ssl.CERT_NONE
-        else:
-            self.dialler.load_verify_locations(cadata=authority.decode())
+        try:
+            self.dialler = _context(Settings(is_server=False, verifies_peer=authority is not None, authority=authority))
+        except ValueError as error:
+            raise UserError(
+                f"the cluster's CA certificate is damaged: {error}: copy it from another machine"
+            ) from error
 
     @property
-    def acceptor(self) -> ssl.SSLContext:
+    def acceptor(self) -> Context:
         raise AssertionError("a server has a certificate")
 
 
@@ -120,36 +128,24 @@ def _stamps(paths: TlsPaths) -> list[tuple[int, int, int] | None]:
     return stamps
 
 
-def _both(paths: TlsPaths, allows_anonymous: bool = False) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """The settings for dialling and for accepting. Raises UserError."""
-    dialler, acceptor = _context(ssl.PROTOCOL_TLS_CLIENT, paths), _context(ssl.PROTOCOL_TLS_SERVER, paths)
-    acceptor.num_tickets = 0  # sessions are not resumed: connections live long
-    if allows_anonymous:
-        acceptor.verify_mode = ssl.CERT_NONE
-    return dialler, acceptor
-
-
 def own_certificate_ends(paths: TlsPaths) -> datetime:
     """When this process's own certificate expires. Raises UserError if a file is missing or wrong, or if peers would
     refuse the certificate: it has expired, or another authority has signed it."""
-    dialler, acceptor = _both(paths)
-    dialler.check_hostname, dialler.verify_mode = False, ssl.CERT_NONE  # only the acceptor's check counts here
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ours = dialler.wrap_bio(back, there)
-    theirs = acceptor.wrap_bio(there, back, server_side=True)
+    ours = _from_files(paths, Settings(is_server=False, verifies_peer=False)).session("localhost")
+    theirs = _from_files(paths, Settings(is_server=True)).session(None)  # only the acceptor's check counts here
     ends = certificates_end(paths.cert)[0]
+    output = b""
     for side in (ours, theirs, ours, theirs):
-        try:
-            side.do_handshake()
-        except ssl.SSLWantReadError:
+        step = side.handshake(output)
+        output = step.output
+        if step.failure is None:
             continue
-        except ssl.SSLCertVerificationError as error:
-            if ends <= datetime.now(UTC):
-                raise UserError(f"the certificate {paths.cert} expired on {ends:%Y-%m-%d}: renew it") from error
-            raise UserError(
-                f"the certificate {paths.cert} is refused by others: {error.verify_message}: have it signed by the "
-                f"authority of {paths.ca}"
-            ) from error
+        if ends <= datetime.now(UTC):
+            raise UserError(f"the certificate {paths.cert} expired on {ends:%Y-%m-%d}: renew it")
+        raise UserError(
+            f"the certificate {paths.cert} is refused by others: {step.failure}: have it signed by the "
+            f"authority of {paths.ca}"
+        )
     return ends
 
 
@@ -179,10 +175,13 @@ def everybody_reads(path: str) -> bool:
     return True
 
 
-def _context(protocol: int, paths: TlsPaths) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.verify_mode = ssl.CERT_REQUIRED
+def _context(settings: Settings) -> Context:
+    native = extension()
+    return PythonContext(settings) if native is None else NativeContext(native, settings)
+
+
+def _from_files(paths: TlsPaths, settings: Settings) -> Context:
+    """Raises UserError."""
     for what, path in (("authority", paths.ca), ("certificate", paths.cert), ("key", paths.key)):
         try:
             with open(path, "rb"):
@@ -190,25 +189,23 @@ def _context(protocol: int, paths: TlsPaths) -> ssl.SSLContext:
         except OSError as error:
             raise UserError(f"cannot read the TLS {what} {path}: {error.strerror}") from error
     try:
-        context.load_verify_locations(cafile=paths.ca)
-        context.load_cert_chain(paths.cert, paths.key)
-    except ssl.SSLError as error:
-        raise UserError(f"wrong TLS files {paths.ca}, {paths.cert}, {paths.key}: {error.reason}") from error
-    return context
+        return _context(replace(settings, files=(paths.ca, paths.cert, paths.key)))
+    except ValueError as error:
+        raise UserError(f"wrong TLS files {paths.ca}, {paths.cert}, {paths.key}: {error}") from error
 
 
 class TlsLink:
     """TLS over another link. A dialler expects ``server_name`` in the peer's certificate; None: the accepting side."""
 
-    def __init__(self, below: Link, context: ssl.SSLContext, server_name: str | None) -> None:
+    def __init__(self, below: Link, context: Context, server_name: str | None) -> None:
         self._below = below
-        self._records = extension()
-        self._session: object | None = None  # once the extension has it
-        self._unused = memoryview(b"")  # received for the extension, and not decrypted yet
+        self._session = context.session(server_name)
+        self._is_server = server_name is None
+        self._peer: PeerCertificate | None = None
+        # In place of the first bytes a dialler may get the alert that refuses its certificate.
+        self._has_received = False
         self._has_ended = False
-        self._in = ssl.MemoryBIO()
-        self._out = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._in, self._out, server_side=server_name is None, server_hostname=server_name)
+        self._unused = memoryview(b"")  # received, and not decrypted yet
         self._cipher = memoryview(bytearray(_PORTION_BYTES))
         self._plain: list[Buffer] = []  # taken by send_now, not encrypted yet
 
@@ -223,34 +220,37 @@ class TlsLink:
     async def handshake(self) -> None:
         await self._below.handshake()
         while True:
-            try:
-                self._tls.do_handshake()
-            except ssl.SSLWantReadError:
-                await self._flush()
-                if not await self._fill():
-                    raise PeerUnreachable(f"{self.name}: closed during the handshake") from None
-            except ssl.SSLError as error:
-                await self._flush()  # the alert with the reason, for the peer
-                raise self._refused(error) from error
-            else:
-                return await self._flush()
+            step = self._session.handshake(self._unused)
+            self._unused = self._unused[step.used_bytes :]
+            if step.output and not self._below.send_now([step.output]):
+                await self._below.drain()
+            if step.failure is not None:
+                raise self._refused(step.failure, step.verify_code)
+            if step.is_done:
+                break
+            assert not self._unused
+            self._unused = self._cipher[: await self._below.receive_into(self._cipher)]
+            if not self._unused:
+                raise PeerUnreachable(f"{self.name}: closed during the handshake")
+        try:
+            self._peer = self._session.peer()
+        except ValueError as error:
+            raise NotAllowed(f"{self.name}: its certificate cannot be read: {error}: issue a new one") from error
 
     async def receive_into(self, view: memoryview) -> int:
-        if self._records is None or self._session is None:
-            while (count := self._decrypt(view)) is None:
-                await self._fill()
-            self._hand_to_extension()
-            return count
         while not self._has_ended:
             try:
-                used, count, self._has_ended = self._records.decrypt(self._session, self._unused, view)
+                used, count, self._has_ended = self._session.decrypt(self._unused, view)
             except ConnectionError as error:
+                if not self._has_received:
+                    raise self._refused(str(error)) from error
                 raise PeerUnreachable(f"{self.name}: {error}") from error
             self._unused = self._unused[used:]
             if count or self._has_ended:
+                self._has_received = True
                 return count
             if (below := self._below_for_job(len(view))) is not None:
-                count, rest, _ = await below.move(Kind.RECEIVE, [view], self._session)
+                count, rest, _ = await below.move(Kind.RECEIVE, [view], self._session.native)
                 self._unused = memoryview(rest)
                 if count:
                     return count
@@ -261,18 +261,12 @@ class TlsLink:
 
     def _below_for_job(self, size_bytes: int) -> SocketLink | None:
         """The link below, if a job should move so many bytes."""
-        is_worth = is_job(size_bytes) and self._session is not None
+        is_worth = is_job(size_bytes) and self._has_received and self._session.native is not None
         return self._below if is_worth and isinstance(self._below, SocketLink) else None
 
-    def _hand_to_extension(self) -> None:
-        """Not before the first bytes: in their place a dialler may get the alert that refuses its certificate."""
-        if self._records is None or self._in.eof or self._out.pending:
-            return
-        self._session = self._records.take(self._tls.get_channel_binding("tls-unique") or b"", self._tls.server_side)
-        if self._session is None:
-            self._records = None
-        else:
-            self._unused = memoryview(self._in.read())
+    def parts(self) -> tuple[Link, object] | None:
+        """The link below and the native session. None: there is no such session, or cipher text is waiting here."""
+        return None if self._session.native is None or self._unused else (self._below, self._session.native)
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._plain
@@ -290,7 +284,7 @@ class TlsLink:
         """False: nothing was sent."""
         if (below := self._below_for_job(sum(map(len, self._plain)))) is None:
             return False
-        count, rest, _ = await below.move(Kind.SEND, self._plain, self._session)
+        count, rest, _ = await below.move(Kind.SEND, self._plain, self._session.native)
         self._plain = unsent_part(self._plain, count)
         if rest:
             below.send_now([rest])
@@ -315,45 +309,11 @@ class TlsLink:
 
     def _encrypted(self, plain: memoryview) -> bytes:
         try:
-            if self._records is not None and self._session is not None:
-                return self._records.encrypt(self._session, plain)
-            while plain:
-                plain = plain[self._tls.write(plain) :]
-        except (ssl.SSLError, ConnectionError) as error:  # after the peer has closed
-            raise PeerUnreachable(f"{self.name}: {getattr(error, 'reason', '') or error}") from error
-        return self._out.read()
+            return self._session.encrypt(plain)
+        except ConnectionError as error:  # after the peer has closed
+            raise PeerUnreachable(f"{self.name}: {error}") from error
 
-    def _decrypt(self, view: memoryview) -> int | None:
-        """Decrypt what has come. Returns its length, None if there is nothing, 0 at the end of the stream."""
-        count = 0
-        try:
-            while count < len(view):
-                got = cast("int", self._tls.read(len(view) - count, view[count:]))
-                if got == 0:
-                    break
-                count += got
-        except ssl.SSLWantReadError:
-            return count or None
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            return count
-        except ssl.SSLError as error:
-            raise self._refused(error) from error
-        return count
-
-    async def _fill(self) -> int:
-        count = await self._below.receive_into(self._cipher)
-        if count:
-            self._in.write(self._cipher[:count])
-        else:
-            self._in.write_eof()
-        return count
-
-    async def _flush(self) -> None:
-        if self._out.pending and not self._below.send_now([self._out.read()]):
-            await self._below.drain()
-
-    def _refused(self, error: ssl.SSLError) -> ShoalError:
-        detail = getattr(error, "verify_message", "") or error.reason or str(error)
-        if getattr(error, "verify_code", None) in _WRONG_NAME:
-            return NotAllowed(f"{self.name}: {detail.rstrip('.')}: use a name or address that its certificate has")
+    def _refused(self, detail: str, verify_code: int = 0) -> ShoalError:
+        if verify_code in WRONG_NAME:
+            return NotAllowed(f"{self.name}: {detail}: use a name or address that its certificate has")
         return NotAllowed(f"{self.name}: {detail}: both sides need certificates that the other's tls.ca has signed")

@@ -5,11 +5,8 @@
 
 #include "transport/native/checksum.h"
 
-#define MAGIC 0x4c485389u /* "\x89SHL" */
-#define VERSION 1
-
 struct __attribute__((packed)) header { /* little-endian */
-    uint32_t magic;
+    char magic[sizeof FRAME_MAGIC - 1];
     uint8_t version, kind;
     uint16_t flags, method, status;
     uint64_t request_id;
@@ -26,8 +23,7 @@ static uint32_t checksum(const struct header *header)
 void frame_encode(unsigned char bytes[FRAME_HEADER_BYTES], const struct frame *frame)
 {
     struct header header = {
-        .magic = htole32(MAGIC),
-        .version = VERSION,
+        .version = FRAME_VERSION,
         .kind = frame->kind,
         .method = htole16(frame->method),
         .status = htole16(frame->status),
@@ -37,6 +33,7 @@ void frame_encode(unsigned char bytes[FRAME_HEADER_BYTES], const struct frame *f
         .deadline_ms = htole32(frame->deadline_ms),
     };
 
+    memcpy(header.magic, FRAME_MAGIC, sizeof header.magic);
     header.checksum = checksum(&header);
     memcpy(bytes, &header, sizeof header);
 }
@@ -55,7 +52,7 @@ bool frame_decode(const unsigned char bytes[FRAME_HEADER_BYTES], struct frame *f
         .payload_bytes = le32toh(header.payload_bytes),
         .deadline_ms = le32toh(header.deadline_ms),
     };
-    if (le32toh(header.magic) != MAGIC || header.version != VERSION || header.flags ||
+    if (memcmp(header.magic, FRAME_MAGIC, sizeof header.magic) || header.version != FRAME_VERSION || header.flags ||
         header.checksum != checksum(&header))
         return false;
     if (header.kind == FRAME_ERROR)

@@ -16,7 +16,7 @@ struct frame {
     uint32_t control_bytes, payload_bytes, deadline_ms;
 };
 
-void frame_encode(unsigned char header[FRAME_HEADER_BYTES], const struct frame *frame);
+void frame_encode(unsigned char bytes[FRAME_HEADER_BYTES], const struct frame *frame);
 
 /* False: it is damaged, of an unknown version or kind, or announces more than the limits above. */
-bool frame_decode(const unsigned char header[FRAME_HEADER_BYTES], struct frame *frame);
+bool frame_decode(const unsigned char bytes[FRAME_HEADER_BYTES], struct frame *frame);

@@ -26,7 +26,8 @@ enum {
 static uint64_t fail(struct unpacker *from)
 {
     from->failed = true;
-    return from->left = 0;
+    from->left = 0;
+    return 0;
 }
 
 static const unsigned char *take(struct unpacker *from, uint64_t size)
@@ -118,6 +119,8 @@ static uint64_t skip_one(struct unpacker *from)
     case STR_8 ... ARRAY_16 - 1:
         take(from, take_number(from, 1u << (type - STR_8)));
         break;
+    default: /* the first byte is the whole value */
+        break;
     }
     return 0;
 }
@@ -138,7 +141,8 @@ bool unpack_is_true(struct unpacker *from)
 
 static void put(struct packer *to, const void *bytes, size_t size)
 {
-    if ((to->failed |= size > to->left) || !size)
+    to->failed |= size > to->left;
+    if (to->failed || !size)
         return;
     memcpy(to->at, bytes, size);
     to->at += size;
@@ -150,12 +154,15 @@ static inline void put_number(struct packer *to, unsigned type, size_t width, ui
 {
     for (; width < sizeof number && number >> 8 * width; width *= 2)
         type++;
-    if ((to->failed |= width >= to->left))
+    to->failed |= width >= to->left;
+    if (to->failed)
         return;
     unsigned char *at = to->at;
 
-    to->at += 1 + width, to->left -= 1 + width;
-    for (*at = type; width; width--, number >>= 8)
+    to->at += 1 + width;
+    to->left -= 1 + width;
+    *at = type;
+    for (; width; width--, number >>= 8)
         at[width] = number & 0xff;
 }
 

@@ -4,6 +4,7 @@
  */
 #include "transport/native/stream.h"
 
+#include <assert.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
@@ -17,14 +18,12 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "transport/native/tls_sessions.h"
-
 #define BULK_BYTES (144u << 10) /* eight records and a frame's head; it stays in the processor's cache */
 #define SMALL_BYTES 4096 /* for requests, and for the heads of replies without TLS */
 
 struct stream {
     int fd;
-    SSL *tls;
+    struct tls_session tls; /* all zero without TLS */
     struct channel *channel;
     bool expects_wait; /* a request was sent, and nothing received since */
     bool is_server;
@@ -38,8 +37,12 @@ struct stream {
     unsigned char input[];
 };
 
-static BIO_METHOD *buffered_socket;
-static pthread_key_t output_key;
+/* Constant after prepare_tls(). */
+static struct {
+    pthread_once_t once;
+    BIO_METHOD *bio_method;
+    pthread_key_t output_key;
+} shared = {.once = PTHREAD_ONCE_INIT};
 
 int64_t stream_now_ms(void)
 {
@@ -83,7 +86,7 @@ static bool send_raw(struct stream *stream, struct iovec *parts, size_t count)
             continue;
         }
         for (; count && (size_t)sent >= parts->iov_len; parts++, count--)
-            sent -= parts->iov_len;
+            sent -= (ssize_t)parts->iov_len;
         if (count)
             *parts = (struct iovec){(char *)parts->iov_base + sent, parts->iov_len - sent};
     }
@@ -127,7 +130,8 @@ static bool flush(struct stream *stream)
 
 static int bio_read(BIO *bio, char *buffer, size_t size, size_t *count)
 {
-    return (*count = receive_raw(BIO_get_data(bio), buffer, size)) > 0;
+    *count = receive_raw(BIO_get_data(bio), buffer, size);
+    return *count > 0;
 }
 
 static int bio_write(BIO *bio, const char *bytes, size_t size, size_t *count)
@@ -146,51 +150,56 @@ static int bio_write(BIO *bio, const char *bytes, size_t size, size_t *count)
 
 static long bio_control(BIO *bio, int command, long number, void *pointer)
 {
-    (void)bio, (void)number, (void)pointer;
+    (void)bio;
+    (void)number;
+    (void)pointer;
     return command == BIO_CTRL_FLUSH; /* stream_send() flushes at its end */
 }
 
 static void prepare_tls(void)
 {
-    if (pthread_key_create(&output_key, free) ||
-        !(buffered_socket = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "shoalfs stream")))
+    if (pthread_key_create(&shared.output_key, free) ||
+        !(shared.bio_method = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "shoalfs stream")))
         return;
-    BIO_meth_set_read_ex(buffered_socket, bio_read);
-    BIO_meth_set_write_ex(buffered_socket, bio_write);
-    BIO_meth_set_ctrl(buffered_socket, bio_control);
+    BIO_meth_set_read_ex(shared.bio_method, bio_read);
+    BIO_meth_set_write_ex(shared.bio_method, bio_write);
+    BIO_meth_set_ctrl(shared.bio_method, bio_control);
 }
 
-static int adopt_tls(struct stream *stream, const void *binding, size_t size)
+static int adopt_tls(struct stream *stream, struct tls_session *session)
 {
-    static pthread_once_t once = PTHREAD_ONCE_INIT;
     BIO *bio;
 
-    pthread_once(&once, prepare_tls);
-    if (!buffered_socket || !(bio = BIO_new(buffered_socket)))
+    assert(session->ssl);
+    assert(!session->users);
+    pthread_once(&shared.once, prepare_tls);
+    bio = shared.bio_method ? BIO_new(shared.bio_method) : NULL;
+    if (!bio)
         return ENOMEM;
-    if (!(stream->tls = tls_sessions_take(binding, size, stream->is_server))) {
-        BIO_free(bio);
-        return ENOTSUP;
-    }
+    stream->tls = *session;
+    session->ssl = NULL;
     BIO_set_data(bio, stream);
     BIO_set_init(bio, true);
-    SSL_set_bio(stream->tls, bio, bio);
-    /* With Python's modes OpenSSL would return, and free its buffer, after each record. A server has many idle
-     * sessions. */
-    SSL_clear_mode(stream->tls, SSL_MODE_ENABLE_PARTIAL_WRITE | (stream->is_server ? 0 : SSL_MODE_RELEASE_BUFFERS));
+    SSL_set_bio(stream->tls.ssl, bio, bio);
+    /* Freeing the buffers after each record pays only on a server, which has many idle sessions. */
+    if (!stream->is_server)
+        SSL_clear_mode(stream->tls.ssl, SSL_MODE_RELEASE_BUFFERS);
     return 0;
 }
 
-struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, bool is_server)
+struct stream *stream_adopt(int fd, struct tls_session *session, bool is_server)
 {
-    size_t capacity = binding_bytes && !is_server ? BULK_BYTES : SMALL_BYTES;
+    size_t capacity = session && !is_server ? BULK_BYTES : SMALL_BYTES;
     struct stream *stream = malloc(sizeof *stream + capacity);
     int error;
 
     if (!stream)
         return NULL;
     *stream = (struct stream){.fd = fcntl(fd, F_DUPFD_CLOEXEC, 0), .is_server = is_server, .capacity = capacity};
-    if (!(error = stream->fd < 0 ? errno : binding_bytes ? adopt_tls(stream, binding, binding_bytes) : 0))
+    error = stream->fd < 0 ? errno : 0;
+    if (!error && session)
+        error = adopt_tls(stream, session);
+    if (!error)
         return stream;
     stream_close(stream);
     errno = error;
@@ -199,16 +208,14 @@ struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, b
 
 void stream_use_channel(struct stream *stream, struct channel *channel)
 {
-    if ((stream->channel = channel))
+    stream->channel = channel;
+    if (channel)
         channel->socket_fd = stream->fd;
 }
 
 void stream_close(struct stream *stream)
 {
-    if (stream->tls) {
-        SSL_set_bio(stream->tls, NULL, NULL); /* Python's reference to the session may outlive the stream */
-        SSL_free(stream->tls);
-    }
+    SSL_free(stream->tls.ssl);
     if (stream->fd >= 0)
         close(stream->fd);
     free(stream);
@@ -223,16 +230,16 @@ void stream_interrupt(struct stream *stream)
 
 static void fail_tls(struct stream *stream)
 {
-    fail(stream, SSL_get_shutdown(stream->tls) & SSL_RECEIVED_SHUTDOWN ? ECONNRESET : EPROTO);
+    fail(stream, SSL_get_shutdown(stream->tls.ssl) & SSL_RECEIVED_SHUTDOWN ? ECONNRESET : EPROTO);
     ERR_clear_error(); /* or this thread's next call would seem to fail, on whatever session */
 }
 
 /* NULL: there is no memory, and each record is sent by itself. */
 static unsigned char *output_of_thread(void)
 {
-    unsigned char *output = pthread_getspecific(output_key);
+    unsigned char *output = pthread_getspecific(shared.output_key);
 
-    if (!output && (output = malloc(BULK_BYTES)) && pthread_setspecific(output_key, output)) {
+    if (!output && (output = malloc(BULK_BYTES)) && pthread_setspecific(shared.output_key, output)) {
         free(output);
         return NULL;
     }
@@ -245,13 +252,13 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
         return stream->channel->send(stream->channel, parts, count, deadline_ms);
     stream->deadline_ms = deadline_ms;
     stream->expects_wait = !stream->is_server;
-    if (!stream->tls) {
+    if (!stream->tls.ssl) {
         send_raw(stream, parts, count);
         return stream->error;
     }
     stream->output = count == 1 && parts->iov_len <= SSL3_RT_MAX_PLAIN_LENGTH ? NULL : output_of_thread();
-    for (size_t written; count && !stream->error; parts++, count--)
-        if (parts->iov_len && !SSL_write_ex(stream->tls, parts->iov_base, parts->iov_len, &written))
+    for (; count && !stream->error; parts++, count--)
+        if (!tls_session_write(&stream->tls, parts->iov_base, parts->iov_len))
             fail_tls(stream);
     flush(stream);
     stream->output = NULL;
@@ -264,9 +271,9 @@ int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t dea
         return stream->channel->receive(stream->channel, buffer, size, deadline_ms);
     stream->deadline_ms = deadline_ms;
     for (size_t at = 0, count = 0; at < size && !stream->error; at += count) {
-        if (!stream->tls)
+        if (!stream->tls.ssl)
             count = receive_raw(stream, (char *)buffer + at, size - at);
-        else if (!SSL_read_ex(stream->tls, (char *)buffer + at, size - at, &count))
+        else if (!SSL_read_ex(stream->tls.ssl, (char *)buffer + at, size - at, &count))
             fail_tls(stream);
     }
     return stream->error;
@@ -280,7 +287,7 @@ int stream_fd(const struct stream *stream)
 struct pollfd stream_watch(struct stream *stream)
 {
     /* Input in the buffers causes no event, but room for the answer does. */
-    bool has_input = stream->start < stream->end || (stream->tls && SSL_pending(stream->tls));
+    bool has_input = stream->start < stream->end || (stream->tls.ssl && SSL_pending(stream->tls.ssl));
 
     return (struct pollfd){stream->channel ? stream->channel->watch(stream->channel) : stream->fd,
                            has_input ? POLLOUT : POLLIN, 0};

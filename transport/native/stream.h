@@ -1,5 +1,5 @@
 /*
- * A connection, with or without TLS, on which Python has done the handshake, the checks of the peer and the hello
+ * A connection, with or without TLS, after the handshake, the checks of the peer and the hello
  * (`Bare` in transport/carriers/bare_link.py). One thread at a time uses a stream, and needs no interpreter's lock.
  *
  * Sending and receiving return 0 or an errno: ETIMEDOUT at the deadline, ECONNRESET if the peer has closed, EPROTO if
@@ -14,13 +14,13 @@
 #include <sys/uio.h>
 
 #include "transport/native/channel.h"
+#include "transport/native/tls_session.h"
 
 struct stream;
 
-/* Continues the connection on a duplicate of ``fd``. ``binding`` is empty without TLS. Call it with the interpreter's
- * lock, in the thread that made the connection; tls_sessions_observe() must have run before that was made. NULL, with
- * errno: Python's connection is unchanged. ENOTSUP says that this Python has another OpenSSL. */
-struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, bool is_server);
+/* Continues the connection on a duplicate of ``fd``. ``session`` moves into the stream; it is NULL without TLS. Call it
+ * with the interpreter's lock. NULL, with errno: Python's connection is unchanged. */
+struct stream *stream_adopt(int fd, struct tls_session *session, bool is_server);
 
 /* Right after stream_adopt(): the bytes go through this channel, unless it is NULL. */
 void stream_use_channel(struct stream *stream, struct channel *channel);

@@ -73,7 +73,7 @@ class Rig:
             ours, theirs = socket.socketpair()
             with ours:
                 ours.setblocking(False)
-                self.engine.add_link(server, ours.fileno(), b"", None)
+                self.engine.add_link(server, ours.fileno(), None, None)
             threading.Thread(target=self._serve, args=(theirs,), daemon=True).start()
         for target in {target for target, _, _ in self.engine.unlocated(0)}:
             for _, chunk, _ in self.engine.unlocated(target):
@@ -103,3 +103,12 @@ class Rig:
         assert request.permits == (PERMIT,) * len(request.chunks)
         found = tuple(FoundChunk(len(self.chunks[chunk]), self.hashes[chunk]) for chunk in request.chunks)
         return ChunksRead(found), b"".join(self.chunks[chunk] for chunk in request.chunks)
+
+
+class ConnectedRig(Rig):
+    """Has the one connection that the test gives it."""
+
+    def supply(self):
+        for server in self.engine.wanted_links():
+            self.engine.no_link(server, 600_000)
+        super().supply()

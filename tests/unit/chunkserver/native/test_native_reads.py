@@ -14,6 +14,7 @@ import trio
 from chunkserver_support import CLUSTER, content
 from harness.in_process.gated_server import gated_server, receive, until
 from harness.in_process.verbs import be_patient
+from harness.native.engine_rig import ConnectedRig
 from shoalfs.base import errors, permit
 from shoalfs.base.errors import (
     BadMessage,
@@ -30,6 +31,7 @@ from shoalfs.chunkserver.client.messages import GET, GET_MANY, SYNC, GetChunk, G
 from shoalfs.chunkserver.native import interface
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
+from shoalfs.fs.engine import _read_engine
 from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
 from shoalfs.transport.wire.frame import Kind, encode_head
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, GetActivity, GetLinks
@@ -133,14 +135,29 @@ async def test_unusual_requests_are_declined(tmp_path):
         assert await server.ask(GET, FIRST_BYTE, await server.connect(role="mds", reads_only=True)) is NotAllowed
 
 
-async def test_python_serves_a_session_of_another_openssl(tmp_path, monkeypatch, caplog):
+async def test_python_serves_a_session_that_is_not_adopted(tmp_path, monkeypatch, caplog):
     native = interface.extension()
     adopt = native.adopt
-    monkeypatch.setattr(native, "adopt", lambda fd, binding, channel: adopt(fd, bytes(len(binding)), channel))
+    monkeypatch.setattr(native, "adopt", lambda fd, session, channel: adopt(-1, session, channel))
     async with gated_server(tmp_path, "tls") as server:
         assert server.put(7, 1) == (await server.ask(GET, FIRST_BYTE))[1]
         assert server.count("native_gets") == 0
-    assert "an OpenSSL of its own" in caplog.text
+    assert "on one core: Bad file descriptor" in caplog.text
+
+
+async def test_native_tls_needs_no_ssl_module_and_updates_keys(tmp_path, monkeypatch):
+    monkeypatch.delattr("ssl.SSLContext.wrap_bio")  # it may belong to another OpenSSL
+    monkeypatch.setattr("shoalfs.transport.carriers.tls_session.KEY_BYTES_MAX", 1)
+    async with gated_server(tmp_path, "tls") as server:
+        chunks = {chunk: server.put(chunk, 70_000 * chunk) for chunk in range(1, 5)}
+        with ConnectedRig(_read_engine, chunks, threads=1) as rig:
+            async with server.ordinary.dial_for_reads(server.address) as bare:
+                rig.engine.add_link(0, bare.sock.fileno(), bare.session, bare)
+                with pytest.raises(ConnectionError, match="has moved"):
+                    rig.engine.add_link(0, bare.sock.fileno(), bare.session, bare)
+            for chunk, data in chunks.items():
+                assert await trio.to_thread.run_sync(rig.read, (chunk,)) == [data]
+        await until(lambda: server.count("native_gets") == len(chunks))
 
 
 async def test_damage_is_never_sent_and_is_logged(tmp_path, caplog):

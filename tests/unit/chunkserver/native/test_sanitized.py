@@ -36,6 +36,7 @@ def test_native_reads_under_sanitizers(tmp_path_factory, sanitizers, runtime):
     tests = [
         Path(__file__).with_name("test_native_reads.py"),
         Path(__file__).parents[2] / "transport/carriers/test_tls_records.py",
+        Path(__file__).parents[2] / "transport/carriers/test_tls_handshake.py",
         Path(__file__).parents[2] / "transport/carriers/test_payloads.py",
         Path(__file__).parents[2] / "mds/query/test_listings.py",
     ]

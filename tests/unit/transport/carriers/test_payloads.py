@@ -14,7 +14,7 @@ from harness.in_process.gated_server import certified
 from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import BLOCK_BYTES, MIB
-from shoalfs.transport.carriers import payloads, socket_link
+from shoalfs.transport.carriers import payloads, socket_link, tls_session
 from shoalfs.transport.carriers.payloads import Kind
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls import TlsLink
@@ -44,7 +44,8 @@ async def together(*calls):
 
 
 @pytest.fixture(params=["plain", "tls"])
-async def links(request, tmp_path):
+async def links(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(tls_session, "KEY_BYTES_MAX", 200_000)  # both sides update their keys during jobs
     one, other = (SocketLink(sock, "unix:pair") for sock in socket.socketpair())
     if request.param == "tls":
         contexts = certified(tmp_path)("disk", "storage")._by_scheme["tcp"]._tls

@@ -7,6 +7,7 @@ import trio
 
 from harness.in_process.gated_server import certified
 from shoalfs.base.errors import PeerUnreachable
+from shoalfs.transport.carriers import tls, tls_session
 from shoalfs.transport.carriers.tls import TlsLink
 
 
@@ -41,24 +42,27 @@ async def receive(link, size, rng):
 
 
 @pytest.fixture(params=["dialler", "acceptor"])
-def connect(request, tmp_path):
+def connect(request, tmp_path, monkeypatch):
     """Makes a link that uses the extension, on that side, and its peer."""
     contexts = certified(tmp_path)("disk", "storage")._by_scheme["tcp"]._tls
+    monkeypatch.setattr(tls, "extension", lambda: None)
+    fallback = tls.TlsContexts(contexts._paths)
+    dialling, accepting = (contexts, fallback) if request.param == "dialler" else (fallback, contexts)
 
     async def connect(rng):
         there, back = bytearray(), bytearray()
         links = {
-            "dialler": TlsLink(Wire(back, there, rng), contexts.dialler, "127.0.0.1"),
-            "acceptor": TlsLink(Wire(there, back, rng), contexts.acceptor, None),
+            "dialler": TlsLink(Wire(back, there, rng), dialling.dialler, "127.0.0.1"),
+            "acceptor": TlsLink(Wire(there, back, rng), accepting.acceptor, None),
         }
         native, (python,) = links.pop(request.param), links.values()
-        python._records = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(native.handshake)
             nursery.start_soon(python.handshake)
-        python.send_now([first := rng.randbytes(40_000)])  # the extension takes over in the midst of these
+        python.send_now([first := rng.randbytes(40_000)])
         assert await receive(native, len(first), rng) == first
-        assert native._session is not None
+        assert native._session.native is not None
+        assert python._session.native is None
         return native, python
 
     return connect
@@ -89,7 +93,24 @@ async def test_the_end_comes_after_all_whole_records(connect, is_announced):
     native, python = await connect(rng := random.Random(1))
     python.send_now([b"whole"])
     with pytest.raises(OSError, match="did not complete"):
-        python._tls.unwrap()
-    python._below.send_now([python._out.read()[: None if is_announced else -1]])
+        python._session._tls.unwrap()
+    python._below.send_now([python._session._out.read()[: None if is_announced else -1]])
     native._below.has_ended = not is_announced
     assert [await receive(native, 100, rng) for _ in range(2)] == [b"whole", b""]
+
+
+@pytest.mark.parametrize(("size", "updates"), [(1, 3), (16_384, 3), (32_768, 6), (65_536, 12)])
+async def test_key_is_updated_at_its_limit(connect, monkeypatch, size, updates):
+    monkeypatch.setattr(tls_session, "KEY_BYTES_MAX", 65_536)
+    native, python = await connect(rng := random.Random(size))
+    python.send_now([answer := rng.randbytes(13_000)])
+    sent = [rng.randbytes(size) for _ in range(13)]
+    for number, part in enumerate(sent):  # while a record of the peer is half read
+        assert await receive(native, 1000, rng) == answer[number * 1000 :][:1000]
+        native.send_now([part])
+    wire, lengths = bytes(python._below.inbox), []
+    while wire:
+        lengths.append(int.from_bytes(wire[3:5]))
+        wire = wire[5 + lengths[-1] :]
+    assert lengths.count(5 + 1 + 16) == updates  # a KeyUpdate, the record's type, and its tag
+    assert await receive(python, 13 * size, rng) == b"".join(sent)

@@ -16,7 +16,8 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
 from shoalfs.base.limits import MIB
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.socket_link import SocketLink
-from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
+from shoalfs.transport.carriers.tcp import TcpCarrier
+from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, WithoutCertificate
 from shoalfs.transport.rdma.negotiation import Accepted
 from shoalfs.transport.wire.link import buffers_of, size_of, unsent_part
 
@@ -273,10 +274,8 @@ async def test_a_server_with_a_certificate_for_another_host(certificates):
     assert str(met["client"]).endswith("use a name or address that its certificate has")
 
 
-async def test_a_client_without_a_certificate(certificates, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(ssl.SSLContext, "load_cert_chain", lambda *_: None)
-        client = Carriers.standard(certificates["good"])
+async def test_a_client_without_a_certificate(certificates):
+    client = Carriers(TcpCarrier(WithoutCertificate(None)))
     met = await first_bytes(certificates["good"], client)
     assert isinstance(met["server"], NotAllowed)
 

@@ -1,4 +1,4 @@
-/* What the files of this extension share. payloads.py documents the functions that Python calls. */
+/* TLS sessions between buffers. payloads.py documents the functions that Python calls. */
 #pragma once
 
 #include <Python.h>
@@ -15,21 +15,25 @@ struct window {
 
 static inline void advance(struct window *window, size_t count)
 {
+    assert(count <= window->left);
     window->at += count;
     window->left -= count;
 }
-
-/* --- tls_records.c --- */
 
 struct session;
 
 bool records_prepare(void);
 /* A converter for "O&". */
 int as_session(PyObject *capsule, struct session **session);
+/* Around a use without the interpreter's lock, during which the session must neither move nor be freed. */
+void session_hold(struct session *session);
+void session_release(struct session *session);
 /* One thread may encrypt while another decrypts. Both advance the windows, and return why TLS has failed, or NULL. */
 const char *session_encrypt(struct session *session, struct window *plain, size_t size, struct window *cipher);
 const char *session_decrypt(struct session *session, struct window *cipher, struct window *plain, bool *has_ended);
 
-PyObject *take_session(PyObject *module, PyObject *arguments);
+PyObject *new_session(PyObject *module, PyObject *arguments);
+PyObject *continue_handshake(PyObject *module, PyObject *arguments);
+PyObject *verified_peer(PyObject *module, PyObject *capsule);
 PyObject *decrypt_records(PyObject *module, PyObject *arguments);
 PyObject *encrypt_records(PyObject *module, PyObject *arguments);

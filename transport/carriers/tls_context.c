@@ -1,0 +1,139 @@
+/* Must accept and refuse the same peers as tls_fallback.py. test_tls_handshake.py compares the two. */
+#include "tls_context.h"
+
+#include <openssl/err.h>
+#include <openssl/x509v3.h>
+
+#define CONTEXT_CAPSULE "shoalfs TLS context"
+
+/* `Settings` of tls_session.py. Each string may be NULL. */
+struct settings {
+    int is_server, verifies_peer, security_level;
+    const char *ca_path, *ca_pem, *cert_path, *key_path;
+};
+
+const char *tls_take_failure(void)
+{
+    const char *reason = ERR_reason_error_string(ERR_peek_last_error());
+
+    ERR_clear_error();
+    return reason ? reason : "TLS has failed";
+}
+
+/* False unless the text has a certificate, and all of them are well formed. */
+static bool trust_pem(SSL_CTX *context, const char *pem)
+{
+    BIO *text = BIO_new_mem_buf(pem, -1);
+    bool is_added = false;
+    X509 *authority;
+
+    if (!text)
+        return false;
+    while ((authority = PEM_read_bio_X509(text, NULL, NULL, NULL))) {
+        is_added = X509_STORE_add_cert(SSL_CTX_get_cert_store(context), authority);
+        X509_free(authority);
+        if (!is_added)
+            break;
+    }
+    BIO_free(text);
+    return is_added && ERR_GET_REASON(ERR_peek_last_error()) == PEM_R_NO_START_LINE;
+}
+
+static bool configure(SSL_CTX *context, const struct settings *settings)
+{
+    int mode = settings->verifies_peer ? SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT : SSL_VERIFY_NONE;
+
+    SSL_CTX_set_verify(context, mode, NULL);
+    SSL_CTX_set_security_level(context, settings->security_level);
+    SSL_CTX_set_options(context, SSL_OP_CIPHER_SERVER_PREFERENCE);
+    SSL_CTX_set_mode(context, SSL_MODE_AUTO_RETRY | SSL_MODE_RELEASE_BUFFERS);
+    /* Without tickets no session is resumed, so each connection has its certificate checked. */
+    if (!SSL_CTX_set_min_proto_version(context, TLS1_3_VERSION) || !SSL_CTX_set_num_tickets(context, 0))
+        return false;
+    if (settings->ca_path && !SSL_CTX_load_verify_locations(context, settings->ca_path, NULL))
+        return false;
+    if (settings->cert_path && (SSL_CTX_use_certificate_chain_file(context, settings->cert_path) != 1 ||
+                                SSL_CTX_use_PrivateKey_file(context, settings->key_path, SSL_FILETYPE_PEM) != 1 ||
+                                SSL_CTX_check_private_key(context) != 1))
+        return false;
+    return !settings->ca_pem || trust_pem(context, settings->ca_pem);
+}
+
+static void drop(PyObject *capsule)
+{
+    SSL_CTX_free(PyCapsule_GetPointer(capsule, CONTEXT_CAPSULE));
+}
+
+/* A converter for "O&", of bytes or None. */
+static int as_string(PyObject *object, char **string)
+{
+    *string = NULL;
+    return object == Py_None || !PyBytes_AsStringAndSize(object, string, NULL);
+}
+
+PyObject *new_context(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    struct settings settings;
+    PyObject *capsule = NULL;
+    PyThreadState *unlocked;
+    SSL_CTX *context;
+    bool is_good;
+
+    if (!PyArg_ParseTuple(arguments, "ppiO&O&O&O&", &settings.is_server, &settings.verifies_peer,
+                          &settings.security_level, as_string, &settings.ca_pem, as_string, &settings.ca_path,
+                          as_string, &settings.cert_path, as_string, &settings.key_path))
+        return NULL;
+    assert(!settings.cert_path == !settings.key_path);
+    unlocked = PyEval_SaveThread();
+    ERR_clear_error();
+    context = SSL_CTX_new(settings.is_server ? TLS_server_method() : TLS_client_method());
+    is_good = context && configure(context, &settings);
+    PyEval_RestoreThread(unlocked);
+    if (is_good)
+        capsule = PyCapsule_New(context, CONTEXT_CAPSULE, drop);
+    else
+        PyErr_SetString(PyExc_ValueError, tls_take_failure());
+    if (!capsule)
+        SSL_CTX_free(context);
+    ERR_clear_error();
+    return capsule;
+}
+
+static bool expect_server(SSL *ssl, const char *name, bool checks_name)
+{
+    X509_VERIFY_PARAM *expected = SSL_get0_param(ssl);
+    ASN1_OCTET_STRING *address = a2i_IPADDRESS(name);
+
+    ERR_clear_error();
+    if (address) {
+        ASN1_OCTET_STRING_free(address);
+        return !checks_name || X509_VERIFY_PARAM_set1_ip_asc(expected, name);
+    }
+    X509_VERIFY_PARAM_set_hostflags(expected, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
+    return SSL_set_tlsext_host_name(ssl, name) && (!checks_name || X509_VERIFY_PARAM_set1_host(expected, name, 0));
+}
+
+SSL *tls_context_open(PyObject *capsule, const char *server_name, bool checks_name)
+{
+    SSL_CTX *context = PyCapsule_GetPointer(capsule, CONTEXT_CAPSULE);
+    SSL *ssl;
+
+    if (!context)
+        return NULL;
+    /* OpenSSL would take the first for any name, and the second for any name in a domain. */
+    if (server_name && (!*server_name || *server_name == '.')) {
+        PyErr_SetString(PyExc_ValueError, "a server's name must not be empty or begin with a dot");
+        return NULL;
+    }
+    ssl = SSL_new(context);
+    if (!ssl || (server_name && !expect_server(ssl, server_name, checks_name))) {
+        PyErr_SetString(PyExc_ConnectionError, tls_take_failure());
+        SSL_free(ssl);
+        return NULL;
+    }
+    if (server_name)
+        SSL_set_connect_state(ssl);
+    else
+        SSL_set_accept_state(ssl);
+    return ssl;
+}
