@@ -1,12 +1,19 @@
-/* Buffers are used again, because faulting in new pages costs more than receiving into them. */
-#include "engine.h"
+#include "buffers.h"
 
+#include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 
+#include "transport/native/constants.h"
+
 #define MAPPED_BYTES_MIN (64u << 10) /* malloc(3) would keep them in the heaps of many threads */
 #define HUGE_PAGE_BYTES (2u << 20)
-#define SPARE_SHARE 8 /* of the cache's size */
+
+/* The first bytes of a buffer that is not in use. */
+struct spare {
+    struct spare *next;
+    size_t capacity;
+};
 
 /* 1 to 8 pages, and then four steps for each doubling. */
 static size_t class_bytes(size_t class)
@@ -20,6 +27,7 @@ static size_t class_of(size_t size)
 
     while (class_bytes(class) < size)
         class++;
+    assert(class < SIZE_CLASSES);
     return class;
 }
 
@@ -46,7 +54,7 @@ static char *map(size_t capacity)
     return mapped + before;
 }
 
-static void release(char *buffer, size_t capacity)
+static void release(void *buffer, size_t capacity)
 {
     if (capacity >= MAPPED_BYTES_MIN)
         munmap(buffer, capacity);
@@ -54,50 +62,76 @@ static void release(char *buffer, size_t capacity)
         free(buffer);
 }
 
-/* A spare begins with the address of the next. */
-static char *pop(struct engine *engine, size_t class)
+static void lock(struct buffers *buffers)
 {
-    void *spare = engine->spares[class];
+    assert_not_held(buffers->engine_lock);
+    mutex_lock(&buffers->lock);
+}
 
-    engine->spares[class] = *(void **)spare;
-    engine->spare_bytes -= class_bytes(class);
+static struct spare *pop(struct buffers *buffers, size_t class)
+{
+    struct spare *spare = buffers->spares[class];
+
+    assert_held(&buffers->lock);
+    if (spare) {
+        buffers->spares[class] = spare->next;
+        buffers->spare_bytes -= spare->capacity;
+    }
     return spare;
 }
 
-char *buffer_take(struct engine *engine, size_t size)
+char *buffer_take(struct buffers *buffers, size_t size)
 {
     size_t class = class_of(size), capacity = class_bytes(class);
+    struct spare *spare;
 
-    if (engine->spares[class])
-        return pop(engine, class);
+    lock(buffers);
+    spare = pop(buffers, class);
+    mutex_unlock(&buffers->lock);
+    if (spare)
+        return (char *)spare;
     return capacity >= MAPPED_BYTES_MIN ? map(capacity) : aligned_alloc(PAGE_BYTES, capacity);
 }
 
-/* The largest go first. */
-static void keep_at_most(struct engine *engine, size_t bytes)
+/* The largest go first, each without the lock. */
+static void keep_at_most(struct buffers *buffers, size_t bytes)
 {
-    for (size_t class = SIZE_CLASSES; class-- && engine->spare_bytes > bytes;)
-        while (engine->spares[class] && engine->spare_bytes > bytes)
-            release(pop(engine, class), class_bytes(class));
+    for (size_t class = SIZE_CLASSES; class-- && buffers->spare_bytes > bytes;) {
+        for (struct spare *spare; buffers->spare_bytes > bytes && (spare = pop(buffers, class));) {
+            mutex_unlock(&buffers->lock);
+            release(spare, spare->capacity);
+            lock(buffers);
+        }
+    }
 }
 
-void buffer_return(struct engine *engine, char *buffer, size_t size)
+void buffer_return(struct buffers *buffers, char *buffer, size_t size)
 {
-    size_t class = class_of(size), capacity = class_bytes(class), bytes_max = engine->api.cache_bytes / SPARE_SHARE;
+    size_t class = class_of(size), capacity = class_bytes(class);
+    struct spare *spare = (struct spare *)buffer;
+    bool is_kept;
 
     if (!buffer)
         return;
-    if (engine->is_closed || capacity > bytes_max) {
-        release(buffer, capacity);
-        return;
+    lock(buffers);
+    if (capacity <= buffers->spare_bytes_max)
+        keep_at_most(buffers, buffers->spare_bytes_max - capacity);
+    is_kept = buffers->spare_bytes + capacity <= buffers->spare_bytes_max;
+    if (is_kept) {
+        *spare = (struct spare){buffers->spares[class], capacity};
+        buffers->spares[class] = spare;
+        buffers->spare_bytes += capacity;
     }
-    keep_at_most(engine, bytes_max - capacity);
-    *(void **)buffer = engine->spares[class];
-    engine->spares[class] = buffer;
-    engine->spare_bytes += capacity;
+    mutex_unlock(&buffers->lock);
+    if (!is_kept)
+        release(buffer, capacity);
 }
 
-void buffers_free(struct engine *engine)
+void buffers_clear(struct buffers *buffers, bool for_good)
 {
-    keep_at_most(engine, 0);
+    lock(buffers);
+    if (for_good)
+        buffers->spare_bytes_max = 0;
+    keep_at_most(buffers, 0);
+    mutex_unlock(&buffers->lock);
 }

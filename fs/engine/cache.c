@@ -11,8 +11,9 @@
 
 static struct bucket *bucket_of(struct engine *engine, const struct range *of, size_t offset)
 {
-    uint64_t key = (of->chunk ^ of->chunk >> 48) * 1031 + of->fragment * 17 + offset / RUN_BYTES_MAX;
+    uint64_t key = (of->chunk ^ of->chunk >> CHUNK_SEQUENCE_BITS) * 1031 + of->fragment * 17 + offset / RUN_BYTES_MAX;
 
+    assert_held(&engine->lock);
     return &engine->index[key * 0x9e3779b97f4a7c15u >> 32 & engine->index_mask];
 }
 
@@ -54,12 +55,21 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
     return run;
 }
 
+void run_retain(struct engine *engine, struct run *run)
+{
+    assert_held(&engine->lock);
+    assert(run->users);
+    run->users++;
+}
+
 void run_release(struct engine *engine, struct run *run)
 {
-    if (!--run->users) {
-        buffer_return(engine, run->data, run->at.length);
-        free(run);
-    }
+    assert_held(&engine->lock);
+    assert(run->users);
+    if (--run->users)
+        return;
+    assert(!run->is_indexed && run->state != PENDING);
+    SLIST_INSERT_HEAD(&engine->unused, run, in_unused);
 }
 
 static void unshelve(struct engine *engine, struct run *run)
@@ -70,6 +80,7 @@ static void unshelve(struct engine *engine, struct run *run)
 
 static void evict(struct engine *engine, struct run *run)
 {
+    assert(run && run->is_indexed);
     if (run->state == READY)
         unshelve(engine, run);
     LIST_REMOVE(run, in_bucket);
@@ -82,14 +93,27 @@ static struct run *oldest(struct engine *engine, enum shelf shelf)
     return TAILQ_FIRST(&engine->shelves[shelf].runs);
 }
 
-static void shrink(struct engine *engine, size_t bytes_max)
+size_t cache_used_bytes(const struct engine *engine)
 {
-    while (engine->shelves[FETCHED].bytes + engine->shelves[WRITTEN].bytes + engine->shelves[SPENT].bytes > bytes_max) {
-        struct run *spent = oldest(engine, SPENT), *fetched = oldest(engine, FETCHED),
-                   *written = oldest(engine, WRITTEN);
+    assert_held(&engine->lock);
+    return engine->shelves[FETCHED].bytes + engine->shelves[WRITTEN].bytes + engine->shelves[SPENT].bytes;
+}
 
-        evict(engine, spent ? spent : !written || (fetched && fetched->used_at < written->used_at) ? fetched : written);
-    }
+static struct run *next_victim(struct engine *engine)
+{
+    struct run *spent = oldest(engine, SPENT);
+    struct run *fetched = oldest(engine, FETCHED);
+    struct run *written = oldest(engine, WRITTEN);
+
+    if (spent)
+        return spent;
+    return !written || (fetched && fetched->used_at < written->used_at) ? fetched : written;
+}
+
+void cache_shrink(struct engine *engine, size_t bytes_max)
+{
+    while (cache_used_bytes(engine) > bytes_max)
+        evict(engine, next_victim(engine));
 }
 
 /* May evict the run itself. */
@@ -101,13 +125,28 @@ static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
     engine->shelves[shelf].bytes += buffer_capacity(run->at.length);
     while (engine->shelves[shelf].bytes > engine->shelves[shelf].bytes_max)
         evict(engine, oldest(engine, shelf));
-    shrink(engine, engine->shelves[FETCHED].bytes_max);
+    cache_shrink(engine, engine->shelves[FETCHED].bytes_max);
+}
+
+static void request_part_ended(struct engine *engine, struct request *request)
+{
+    assert(request->pending);
+    if (--request->pending)
+        return;
+    if (request->answer) {
+        STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
+    } else {
+        STAILQ_INSERT_TAIL(&engine->finished, request, in_list);
+        engine_wake_python(engine);
+    }
 }
 
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf)
 {
     struct part *part;
 
+    assert_held(&engine->lock);
+    assert(run->state == PENDING && !run->queue);
     engine->pending_bytes -= run->at.length;
     run->data = data;
     run->state = data ? READY : FAILED;
@@ -121,6 +160,7 @@ void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf s
 
 void cache_use(struct engine *engine, struct run *run, size_t read_bytes)
 {
+    assert_held(&engine->lock);
     if (run->state != READY || !run->is_indexed)
         return;
     unshelve(engine, run);
@@ -130,17 +170,4 @@ void cache_use(struct engine *engine, struct run *run, size_t read_bytes)
     }
     run->unread_bytes -= smaller(run->unread_bytes, read_bytes);
     shelve(engine, run, run->unread_bytes ? run->shelf : SPENT);
-}
-
-void cache_keep_neighbours(struct engine *engine, size_t bytes)
-{
-    engine->unit_bytes = bytes ? RUN_BYTES_MAX / 2 : BLOCK_BYTES; /* one huge page */
-    engine->shelves[FETCHED].bytes_max = bytes > engine->api.cache_bytes ? bytes : engine->api.cache_bytes;
-    shrink(engine, engine->shelves[FETCHED].bytes_max);
-}
-
-void cache_clear(struct engine *engine)
-{
-    shrink(engine, 0);
-    buffers_free(engine);
 }

@@ -42,7 +42,7 @@ class Engine(Protocol):
     def clear(self) -> None: ...
 
     def set_map(self, salt: int, targets: bytes, groups: bytes, /) -> None:
-        """See routes_set_map() in engine.h. Raises ValueError."""
+        """See map_set_targets() and map_set_groups() in engine.h. Raises ValueError."""
 
     def wanted_links(self) -> list[int]:
         """Servers to dial. For each, :meth:`add_link` or :meth:`no_link` must follow."""

@@ -10,65 +10,46 @@
 #include <string.h>
 #include <unistd.h>
 
-#define POSITION_MAX ((uint64_t)1 << 62)
 #define HANGING_AVOID_MS 60000
-
-/* Chunks of a file have consecutive numbers, so they do not displace each other. */
-static struct location *slot_of(struct engine *engine, uint64_t chunk, uint32_t target)
-{
-    return &engine->locations[(chunk + target * 4099u) % LOCATIONS];
-}
-
-static struct location *location_of(struct engine *engine, const struct run *run)
-{
-    struct location *location = engine->locations ? slot_of(engine, run->at.chunk, run->target) : NULL;
-
-    return location && location->chunk == run->at.chunk && location->target == run->target ? location : NULL;
-}
-
-static struct segment *segment_of(struct engine *engine, const struct location *location)
-{
-    for (struct segment *segment = engine->segments; location && segment < engine->segments + SEGMENTS_MAX; segment++)
-        if (segment->is_offered && segment->key == location->segment)
-            return segment;
-    return NULL;
-}
-
-bool local_has(struct engine *engine, const struct run *run)
-{
-    return segment_of(engine, location_of(engine, run)) != NULL;
-}
-
-void local_set_location(struct engine *engine, const struct location *location)
-{
-    struct location *slot;
-
-    if (location->position > POSITION_MAX || location->data_offset > BLOCK_BYTES ||
-        (!engine->locations && !(engine->locations = calloc(LOCATIONS, sizeof *slot))))
-        return;
-    slot = slot_of(engine, location->chunk, location->target);
-    free(slot->hashes);
-    *slot = *location;
-}
 
 void local_add_segment(struct engine *engine, uint64_t key, int fd)
 {
-    for (struct segment *segment = engine->segments; segment < engine->segments + SEGMENTS_MAX; segment++) {
-        if (!segment->users) {
-            if (!engine->is_closed && (fd = fcntl(fd, F_DUPFD_CLOEXEC, 0)) >= 0)
-                *segment = (struct segment){key, fd, 1, true};
-            return;
+    int copy = engine->is_closed ? -1 : fcntl(fd, F_DUPFD_CLOEXEC, 0);
+
+    engine_lock(engine);
+    for (size_t i = 0; copy >= 0 && i < SEGMENTS_MAX; i++) {
+        if (!engine->segments[i].users) {
+            engine->segments[i] = (struct segment){key, copy, 1, true};
+            copy = -1;
         }
     }
+    engine_unlock(engine);
+    if (copy >= 0)
+        close(copy);
+}
+
+/* Unlocks while it closes the file. */
+static void segment_release(struct engine *engine, struct segment *segment)
+{
+    int fd = segment->fd;
+
+    assert(segment->users);
+    if (--segment->users)
+        return;
+    assert(!segment->is_offered);
+    engine_unlock(engine);
+    close(fd);
+    engine_lock(engine);
 }
 
 /* Python still has the files open, so no close here waits for a disk. */
 void local_recall_segments(struct engine *engine)
 {
     for (struct segment *segment = engine->segments; segment < engine->segments + SEGMENTS_MAX; segment++) {
-        if (segment->is_offered && !--segment->users)
-            close(segment->fd);
-        segment->is_offered = false;
+        if (segment->is_offered) {
+            segment->is_offered = false;
+            segment_release(engine, segment);
+        }
     }
 }
 
@@ -84,7 +65,7 @@ static bool read_verified(int fd, const struct location *place, const struct ran
 {
     size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);
 
-    if (place->hashes_bytes != hashes_bytes) {
+    if (!place->hashes_bytes || place->hashes_bytes != hashes_bytes) {
         _Alignas(PAGE_BYTES) unsigned char head[BLOCK_BYTES];
 
         if (place->hashes_offset + hashes_bytes > place->data_offset ||
@@ -99,10 +80,10 @@ static bool read_verified(int fd, const struct location *place, const struct ran
 
 static void end_read(struct engine *engine, struct run *run, char *data, const unsigned char *hashes)
 {
-    struct location *location = location_of(engine, run);
+    struct location *location = locations_find(engine, run);
     size_t hashes_bytes = checksum_hashes_bytes(run->at.chunk_bytes);
 
-    engine->counters[data ? LOCAL_READS : LOCAL_MISSES]++;
+    engine->counters[data ? COUNTER_LOCAL_READS : COUNTER_LOCAL_READS_MISSED]++;
     /* A chunk that was read whole is located again: by then its server may want it read through the page cache. */
     if (location && (!data || run->at.length == run->at.chunk_bytes)) {
         location->chunk = 0;
@@ -111,7 +92,7 @@ static void end_read(struct engine *engine, struct run *run, char *data, const u
         location->hashes_bytes = (uint32_t)hashes_bytes;
     }
     if (data) {
-        engine->counters[FETCHED_BYTES] += run->at.length;
+        engine->counters[COUNTER_FETCHED_BYTES] += run->at.length;
         cache_fill(engine, run, data, FETCHED);
     } else {
         run->local = NOT_LOCAL;
@@ -123,44 +104,30 @@ void local_fetch(struct engine *engine, struct worker *worker)
 {
     struct run *run = queue_first(&engine->disks);
     struct range at = run->at; /* the run may be taken away, and freed */
-    struct location *location = location_of(engine, run), place;
-    struct segment *segment = segment_of(engine, location);
-    char *buffer = segment ? buffer_take(engine, at.length) : NULL;
+    struct location *location = locations_find(engine, run), place;
+    struct segment *segment = locations_segment(engine, location);
+    char *buffer;
     unsigned char hashes[HASHES_BYTES_MAX];
-    bool is_read;
-    int fd;
 
     queue_remove(run);
-    if (!buffer) {
+    if (!segment) {
         route(engine, run);
         return;
     }
     place = *location;
-    if (place.hashes)
+    if (place.hashes_bytes)
         memcpy(hashes, place.hashes, place.hashes_bytes);
-    fd = segment->fd;
     segment->users++;
-    worker->on_disk = run;
-    worker->since_ms = stream_now_ms();
-    engine_unlock(engine);
-    is_read = read_verified(fd, &place, &at, hashes, buffer);
-    engine_lock(engine);
-    if (!worker->on_disk || !is_read)
-        buffer_return(engine, buffer, at.length);
-    if (worker->on_disk) {
-        end_read(engine, run, is_read ? buffer : NULL, hashes);
-    } else {
-        engine->working++;
-        engine->hanging--;
+    worker_enter_disk(worker, run);
+    buffer = buffer_take(&engine->buffers, at.length);
+    if (buffer && !read_verified(segment->fd, &place, &at, hashes, buffer)) {
+        buffer_return(&engine->buffers, buffer, at.length);
+        buffer = NULL;
     }
-    worker->on_disk = NULL;
-    if (!--segment->users) { /* the last close of a removed file waits for the disk, and others work meanwhile */
-        engine->working--;
-        engine_unlock(engine);
-        close(fd);
-        engine_lock(engine);
-        engine->working++;
-    }
+    if (worker_leave_disk(worker, buffer, at.length))
+        end_read(engine, run, buffer, hashes);
+    segment_release(engine,
+                    segment); /* the last close of a removed file waits for the disk, so the fetch ends before */
 }
 
 unsigned local_give_up(struct engine *engine, int64_t waited_ms)
@@ -168,7 +135,8 @@ unsigned local_give_up(struct engine *engine, int64_t waited_ms)
     int64_t now_ms = stream_now_ms();
     unsigned count = 0;
 
-    for (struct worker *worker = engine->workers; worker < engine->workers + WORKERS_MAX; worker++) {
+    for (size_t i = 0; i < engine->workers.count; i++) {
+        struct worker *worker = &engine->workers.all[i];
         struct run *run = worker->on_disk;
         struct target *target;
 
@@ -176,11 +144,9 @@ unsigned local_give_up(struct engine *engine, int64_t waited_ms)
             continue;
         if (!run->is_past_node_cache)
             engine->node_cache.avoid_until_ms = now_ms + HANGING_AVOID_MS;
-        else if ((target = routes_target(engine, run->target)))
+        else if ((target = map_target(&engine->map, run->target)))
             target->remote_until_ms = now_ms + HANGING_AVOID_MS;
-        worker->on_disk = NULL;
-        engine->working--;
-        engine->hanging++;
+        worker_abandon(worker);
         route(engine, run);
         count++;
     }

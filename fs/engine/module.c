@@ -3,8 +3,6 @@
 
 #include "transport/native/tls_session.h"
 
-#define REPORTED_MAX 256 /* servers or chunks in one answer */
-
 static PyObject *unlocked(struct engine *engine)
 {
     engine_unlock(engine);
@@ -13,26 +11,30 @@ static PyObject *unlocked(struct engine *engine)
 
 static unsigned bounded_threads(unsigned count)
 {
-    return count ? (unsigned)smaller(count, WORKERS_MAX / 2) : 1;
+    return count ? (unsigned)smaller(count, FETCHING_MAX) : 1;
 }
 
 static PyObject *method_set_map(PyObject *self, PyObject *args)
 {
-    unsigned long long salt;
+    struct engine *engine = engine_of(self);
+    struct map map = {0}, old = engine->map;
     PyObject *targets, *groups;
-    struct engine *engine;
-    bool is_set;
 
-    if (!PyArg_ParseTuple(args, "KSS", &salt, &targets, &groups))
+    if (!PyArg_ParseTuple(args, "KSS", &map.salt, &targets, &groups))
         return NULL;
-    engine = locked(self);
-    engine->salt = salt;
-    is_set =
-        routes_set_map(engine, (void *)PyBytes_AS_STRING(targets), PyBytes_GET_SIZE(targets) / (2 * sizeof(uint32_t)),
-                       (void *)PyBytes_AS_STRING(groups), PyBytes_GET_SIZE(groups) / sizeof(uint32_t));
+    if (!map_set_targets(engine, &map, (void *)PyBytes_AS_STRING(targets),
+                         PyBytes_GET_SIZE(targets) / (2 * sizeof(uint32_t))) ||
+        !map_set_groups(&map, (void *)PyBytes_AS_STRING(groups), PyBytes_GET_SIZE(groups) / sizeof(uint32_t))) {
+        map_free(&map);
+        return PyErr_Format(PyExc_ValueError, "the cluster map is malformed, or memory is short");
+    }
+    engine_lock(engine);
+    if (!engine_has_worker(engine))
+        workers_reserve(engine);
+    engine->map = map;
     engine_unlock(engine);
-    return is_set ? Py_NewRef(Py_None)
-                  : PyErr_Format(PyExc_ValueError, "the cluster map is malformed, or memory is short");
+    map_free(&old);
+    Py_RETURN_NONE;
 }
 
 /* --- connections -------------------------------------------------------------------------------------------------- */
@@ -40,7 +42,7 @@ static PyObject *method_set_map(PyObject *self, PyObject *args)
 /* NULL: an exception is set. Only Python's thread adds servers. */
 static struct server *server_of(PyObject *self, unsigned number)
 {
-    struct engine *engine = ((EngineObject *)self)->engine;
+    struct engine *engine = engine_of(self);
 
     if (number < engine->servers_count && !engine->is_closed)
         return engine->servers[number];
@@ -53,13 +55,10 @@ static PyObject *method_wanted_links(PyObject *self, PyObject *Py_UNUSED(args))
     PyObject *list = PyList_New(0);
     struct engine *engine = locked(self);
 
-    for (size_t i = 0; i < engine->servers_count; i++) {
-        if (engine->servers[i]->dial == WANTS_LINK) {
-            engine->servers[i]->dial = DIALLING;
-            engine_unlock(engine);
-            append(&list, PyLong_FromSize_t(i));
-            engine_lock(engine);
-        }
+    for (struct server *server; (server = server_begin_dial(engine));) {
+        engine_unlock(engine);
+        append(&list, PyLong_FromUnsignedLong(server->number));
+        engine_lock(engine);
     }
     engine_unlock(engine);
     return list;
@@ -88,9 +87,9 @@ static PyObject *method_add_link(PyObject *self, PyObject *args)
     link->owner = Py_NewRef(owner);
     engine = locked(self);
     LIST_INSERT_HEAD(&engine->links, link, in_engine);
-    link_make_idle(link);
+    link_make_idle(engine, link);
     server->links++;
-    server->dial = SETTLED;
+    server_end_dial(engine, server);
     return unlocked(engine);
 }
 
@@ -103,34 +102,44 @@ static PyObject *method_no_link(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "II", &number, &ms) || !(server = server_of(self, number)))
         return NULL;
     engine = locked(self);
-    server->dial = SETTLED;
+    server_end_dial(engine, server);
     server->no_dial_until_ms = stream_now_ms() + ms;
     if (!server->links)
         server_avoid(engine, server, ms);
     return unlocked(engine);
 }
 
+static bool is_unused(const struct link *link, int64_t since_ms)
+{
+    return link->state == IDLE && link->used_ms <= since_ms;
+}
+
 static PyObject *close_links(PyObject *self, int64_t idle_ms)
 {
     PyObject *list = PyList_New(0);
-    struct engine *engine = locked(self);
-    int64_t now_ms = stream_now_ms();
+    struct engine *engine = engine_of(self);
+    int64_t since_ms = stream_now_ms() - idle_ms;
 
     for (struct link *link = LIST_FIRST(&engine->links), *next; link; link = next) {
+        bool is_dead;
+
         next = LIST_NEXT(link, in_engine);
-        if (link->state == IDLE && now_ms - link->used_ms >= idle_ms)
-            link_end(engine, link, 0);
-        if (link->state != DEAD)
+        if (link->state != DEAD && !is_unused(link, since_ms))
             continue;
-        LIST_REMOVE(link, in_engine);
+        engine_lock(engine);
+        if (is_unused(link, since_ms))
+            link_end(engine, link, 0);
+        is_dead = link->state == DEAD;
+        if (is_dead)
+            LIST_REMOVE(link, in_engine);
         engine_unlock(engine);
+        if (!is_dead)
+            continue;
         stream_close(link->stream);
         Py_DECREF((PyObject *)link->owner);
         append(&list, Py_BuildValue("Ii", link->server->number, link->failure));
         free(link);
-        engine_lock(engine);
     }
-    engine_unlock(engine);
     return list;
 }
 
@@ -148,7 +157,7 @@ static PyObject *method_unlocated(PyObject *self, PyObject *args)
     struct {
         unsigned long long chunk;
         unsigned target, bytes;
-    } found[REPORTED_MAX];
+    } found[GET_MANY_CHUNKS_MAX];
     PyObject *list;
     struct engine *engine;
     struct run *run;
@@ -160,7 +169,9 @@ static PyObject *method_unlocated(PyObject *self, PyObject *args)
     engine = locked(self);
     for (int is_ahead = 0; is_ahead < 2; is_ahead++) {
         TAILQ_FOREACH (run, is_ahead ? &engine->unlocated.ahead : &engine->unlocated.urgent, in_list) {
-            if (count == REPORTED_MAX || run->local != MAY_LOCATE || (target && run->target != target))
+            if (count == GET_MANY_CHUNKS_MAX)
+                break;
+            if (run->local != MAY_LOCATE || (target && run->target != target))
                 continue;
             run->local = target ? WAS_REPORTED : MAY_LOCATE;
             found[count].chunk = run->at.chunk;
@@ -184,8 +195,7 @@ static PyObject *method_set_location(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "IKKKII", &target, &chunk, &segment, &position, &hashes_offset, &data_offset))
         return NULL;
     engine = locked(self);
-    local_set_location(engine,
-                       &(struct location){chunk, segment, position, target, hashes_offset, data_offset, 0, NULL});
+    locations_set(engine, &(struct location){chunk, segment, position, target, hashes_offset, data_offset, 0, NULL});
     return unlocked(engine);
 }
 
@@ -198,7 +208,7 @@ static PyObject *method_located(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "II", &id, &remote_ms))
         return NULL;
     engine = locked(self);
-    if (remote_ms && (target = routes_target(engine, id)))
+    if (remote_ms && (target = map_target(&engine->map, id)))
         target->remote_until_ms = stream_now_ms() + remote_ms;
     queue_reroute(engine, &engine->unlocated, id);
     if (queue_first(&engine->unlocated))
@@ -210,12 +220,11 @@ static PyObject *method_add_segment(PyObject *self, PyObject *args)
 {
     unsigned long long key;
     int fd;
-    struct engine *engine;
 
     if (!PyArg_ParseTuple(args, "Ki", &key, &fd))
         return NULL;
-    local_add_segment(engine = locked(self), key, fd);
-    return unlocked(engine);
+    local_add_segment(engine_of(self), key, fd);
+    Py_RETURN_NONE;
 }
 
 static PyObject *method_recall_segments(PyObject *self, PyObject *Py_UNUSED(args))
@@ -245,12 +254,11 @@ static PyObject *method_set_node_cache(PyObject *self, PyObject *args)
 static PyObject *method_keep_neighbours(PyObject *self, PyObject *args)
 {
     unsigned long long bytes;
-    struct engine *engine;
 
     if (!PyArg_ParseTuple(args, "K", &bytes))
         return NULL;
-    cache_keep_neighbours(engine = locked(self), bytes);
-    return unlocked(engine);
+    engine_keep_neighbours(engine_of(self), bytes);
+    Py_RETURN_NONE;
 }
 
 static PyObject *method_give_up(PyObject *self, PyObject *args)
@@ -260,7 +268,10 @@ static PyObject *method_give_up(PyObject *self, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "I", &waited_ms))
         return NULL;
-    count = local_give_up(engine = locked(self), waited_ms);
+    engine = locked(self);
+    if (engine->map.targets)
+        workers_reserve(engine); /* for the runs of those that hang */
+    count = local_give_up(engine, waited_ms);
     engine_unlock(engine);
     return PyLong_FromUnsignedLong(count);
 }
@@ -275,43 +286,38 @@ static PyObject *method_limit_threads(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "I", &count))
         return NULL;
     engine = locked(self);
-    engine->working_max = bounded_threads(count);
+    engine->workers.fetching_max = bounded_threads(count);
     return unlocked(engine);
 }
 
 static PyObject *method_clear(PyObject *self, PyObject *Py_UNUSED(args))
 {
-    struct engine *engine = locked(self);
-
-    cache_clear(engine);
-    return unlocked(engine);
+    engine_clear(engine_of(self));
+    Py_RETURN_NONE;
 }
 
 static PyObject *method_take_counts(PyObject *self, PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);
     struct engine *engine = locked(self);
-    uint64_t counters[COUNTERS];
+    uint64_t counters[COUNTER_COUNT];
 
     memcpy(counters, engine->counters, sizeof counters);
     memset(engine->counters, 0, sizeof counters);
     engine_unlock(engine);
-    for (size_t i = 0; i < COUNTERS; i++)
+    for (size_t i = 0; i < COUNTER_COUNT; i++)
         append(&list, PyLong_FromUnsignedLongLong(counters[i]));
     return list;
 }
 
 static PyObject *method_capsule(PyObject *self, PyObject *Py_UNUSED(args))
 {
-    return PyCapsule_New(&((EngineObject *)self)->engine->api, ENGINE_CAPSULE, NULL);
+    return PyCapsule_New(&engine_of(self)->api, ENGINE_CAPSULE, NULL);
 }
 
 static PyObject *method_close(PyObject *self, PyObject *Py_UNUSED(args))
 {
-    struct engine *engine = locked(self);
-
-    engine_close(engine);
-    engine_unlock(engine);
+    engine_close(engine_of(self));
     return close_links(self, 0);
 }
 

@@ -13,10 +13,15 @@ typedef struct {
     struct engine *engine;
 } EngineObject;
 
+static inline struct engine *engine_of(PyObject *self)
+{
+    return ((EngineObject *)self)->engine;
+}
+
 static inline struct engine *locked(PyObject *self)
 {
-    engine_lock(((EngineObject *)self)->engine);
-    return ((EngineObject *)self)->engine;
+    engine_lock(engine_of(self));
+    return engine_of(self);
 }
 
 /* Appends and releases ``item``. After a failure ``*list`` is NULL, and an exception is set. */

@@ -11,8 +11,6 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "transport/native/constants.h"
-
 #define CACHESTAT 451 /* the system call, since Linux 6.5 */
 
 /* False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past it. */
@@ -51,38 +49,49 @@ static bool read_verified(const char *path, const struct range *at, bool is_dire
     return is_read;
 }
 
+/* Without the lock. NULL: a miss. */
+static char *read_run(struct engine *engine, const char *directory, const struct range *at, bool is_direct)
+{
+    char *buffer = buffer_take(&engine->buffers, at->length);
+    char path[sizeof engine->node_cache.directory + 64];
+    char *end = path + sprintf(path, "%s/%02x/%016llx-", directory, at->hash[0], (unsigned long long)at->chunk);
+
+    for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)
+        end += sprintf(end, "%02x", at->hash[i]);
+    if (buffer && read_verified(path, at, is_direct, buffer))
+        return buffer;
+    buffer_return(&engine->buffers, buffer, at->length);
+    return NULL;
+}
+
+/* Small files share their blocks, which should stay in the page cache. */
+static bool is_for_small_read(const struct run *run)
+{
+    const struct part *waiter = SLIST_FIRST(&run->waiters);
+
+    return (waiter && run->at.length <= BLOCK_BYTES ? waiter->request->bytes : run->at.length) <= BLOCK_BYTES / 4;
+}
+
 void node_cache_fetch(struct engine *engine, struct worker *worker)
 {
     struct run *run = queue_first(&engine->disks);
     struct range at = run->at; /* the run may be taken away, and freed */
-    char *buffer = buffer_take(engine, at.length), path[sizeof engine->node_cache.directory + 64], *end = path;
-    size_t wanted =
-        at.length > BLOCK_BYTES || SLIST_EMPTY(&run->waiters) ? at.length : SLIST_FIRST(&run->waiters)->request->bytes;
-    bool is_read,
-        is_direct = engine->node_cache.is_direct && wanted > BLOCK_BYTES / 4; /* small files share their blocks */
+    struct node_cache cache = engine->node_cache;
+    bool is_direct = cache.is_direct && !is_for_small_read(run);
+    char *data;
 
-    end += sprintf(end, "%s/%02x/%016llx-", engine->node_cache.directory, at.hash[0], (unsigned long long)at.chunk);
-    for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)
-        end += sprintf(end, "%02x", at.hash[i]);
     queue_remove(run);
-    worker->on_disk = run;
-    worker->since_ms = stream_now_ms();
-    engine_unlock(engine);
-    is_read = buffer && read_verified(path, &at, is_direct, buffer);
-    engine_lock(engine);
-    if (!worker->on_disk || !is_read)
-        buffer_return(engine, buffer, at.length);
-    if (!worker->on_disk) {
-        engine->working++;
-        engine->hanging--;
-    } else if (is_read) {
-        engine->counters[NODE_CACHE_BYTES] += at.length;
-        cache_fill(engine, run, buffer, FETCHED);
+    worker_enter_disk(worker, run);
+    data = read_run(engine, cache.directory, &at, is_direct);
+    if (!worker_leave_disk(worker, data, at.length))
+        return;
+    if (data) {
+        engine->counters[COUNTER_NODE_CACHE_BYTES] += at.length;
+        cache_fill(engine, run, data, FETCHED);
     } else if (stream_now_ms() >= engine->node_cache.no_fills_until_ms) {
         cache_fill(engine, run, NULL, FETCHED);
     } else {
         run->is_past_node_cache = true;
         route(engine, run);
     }
-    worker->on_disk = NULL;
 }

@@ -8,7 +8,6 @@
 
 #include "transport/native/frame.h"
 #include "transport/native/msgpack.h"
-#include "transport/native/constants.h"
 
 #define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
 #define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */
@@ -150,32 +149,45 @@ static int exchange(struct batch *batch, int timeout_ms)
     return (batch->count > 1 ? receive_many : receive_one)(batch, &from, frame.payload_bytes);
 }
 
+/* Afterwards only the verified items have buffers. Without memory none is requested, and Python reads them. */
+static int fetch(struct engine *engine, struct batch *batch)
+{
+    struct item *end = batch->items + batch->count;
+    bool has_memory = true;
+    int failure;
+
+    for (struct item *item = batch->items; has_memory && item < end; item++) {
+        item->buffer = buffer_take(&engine->buffers, item->run->at.length);
+        has_memory = item->buffer != NULL;
+    }
+    failure = has_memory ? exchange(batch, engine->timeout_ms) : 0;
+    for (struct item *item = batch->items; item < end; item++)
+        if (!item->is_verified)
+            buffer_return(&engine->buffers, item->buffer, item->run->at.length);
+    return failure;
+}
+
 /* --- with the lock ------------------------------------------------------------------------------------------------ */
 
 static bool is_whole_and_small(const struct run *run)
 {
-    return run->at.length == run->at.chunk_bytes && run->at.length <= SMALL_CHUNK_BYTES_MAX;
+    return run->at.length == run->at.chunk_bytes && run->at.length <= GET_MANY_CHUNK_BYTES_MAX;
 }
 
-static void take(struct engine *engine, struct batch *batch, struct run *run)
+static void take(struct batch *batch, struct run *run)
 {
-    char *buffer = buffer_take(engine, run->at.length);
-
     queue_remove(run);
-    if (buffer)
-        batch->items[batch->count++] = (struct item){run, buffer, false};
-    else
-        cache_fill(engine, run, NULL, FETCHED);
+    batch->items[batch->count++] = (struct item){.run = run};
 }
 
 /* The first run, and the small chunks of the same target that wait close behind it. */
-static void take_batch(struct engine *engine, struct batch *batch, struct run *first)
+static void take_batch(struct batch *batch, struct run *first)
 {
     struct run *next = is_whole_and_small(first) ? TAILQ_NEXT(first, in_list) : NULL;
     size_t bytes = first->at.length;
 
     batch->target = first->target;
-    take(engine, batch, first);
+    take(batch, first);
     for (size_t seen = 0; next && batch->count < BATCH_RUNS_MAX && seen < 4 * BATCH_RUNS_MAX; seen++) {
         struct run *run = next;
 
@@ -184,18 +196,17 @@ static void take_batch(struct engine *engine, struct batch *batch, struct run *f
             continue;
         if ((bytes += run->at.length) > BATCH_BYTES_MAX)
             return;
-        take(engine, batch, run);
+        take(batch, run);
     }
 }
 
 static void end_item(struct engine *engine, const struct item *item, int failure)
 {
     if (item->is_verified) {
-        engine->counters[FETCHED_BYTES] += item->run->at.length;
+        engine->counters[COUNTER_FETCHED_BYTES] += item->run->at.length;
         cache_fill(engine, item->run, item->buffer, FETCHED);
         return;
     }
-    buffer_return(engine, item->buffer, item->run->at.length);
     if (failure && failure != EBADMSG)
         route(engine, item->run);
     else
@@ -204,28 +215,25 @@ static void end_item(struct engine *engine, const struct item *item, int failure
 
 void remote_fetch(struct engine *engine, struct server *server)
 {
-    struct batch batch = {.link = LIST_FIRST(&server->idle)};
+    struct batch batch = {.link = link_take(engine, server)};
     int failure;
 
-    take_batch(engine, &batch, queue_first(&server->queue));
-    if (!batch.count)
-        return;
-    TAILQ_REMOVE(&engine->wanted, server, in_wanted); /* servers take turns */
-    TAILQ_INSERT_TAIL(&engine->wanted, server, in_wanted);
-    LIST_REMOVE(batch.link, in_server);
-    batch.link->state = BUSY;
+    take_batch(&batch, queue_first(&server->queue));
+    engine->workers.fetching++;
     engine_unlock(engine);
-    failure = exchange(&batch, engine->timeout_ms);
+    failure = fetch(engine, &batch);
     engine_lock(engine);
+    engine->workers.fetching--;
     if (failure) {
         link_end(engine, batch.link, failure);
         server_avoid(engine, server, failure == ETIMEDOUT ? LATE_AVOID_MS : CLOSED_AVOID_MS);
     } else {
-        link_make_idle(batch.link);
-        engine->counters[GETS]++;
-        engine->counters[JOINED_CHUNKS] += batch.count > 1 ? batch.count : 0;
+        link_make_idle(engine, batch.link);
+        engine->counters[COUNTER_NATIVE_GETS]++;
+        engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch.count > 1 ? batch.count : 0;
     }
     for (size_t i = 0; i < batch.count; i++)
         end_item(engine, &batch.items[i], failure);
-    pthread_cond_signal(&engine->link_returned);
+    if (engine->is_closed)
+        pthread_cond_signal(&engine->link_returned);
 }

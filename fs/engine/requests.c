@@ -26,8 +26,8 @@ static void make_urgent(struct run *run)
 static void add_parts(struct engine *engine, struct request *request, const struct range *range, uint32_t which)
 {
     for (uint32_t at = range->offset, end = at + range->length; at < end;) {
-        struct run *found = cache_find(engine, range, at),
-                   *run = found ? found : cache_add(engine, range, at, engine->unit_bytes);
+        struct run *found = cache_find(engine, range, at);
+        struct run *run = found ? found : cache_add(engine, range, at, engine->unit_bytes);
         struct part *part = &request->parts[request->count];
 
         /* A run that ends inside a block is of a shorter chunk than the range says. */
@@ -40,7 +40,7 @@ static void add_parts(struct engine *engine, struct request *request, const stru
         part->length = (uint32_t)smaller(end - at, run->at.length - part->offset);
         at += part->length;
         request->count++;
-        run->users++;
+        run_retain(engine, run);
         if (run->state == PENDING) {
             SLIST_INSERT_HEAD(&run->waiters, part, in_run);
             request->pending++;
@@ -70,20 +70,9 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
     return request;
 }
 
-void request_part_ended(struct engine *engine, struct request *request)
-{
-    if (--request->pending)
-        return;
-    if (request->answer) {
-        STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
-    } else {
-        STAILQ_INSERT_TAIL(&engine->finished, request, in_list);
-        engine_wake_python(engine);
-    }
-}
-
 void request_free(struct engine *engine, struct request *request)
 {
+    assert(!request->pending);
     for (size_t i = 0; i < request->count; i++)
         run_release(engine, request->parts[i].run);
     free(request);
@@ -138,8 +127,8 @@ static void prefetch(struct engine *engine, const struct range *range)
     size_t at = range->offset, end = at + range->length;
 
     while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2) {
-        struct run *found = cache_find(engine, range, at),
-                   *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
+        struct run *found = cache_find(engine, range, at);
+        struct run *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
 
         if (!run)
             return;

@@ -97,7 +97,9 @@ PyObject *method_submit(PyObject *self, PyObject *args)
             cache_use(engine, request->parts[i].run, 0);
     }
     engine_unlock(engine);
-    return !request ? PyErr_NoMemory() : is_pending ? Py_NewRef(Py_None) : result_of(self, request);
+    if (!request)
+        return PyErr_NoMemory();
+    return is_pending ? Py_NewRef(Py_None) : result_of(self, request);
 }
 
 PyObject *method_finished(PyObject *self, PyObject *Py_UNUSED(args))
@@ -107,7 +109,7 @@ PyObject *method_finished(PyObject *self, PyObject *Py_UNUSED(args))
     struct request *request = STAILQ_FIRST(&engine->finished), *next;
 
     STAILQ_INIT(&engine->finished);
-    engine->has_woken = false;
+    engine->python = NO_NEWS;
     engine_unlock(engine);
     for (; request; request = next) {
         Py_ssize_t ticket = (Py_ssize_t)request->context;
@@ -139,7 +141,7 @@ PyObject *method_peek(PyObject *self, PyObject *args)
     engine = locked(self);
     run = start < end ? cache_find(engine, &of, start) : NULL;
     if (run && run->state == READY) {
-        run->users++;
+        run_retain(engine, run);
         cache_use(engine, run, 0);
     } else {
         run = NULL;
@@ -173,7 +175,8 @@ PyObject *method_spend(PyObject *self, PyObject *args)
 static void put(struct engine *engine, const struct range *of, const char *bytes, enum shelf shelf)
 {
     for (size_t at = of->offset; at < of->chunk_bytes && !engine->is_closed;) {
-        struct run *found = cache_find(engine, of, at), *run = found ? found : cache_add(engine, of, at, BLOCK_BYTES);
+        struct run *found = cache_find(engine, of, at);
+        struct run *run = found ? found : cache_add(engine, of, at, BLOCK_BYTES);
         char *buffer;
 
         if (!run)
@@ -181,11 +184,11 @@ static void put(struct engine *engine, const struct range *of, const char *bytes
         at = run->at.offset + run->at.length;
         if (found)
             continue;
-        if ((buffer = buffer_take(engine, run->at.length))) {
-            engine_unlock(engine);
+        engine_unlock(engine);
+        buffer = buffer_take(&engine->buffers, run->at.length);
+        if (buffer)
             memcpy(buffer, bytes + (run->at.offset - of->offset), run->at.length);
-            engine_lock(engine);
-        }
+        engine_lock(engine);
         cache_fill(engine, run, buffer, shelf);
     }
 }

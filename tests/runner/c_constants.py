@@ -31,6 +31,7 @@ SHARED = {
     "chunkserver.client.node_cache": "TOUCH_S",
     "chunkserver.store.record": "RECORD_MAGIC=MAGIC RECORD_FORMAT=FORMAT RECORD=State",
     "fs.base.fetch_ioctl": "FETCH_IOCTL=_FETCH",
+    "fs.engine.interface": "COUNTER=COUNTERS",
     "fs.native.protocol": "SECTOR_BYTES BLOCK_SIZE_BYTES",
     "fs.pending.native_creates": "GRANTS_MAX=_GRANTS_MAX",
     "mds.messages.reads": "FETCHED=Fetched DIR_ENTRY=DirEntry",

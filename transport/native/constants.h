@@ -65,6 +65,15 @@
 /* fs/base/fetch_ioctl.py */
 #define FETCH_IOCTL 0x4000d501u
 
+/* fs/engine/interface.py */
+#define COUNTER_NATIVE_GETS 0
+#define COUNTER_CHUNKS_FETCHED_TOGETHER 1
+#define COUNTER_LOCAL_READS 2
+#define COUNTER_LOCAL_READS_MISSED 3
+#define COUNTER_FETCHED_BYTES 4
+#define COUNTER_NODE_CACHE_BYTES 5
+#define COUNTER_COUNT 6
+
 /* fs/native/protocol.py */
 #define SECTOR_BYTES 512
 #define BLOCK_SIZE_BYTES 65536

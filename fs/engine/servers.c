@@ -1,0 +1,118 @@
+/* The chunkservers and their links: which can take a request now, and which needs another link. */
+#include "engine.h"
+
+#include <stdlib.h>
+
+#define SERVERS_MAX 65536
+
+struct server *server_numbered(struct engine *engine, uint32_t number)
+{
+    while (number < SERVERS_MAX && engine->servers_count <= number) {
+        struct server **servers = realloc(engine->servers, (engine->servers_count + 1) * sizeof *servers), *server;
+
+        if (!servers)
+            return NULL;
+        engine->servers = servers;
+        if (!(server = calloc(1, sizeof *server)))
+            return NULL;
+        server->number = (uint32_t)engine->servers_count;
+        queue_init(&server->queue);
+        servers[engine->servers_count++] = server;
+    }
+    return number < SERVERS_MAX ? engine->servers[number] : NULL;
+}
+
+void server_enlist(struct engine *engine, struct server *server)
+{
+    assert_held(&engine->lock);
+    if (!server->is_listed)
+        TAILQ_INSERT_TAIL(&engine->wanted, server, in_wanted);
+    server->is_listed = true;
+}
+
+/* A server that is silent must leave a fetch to the others. */
+static size_t links_max(const struct engine *engine)
+{
+    unsigned fetches = engine->workers.fetching_max;
+
+    return smaller(SERVER_LINKS_MAX, fetches > 1 && engine->map.has_several_servers ? fetches - 1 : fetches);
+}
+
+static void ask_for_link(struct engine *engine, struct server *server)
+{
+    if (server->dial != SETTLED || server->links >= links_max(engine))
+        return;
+    if (server->links && stream_now_ms() < server->no_dial_until_ms)
+        return;
+    server->dial = WANTS_LINK;
+    STAILQ_INSERT_TAIL(&engine->to_dial, server, in_to_dial);
+    engine_wake_python(engine);
+}
+
+struct server *server_with_work(struct engine *engine)
+{
+    assert_held(&engine->lock);
+    for (struct server *server; (server = TAILQ_FIRST(&engine->wanted));) {
+        if (queue_first(&server->queue)) {
+            if (!LIST_EMPTY(&server->idle))
+                return server;
+            ask_for_link(engine, server);
+        }
+        TAILQ_REMOVE(&engine->wanted, server, in_wanted);
+        server->is_listed = false;
+    }
+    return NULL;
+}
+
+struct server *server_begin_dial(struct engine *engine)
+{
+    struct server *server = STAILQ_FIRST(&engine->to_dial);
+
+    assert_held(&engine->lock);
+    if (server) {
+        STAILQ_REMOVE_HEAD(&engine->to_dial, in_to_dial);
+        server->dial = DIALLING;
+    }
+    return server;
+}
+
+void server_end_dial(struct engine *engine, struct server *server)
+{
+    if (server->dial == DIALLING)
+        server->dial = SETTLED;
+    server_enlist(engine, server);
+}
+
+struct link *link_take(struct engine *engine, struct server *server)
+{
+    struct link *link = LIST_FIRST(&server->idle);
+
+    assert_held(&engine->lock);
+    assert(server->is_listed && link && link->state == IDLE);
+    TAILQ_REMOVE(&engine->wanted, server, in_wanted); /* servers take turns */
+    TAILQ_INSERT_TAIL(&engine->wanted, server, in_wanted);
+    LIST_REMOVE(link, in_server);
+    link->state = BUSY;
+    return link;
+}
+
+/* The last one is used first, so that links which are not needed stay idle, and are closed. */
+void link_make_idle(struct engine *engine, struct link *link)
+{
+    link->state = IDLE;
+    link->used_ms = stream_now_ms();
+    LIST_INSERT_HEAD(&link->server->idle, link, in_server);
+    server_enlist(engine, link->server);
+}
+
+void link_end(struct engine *engine, struct link *link, int failure)
+{
+    assert(link->state != DEAD && link->server->links);
+    if (link->state == IDLE)
+        LIST_REMOVE(link, in_server);
+    link->state = DEAD;
+    link->failure = failure;
+    link->server->links--;
+    server_enlist(engine, link->server);
+    engine_wake_python(engine);
+}

@@ -1,0 +1,252 @@
+/*
+ * The state of one read engine (docs/internals/data_path.md, "The read engine").
+ *
+ * A *request* waits for *runs*: adjacent blocks of one chunk, which are fetched and cached together. A run is routed to
+ * the queue of a server or of the local disks, and a worker thread fetches it from there. If a connection fails, the
+ * run is routed to the next copy. Any other failure ends it, and Python reads those bytes.
+ *
+ * The engine's lock protects whatever names no other. No system call and no copy of data runs under it. Only Python's
+ * thread changes ``is_closed``, ``map``, ``servers``, ``links`` and the cache's bounds, so it reads them without the
+ * lock. A worker writes only to its own buffer, which becomes the run's after it was verified.
+ */
+#pragma once
+
+#include <semaphore.h>
+#include <sys/queue.h>
+
+#include "api.h"
+#include "buffers.h"
+#include "transport/native/stream.h"
+#include "transport/native/constants.h"
+
+#define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
+#define BATCH_RUNS_MAX 64
+#define BATCH_BYTES_MAX (1u << 20)
+#define SERVER_LINKS_MAX 8
+#define FETCHING_MAX 32
+#define ANSWERING_MAX 16
+#define HANGING_MAX 16 /* with so many workers lost to local disks, no further run is routed there */
+#define WORKERS_MAX (2 * FETCHING_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
+#define SEGMENTS_MAX 128
+#define LOCATIONS 16384
+
+TAILQ_HEAD(runs, run);
+STAILQ_HEAD(requests, request);
+
+/* Runs for which a program waits come first. */
+struct queue {
+    struct runs urgent, ahead;
+};
+
+/* Why a run is in the cache. Each reason has its own bound. */
+enum shelf {
+    FETCHED,
+    WRITTEN,
+    SPENT,
+    SHELVES
+};
+
+struct run {
+    struct range at; /* whole blocks */
+    enum {
+        PENDING,
+        READY,
+        FAILED
+    } state;
+    char *data; /* READY */
+    unsigned users; /* the index, parts of requests, views of Python */
+    bool is_indexed;
+    LIST_ENTRY(run) in_bucket;
+    SLIST_ENTRY(run) in_unused;
+    TAILQ_ENTRY(run) in_list; /* PENDING: in ``queue``, unless a worker has it. READY and indexed: on its shelf */
+
+    struct queue *queue;
+    SLIST_HEAD(, part) waiters;
+    uint32_t target;
+    unsigned attempts;
+    bool is_urgent;
+    bool is_past_node_cache; /* until then it waits in the queue of the disks for that cache, not for a segment */
+    enum {
+        MAY_LOCATE,
+        WAS_REPORTED,
+        NOT_LOCAL
+    } local; /* Python is asked once where it lies */
+
+    enum shelf shelf;
+    uint64_t used_at;
+    size_t unread_bytes;
+};
+
+struct part {
+    struct run *run;
+    struct request *request;
+    SLIST_ENTRY(part) in_run;
+    uint32_t range; /* which of the request's */
+    uint32_t offset, length; /* in the run */
+};
+
+struct request {
+    engine_answer answer; /* NULL: Python takes it from ``finished`` */
+    void *context;
+    STAILQ_ENTRY(request) in_list;
+    size_t ranges, bytes, count, pending;
+    struct part parts[];
+};
+
+enum link_state {
+    IDLE,
+    BUSY,
+    DEAD
+};
+
+/* A connection. Only Python's thread makes and frees one. */
+struct link {
+    struct stream *stream;
+    struct server *server;
+    void *owner; /* Python's part of it */
+    _Atomic enum link_state state; /* Python's thread looks at this and at ``used_ms`` before it takes the lock */
+    int failure; /* DEAD: an errno; 0 if it was merely unused */
+    uint64_t last_request;
+    _Atomic int64_t used_ms;
+    LIST_ENTRY(link) in_engine, in_server;
+};
+
+struct server {
+    uint32_t number;
+    struct queue queue;
+    LIST_HEAD(, link) idle;
+    unsigned links; /* idle and busy */
+    enum {
+        SETTLED,
+        WANTS_LINK,
+        DIALLING
+    } dial;
+    int64_t avoid_until_ms, no_dial_until_ms;
+    bool is_listed;
+    TAILQ_ENTRY(server) in_wanted;
+    STAILQ_ENTRY(server) in_to_dial;
+};
+
+struct target {
+    uint32_t id;
+    struct server *server;
+    int64_t remote_until_ms; /* its segments are not read here before that */
+};
+
+struct segment {
+    uint64_t key;
+    int fd;
+    unsigned users; /* 0: the slot is free */
+    bool is_offered;
+};
+
+/* Where a chunk's record lies on a local disk, as its chunkserver says. */
+struct location {
+    uint64_t chunk, segment, position;
+    uint32_t target, hashes_offset, data_offset, hashes_bytes;
+    unsigned char *hashes; /* owned; NULL: not read yet */
+};
+
+struct worker {
+    struct engine *engine;
+    sem_t wake;
+    struct run *on_disk; /* what it reads from a local disk; NULL again if that took too long */
+    int64_t since_ms;
+};
+
+/* Fetches and answers have separate bounds, so that cached bytes never wait for a silent server or disk. */
+struct workers {
+    void *(*main)(void *worker);
+    struct worker all[WORKERS_MAX], *idle[WORKERS_MAX];
+    unsigned count, idle_count;
+    unsigned answering, fetching, fetching_max;
+    unsigned hanging; /* on a disk; these do not count as fetching */
+    bool is_starting; /* a thread is being created for all[count] */
+    bool is_waking; /* a worker was woken and has not run yet */
+};
+
+struct map {
+    unsigned long long salt;
+    struct target *targets; /* those that are up, by rising id */
+    size_t targets_count;
+    bool has_several_servers;
+    uint32_t *groups; /* for each its id, its length, and its targets */
+    uint32_t *group_at; /* by id: the position of its length in ``groups``, or 0 */
+};
+
+struct engine {
+    struct engine_api api; /* first, so that a pointer to it is one to the engine */
+    struct mutex lock;
+    pthread_cond_t link_returned;
+    LIST_ENTRY(engine) in_process;
+    atomic_uint users; /* Python's object, and the workers */
+    bool is_closed;
+    struct {
+        struct mutex lock; /* Python closes the descriptor after engine_close() */
+        int fd; /* an eventfd, or -1 */
+    } wake;
+    enum {
+        NO_NEWS,
+        SIGNAL_DUE,
+        SIGNALLED
+    } python;
+    int timeout_ms;
+    uint64_t counters[COUNTER_COUNT];
+
+    LIST_HEAD(bucket, run) *index;
+    size_t index_mask;
+    struct {
+        struct runs runs; /* the least recently used first */
+        size_t bytes, bytes_max;
+    } shelves[SHELVES];
+    size_t pending_bytes;
+    atomic_size_t unit_bytes; /* a read fetches whole ones: blocks, or more */
+    uint64_t uses;
+    SLIST_HEAD(, run) unused; /* freed by the next engine_unlock() */
+    struct buffers buffers;
+    struct requests answerable, finished;
+
+    struct map map;
+    struct server **servers;
+    size_t servers_count;
+    TAILQ_HEAD(, server) wanted; /* those whose queue or links have changed, or that can take a request */
+    STAILQ_HEAD(, server) to_dial; /* those that are WANTS_LINK */
+    LIST_HEAD(, link) links;
+
+    struct node_cache {
+        char directory[128]; /* empty: there is none */
+        bool is_direct;
+        int64_t no_fills_until_ms, avoid_until_ms;
+    } node_cache;
+    struct queue unlocated, disks;
+    struct location *locations;
+    struct segment segments[SEGMENTS_MAX];
+
+    struct workers workers;
+    bool disks_turn; /* local disks and servers alternate */
+};
+
+static inline size_t round_up(size_t bytes, size_t unit)
+{
+    return (bytes + unit - 1) / unit * unit;
+}
+
+static inline size_t smaller(size_t one, size_t other)
+{
+    return one < other ? one : other;
+}
+
+/* False: the process may have no thread, or all hang. */
+static inline bool engine_has_worker(const struct engine *engine)
+{
+    assert_held(&engine->lock);
+    return engine->workers.count > engine->workers.hanging;
+}
+
+/* At the next engine_unlock(). */
+static inline void engine_wake_python(struct engine *engine)
+{
+    assert_held(&engine->lock);
+    if (engine->python == NO_NEWS)
+        engine->python = SIGNAL_DUE;
+}

@@ -1,0 +1,49 @@
+"""A chunkserver that accepts requests and never answers delays only the reads that need it."""
+
+import ctypes
+import queue
+from array import array
+
+import pytest
+
+from harness.native.engine_checks import CHUNKS, KIB, MIB, until
+from harness.native.engine_rig import Rig, frame
+from shoalfs.fs.engine import _read_engine
+from shoalfs.fs.engine.interface import RANGE
+
+HEALTHY = 1 << 48 | 1  # a chunk of group 1
+# engine_answer, and the first member of struct engine_api
+ANSWER = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.POINTER(ctypes.c_size_t * 2), ctypes.c_size_t)
+READ = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_size_t, ANSWER, ctypes.c_void_p)
+pointer_in = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
+    ("PyCapsule_GetPointer", ctypes.pythonapi)
+)
+
+
+def stalled(threads: int, server_of_group_1: int, requests: int) -> Rig:
+    """Forty reads of group 0 wait for server 0, which has got ``requests`` of them."""
+    rig = Rig(_read_engine, {1: CHUNKS[1], HEALTHY: CHUNKS[2]}, timeout_ms=600_000, threads=threads)
+    rig.engine.set_map(0, array("I", [1, 0, 2, server_of_group_1]).tobytes(), array("I", [0, 1, 1, 1, 1, 2]).tobytes())
+    rig.answer = lambda target, *parts: b"" if target == 1 else frame(*parts)
+    for ticket in range(1, 41):
+        rig.submit(ticket, (1, ticket * 64 * KIB, 1))
+    until(lambda: rig.supply() or len(rig.requests) >= requests)
+    return rig
+
+
+@pytest.mark.parametrize("threads", [1, 8])
+def test_cached_read_is_answered_while_every_fetch_waits(threads):
+    answers = queue.Queue()
+    answer = ANSWER(lambda _, parts, count: answers.put(b"".join(ctypes.string_at(*part) for part in parts[:count])))
+    with stalled(threads, 0, requests=threads) as rig:
+        rig.engine.put(HEALTHY, 0, 0, memoryview(CHUNKS[2]), False)
+        api = pointer_in(rig.engine.capsule(), b"shoalfs.fs.engine")
+        assert READ.from_address(api)(api, RANGE.pack(*rig.range(HEALTHY, 0, MIB)), 1, answer, None)
+        assert answers.get(timeout=20) == CHUNKS[2]
+        assert len(rig.requests) == threads
+
+
+def test_other_server_is_read_meanwhile():
+    with stalled(4, 1, requests=3) as rig:
+        for at in range(0, MIB, 64 * KIB):
+            assert rig.read((HEALTHY, at, 9)) == [CHUNKS[2][at : at + 9]]
