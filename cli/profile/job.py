@@ -5,7 +5,6 @@ Once the job runs, no failure of the profile ends it.
 
 import os
 import secrets
-import signal
 import socket
 import struct
 import subprocess
@@ -18,7 +17,7 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.profile import threads, verdict
+from shoalfs.cli.profile import signals, threads, verdict
 from shoalfs.cli.profile.mount import read_attribute
 from shoalfs.cli.readable import size
 from shoalfs.fs.base.profile import END, JOB, LAST, Profile, socket_name
@@ -31,8 +30,6 @@ _ANSWER_BYTES_MAX: Final = 65_536
 _SAMPLE_S: Final = 0.01
 _SAMPLING_SHARE: Final = 0.03  # of one core, at most: a job with many threads is sampled less often
 _FILES_SHOWN: Final = 5
-_PASSED_ON: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-_FROM_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT)  # the job gets these itself
 _SOURCES: Final = {
     "memory": "memory (with local files and pipes)",
     "node_cache": "the node's cache",
@@ -115,43 +112,33 @@ async def _run(command: Sequence[str], mounts: Sequence[Mount], watched: _Mounts
     if not watched.profiles and not any(mount.dataset for mount in mounts):
         why = "; ".join(watched.troubles.values()) or "this machine has no mount of shoalfs: run it where the job reads"
         raise UserError(f"profile: {why}")
-    try:
-        async with trio.open_nursery() as nursery:
-            for mount in watched.profiles:
-                nursery.start_soon(watched.follow, mount)
-            job = _start(command)
-            code, waits = await trio.to_thread.run_sync(_sample_until_end, job, mounts)
-            nursery.cancel_scope.cancel()
-    finally:
-        await watched.read_all(list(watched.profiles), LAST)
+    shows_waits = await trio.to_thread.run_sync(threads.shows_waits)
+    with signals.receiver() as received, closing(signals.Witness()) as witness:
+        try:
+            async with trio.open_nursery() as nursery:
+                for mount in watched.profiles:
+                    nursery.start_soon(watched.follow, mount)
+                job = _start(command)
+                nursery.start_soon(signals.pass_on, received, witness, job)
+                sampler = threads.Sampler(job.pid, mounts, time.monotonic(), shows_waits=shows_waits)
+                code, waits = await trio.to_thread.run_sync(_sample_until_end, job, sampler)
+                nursery.cancel_scope.cancel()
+        finally:
+            await watched.read_all(list(watched.profiles), LAST)
     ending = {"exit_code": code if code >= 0 else 128 - code, "troubles": list(watched.troubles.values())}
     return verdict.report(waits, watched.profiles, is_complete=not watched.troubles) | ending
 
 
 def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":
-    """With the user's umask and descriptors. Signals that are ignored, as under nohup(1), stay so."""
-    jobs: list[subprocess.Popen[bytes]] = []
-    pending: list[int] = []
-
-    def pass_on(number: int | None, _frame: object = None) -> None:
-        pending.extend([number] if number in _PASSED_ON else [])
-        while jobs and pending and jobs[0].returncode is None:
-            os.kill(jobs[0].pid, pending.pop())
-
-    for number in (*_PASSED_ON, *_FROM_TERMINAL):
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, pass_on)
+    """With the user's umask and descriptors."""
     try:
         with umask.for_others():
-            jobs.append(subprocess.Popen(command, close_fds=False))
+            return subprocess.Popen(command, close_fds=False)
     except OSError as error:
         raise UserError(f"profile: {command[0]}: {error.strerror}: name a program after --") from error
-    pass_on(None)
-    return jobs[0]
 
 
-def _sample_until_end(job: "subprocess.Popen[bytes]", mounts: Sequence[Mount]) -> tuple[int, verdict.Waits]:
-    sampler = threads.Sampler(mounts, time.monotonic())
+def _sample_until_end(job: "subprocess.Popen[bytes]", sampler: threads.Sampler) -> tuple[int, verdict.Waits]:
     while os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         began_s = time.thread_time()
         sampler.sample(time.monotonic())
@@ -164,14 +151,14 @@ def _sample_until_end(job: "subprocess.Popen[bytes]", mounts: Sequence[Mount]) -
 def lines(report: Mapping[str, Any]) -> list[str]:
     """What :func:`run` returns, for people; the verdict comes last."""
     passed_s, waited_s = report["passed_ms"] / 1000, report["waited_ms"] / 1000
-    found = [
-        "",
-        f"The job ran {passed_s:.1f} s and waited {waited_s:.1f} s for storage ({report['waited_percent']} %).",
-    ]
+    waited = f"{'was seen to wait' if report['cause'] == 'unknown' else 'waited'} {waited_s:.1f} s"
+    found = ["", f"The job ran {passed_s:.1f} s and {waited} for storage ({report['waited_percent']} %)."]
     if sources := [f"{size(n):>10}  {_SOURCES[name]}" for name, n in report["source_bytes"].items() if n]:
         found += ["", "Its bytes came from:", *sources]
     if files := [row for row in report["files"][:_FILES_SHOWN] if row["total_ms"] >= 5]:
         found += ["", "Its requests took longest for:"]
         found += [f"{row['total_ms'] / 1000:8.2f} s  {row['path'] or 'inode ' + str(row['ino'])}" for row in files]
     found += ["", *(f"Not counted in full: {trouble}" for trouble in report["troubles"])]
-    return [*found, report["finding"], report["advice"], *([f"  {report['command']}"] if report["command"] else [])]
+    note = "    # needs an operator's rights" * (report["command"] in ("shoal ui", "shoal top"))
+    command = [f"  {report['command']}{note}"] if report["command"] else []
+    return [*found, report["finding"], report["advice"], *command]

@@ -7,7 +7,7 @@ import os
 import shlex
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -25,6 +25,7 @@ SMALL_FILE_BYTES: Final = 512 * KIB
 _COLD_PERCENT: Final = 10  # of the fetched bytes: an object store is ten times slower, or more
 _REPEATED_PERCENT: Final = 30
 _ONE_READER: Final = 1.5
+_UNLEASED_MIN: Final = 16  # lookups in one directory
 _CHANGES: Final = "write fsync fsyncdir create mknod mkdir unlink rmdir rename link symlink setattr fallocate"
 _ACTIVITIES: Final = {"read": "reading", "ioctl": "reading", "setlkw": "locking", "copy_file_range": "writing"}
 _ACTIVITIES.update(dict.fromkeys(_CHANGES.split(), "writing"))
@@ -34,17 +35,25 @@ _NOT_WAITED_FOR: Final = ("release", "releasedir", "interrupt")
 @dataclass(frozen=True)
 class Waits:
     """``waited_s``: the part of ``passed_s`` that was lost. ``threads``: how many waited at once, while any did.
-    ``read_bytes``: what the programs have read, also from the page cache. ``frozen_s``: waits by file of data sets."""
+    ``read_bytes``: what the programs have read, also from the page cache. ``frozen_s``: waits by file of data sets.
+    ``idle_s``: no thread ran or waited. ``hidden_s`` and ``direct_s`` may have been lost too: a thread slept in an
+    unknown place, or a process with a direct client was blocked."""
 
     passed_s: float
     waited_s: float
     threads: float
     read_bytes: int = 0
     frozen_s: Mapping[str, float] = field(default_factory=dict)
+    idle_s: float = 0.0
+    hidden_s: float = 0.0
+    direct_s: float = 0.0
 
     @property
     def percent(self) -> int:
         return round(100 * self.waited_s / self.passed_s) if self.passed_s > 0 else 0
+
+    def plus(self, lost_s: float) -> "Waits":
+        return replace(self, waited_s=min(self.passed_s, self.waited_s + lost_s))
 
 
 class Verdict(NamedTuple):
@@ -56,24 +65,41 @@ class Verdict(NamedTuple):
     command: str = ""
 
 
-_NONE: Final = Verdict("none", "Storage was not the limit.", "Nothing to do here: faster storage would gain little.")
+_UNLESS: Final = (
+    "Nothing to do, unless the job reads by S3, or in processes outside of its tree: those are not watched."
+)
+_NONE: Final = Verdict("none", "Storage was not the limit.", _UNLESS)
+_DIRECT: Final = Verdict(
+    "unknown",
+    "Storage may have been the limit: the job was blocked, and its Python client bypasses the mounts.",
+    "See the client's latency while the job runs:",
+    "shoal top",
+)
 _UNKNOWN: Final = Verdict("unknown", "Storage was the limit, but its mount gave no profile.", "See:", "shoal ui")
 
 
 def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
     """Without a view of the programs, the time of their requests stands for their waits. Quick requests spend most
     of theirs in the kernel's queue, which only the load of the mount shows."""
-    total_s = _total_s(profile)
+    total_s = _total_s(msgspec.structs.replace(profile, polled_s=0))
     threads = min(profile.reads.threads, total_s / profile.passed_s) if profile.passed_s > 0 else 0
     busy_s = max(total_s, profile.user_s + profile.system_s + profile.delayed_s)
-    found = report(Waits(profile.passed_s, min(busy_s, profile.passed_s), threads), {mount: profile})
+    waits = Waits(profile.passed_s, min(busy_s, profile.passed_s), threads, idle_s=profile.passed_s)
+    found = report(waits, {mount: profile})
+    if found["cause"] == _NONE.cause:
+        found["advice"] = "Nothing to do here: faster storage would gain little."
     why = "Its programs are idle, read from the page cache, or still wait for an earlier request."
     return found if total_s else found | Verdict("idle", "No request reached this mount.", why)._asdict()
 
 
 def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool = True) -> dict[str, Any]:
     """The verdict is about the mount whose requests took longest. Keys are only ever added."""
-    used = {mount: profile for mount, profile in profiles.items() if _total_s(profile)}
+    used = {
+        mount: msgspec.structs.replace(profile, polled_s=min(profile.polled_s, waits.idle_s))  # or it worked meanwhile
+        for mount, profile in profiles.items()
+        if _total_s(profile)
+    }
+    waits = waits.plus(max((profile.polled_s for profile in used.values()), default=0))
     sources = Counter(dict.fromkeys(("memory", "node_cache", "chunkservers", "metadata", "cold_tier"), 0))
     for profile in used.values():
         sources.update(_sources(profile))
@@ -86,9 +112,10 @@ def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool
     elif not is_complete:
         found = _NONE if waits.percent < LIMITING_PERCENT else _UNKNOWN
     else:
-        waits = Waits(waits.passed_s, 0, 0)
-        advice = "Nothing to do, unless the job reads without a mount: the Python client and S3 are not watched."
-        found = Verdict("none", "Storage was not the limit: no request reached a mount.", advice)
+        waits = replace(waits, waited_s=0, threads=0)
+        found = _NONE._replace(finding="Storage was not the limit: no request reached a mount.")
+    if found.cause == _NONE.cause and waits.plus(waits.hidden_s + waits.direct_s).percent >= LIMITING_PERCENT:
+        found = _DIRECT if waits.direct_s > waits.hidden_s else _judge_hidden(waits, used)
     return found._asdict() | {
         "passed_ms": round(1000 * waits.passed_s),
         "waited_ms": round(1000 * waits.waited_s),
@@ -116,11 +143,33 @@ def _by_activity(profile: Profile) -> dict[str, float]:
     for kind, spent in requests:
         if kind not in _NOT_WAITED_FOR:
             spent_s[(_ACTIVITIES | closing).get(kind, "finding")] += spent.total_s
+    spent_s["locking"] += profile.polled_s
     return spent_s
 
 
 def _total_s(profile: Profile) -> float:
     return sum(_by_activity(profile).values())
+
+
+def _judge_hidden(waits: Waits, used: Mapping[Mount, Profile]) -> Verdict:
+    """The requests give a hint, but include those that the job did not wait for."""
+    finding = "Whether storage was the limit is unknown: the kernel does not show what the job's threads wait for."
+    if not used:
+        return Verdict("unknown", finding, "No mount recorded a request of the job.")
+    mount, profile = max(used.items(), key=lambda item: _total_s(item[1]))
+    total_s = _total_s(profile)
+    hint = _judge(Waits(waits.passed_s, 0, total_s / waits.passed_s).plus(total_s), mount, profile)
+    advice = f"Its requests took {total_s:.1f} s, which suggests: {hint.finding} {hint.advice}"
+    return Verdict("unknown", finding, advice, hint.command)
+
+
+def _shared_directory(mount: Mount, profile: Profile) -> str | None:
+    """The slowest directory that other clients kept changing, if such directories took a quarter of the time."""
+    shared = [one for one in profile.files if one.unleased >= max(_UNLEASED_MIN, one.spent.requests / 10)]
+    if 4 * sum(one.spent.total_s for one in shared) <= _total_s(profile):
+        return None
+    row = file_rows(mount, profile)[profile.files.index(shared[0])]
+    return str(row["path"] or f"inode {row['ino']}")
 
 
 def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
@@ -131,6 +180,11 @@ def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
     if activity == "locking":
         advice = "Give each process a file of its own. The page's view of clients shows who holds the lock:"
         return Verdict("locks", "The limit was a file lock that another process held.", advice, "shoal ui")
+    if activity != "reading" and (directory := _shared_directory(mount, profile)):
+        finding = f"The limit was a directory that other machines changed at the same time: {directory}."
+        return Verdict(
+            "shared-directory", finding, "Give each machine its own directory for the files that it creates."
+        )
     if activity == "writing":
         advice = "Write from a background thread, in fewer and larger files, and sync once at the end."
         return Verdict("writes", "The limit was writing.", advice)

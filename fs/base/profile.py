@@ -24,6 +24,7 @@ FILES_SHOWN_MAX: Final = 10
 FILES_KEPT: Final = 4_096  # the slowest; up to as many others are candidates
 PLACES_KEPT: Final = 32_768  # of the first reads, to see whether they are repeated
 THREADS_KEPT: Final = 4_096
+_POLL_S_MAX: Final = 5.0  # a later attempt to lock is no part of the same wait
 
 
 def socket_name(point: str) -> bytes:
@@ -51,6 +52,7 @@ class SlowFile(msgspec.Struct, frozen=True):
     path: bytes | None
     spent: Spent
     was_read: bool = False
+    unleased: int = 0  # lookups in this directory that could not be cached, because other clients were changing it
 
 
 class Sources(msgspec.Struct, frozen=True):
@@ -109,6 +111,7 @@ class Profile(msgspec.Struct, frozen=True):
     sources: Sources = Sources()
     has_node_cache: bool = False
     delayed_s: float = 0.0  # for which the mount's main thread has waited for a processor
+    polled_s: float = 0.0  # between a refused lock and the next attempt
 
 
 class Recording:
@@ -121,6 +124,9 @@ class Recording:
         self._files = defaultdict[int, Spent](Spent)
         self._read_bytes = self._read_files = 0
         self.read_inodes: set[int] = set()  # among those of ``_files``
+        self.unleased = Counter[int]()  # likewise; see SlowFile
+        self.polled_s = 0.0
+        self._refused_s: dict[int, float] = {}  # by inode: when its lock was last refused
         self._readers: set[int] = set()
         self._places: dict[tuple[int, int], bool] = {}  # by inode and offset: whether it was read again
 
@@ -144,6 +150,15 @@ class Recording:
         if origin.offset_bytes >= 0 and size_bytes and (place in self._places or len(self._places) < PLACES_KEPT):
             self._places[place] = place in self._places
 
+    def add_lock_attempt(self, ino: int, began_s: float, took_s: float, *, is_refused: bool) -> None:
+        """A program that polls a lock waits between its requests."""
+        if 0 < (gap_s := began_s - self._refused_s.pop(ino, began_s)) <= _POLL_S_MAX:
+            self.polled_s += gap_s
+        if is_refused:
+            self._refused_s[ino] = began_s + took_s
+            if len(self._refused_s) > FILES_KEPT:
+                del self._refused_s[next(iter(self._refused_s))]
+
     def reads(self) -> Reads:
         repeated_percent = 100 * sum(self._places.values()) // max(1, len(self._places))
         return Reads(self._read_bytes, self._read_files, len(self._readers), repeated_percent)
@@ -154,6 +169,7 @@ class Recording:
             if len(self._files) >= 2 * FILES_KEPT:
                 self._files = defaultdict(Spent, self.slowest(FILES_KEPT))
                 self.read_inodes.intersection_update(self._files)
+                self.unleased = Counter({ino: n for ino, n in self.unleased.items() if ino in self._files})
 
     def slowest(self, count: int) -> dict[int, Spent]:
         """By inode, the slowest first."""

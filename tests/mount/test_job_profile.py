@@ -1,6 +1,7 @@
 """`shoal profile -- COMMAND`: each cause of waiting is made on purpose, and gets its verdict."""
 
 import ctypes
+import fcntl
 import json
 import os
 import signal
@@ -15,12 +16,12 @@ import msgspec
 import pytest
 import trio
 
-from harness.cluster import Cluster, require_fuse, shoal
+from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.frozen import require_erofs
 from harness.users import run_as
 from harness.waits import sync
 from shoalfs.base.limits import MIB
-from shoalfs.cli.profile import job
+from shoalfs.cli.profile import job, threads
 from shoalfs.fs.base.profile import ATTRIBUTE, END, JOB, LAST, Profile
 from shoalfs.host import mountinfo, processes
 
@@ -197,3 +198,82 @@ def test_job_keeps_its_streams_umask_signals_and_exit_code(cluster, mnt):
 def test_missing_program_is_one_line(own):
     done = shoal("profile", own.point, "--", "/no/such/program")
     assert (done.returncode, done.stderr.count("\n"), "/no/such/program" in done.stderr) == (2, 1, True)
+
+
+def python(program: str) -> str:
+    return f"{sys.executable} -c '{program}'"
+
+
+def test_polled_lock_is_the_limit_unless_the_job_works(own):
+    program = """
+import contextlib, fcntl, time
+for _ in range(10):
+    with open("lock") as file, contextlib.suppress(BlockingIOError): fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    end = time.time() + 0.2
+    while time.time() < end: %s
+"""
+    with open(own.point / "lock", "w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert profiled(own.point, python(program % "time.sleep(0.2)"))["cause"] == "locks"
+        assert profiled(own.point, python(program % "pass"))["cause"] == "none"
+
+
+def test_directory_is_shared_only_with_another_mount(own):
+    create = "for n in $(seq %d); do echo > $me-$n; done"
+    (own.point / "jobs/shared").mkdir(parents=True)
+    with slow_mount(own) as point:
+        alone = profiled(point, f"mkdir alone; cd alone; for me in a b c; do {create % 60} & done; wait")
+        with subprocess.Popen(["sh", "-c", create % 200_000], cwd=own.point / "jobs/shared") as other:
+            try:
+                found = profiled(point, f"cd jobs/shared; me=a; {create % 100}")
+            finally:
+                other.kill()
+    assert found["cause"] == "shared-directory" != alone["cause"]
+    assert f"{point}/jobs/shared" in found["finding"]
+
+
+def test_blocked_job_with_a_direct_client_is_unknown(own):
+    program = f"""
+import time; began = time.time()
+import shoalfs, threading
+with shoalfs.connect(state="{own.state}"), open("job.log", "w"): threading.Event().wait(2 + time.time() - began)
+"""
+    found = profiled(own.point, python(program))
+    assert (found["cause"], "Python client" in found["finding"]) == ("unknown", True)
+
+
+def test_kernel_that_hides_waits_gives_unknown(own, monkeypatch):
+    read = threads._read
+    monkeypatch.setattr(threads, "_read", lambda thread, name: b"0" if name == "wchan" else read(thread, name))
+    with slow_mount(own) as point:
+        command = ["dd", "if=/dev/zero", f"of={point}/log", "bs=64k", "count=30", "oflag=sync", "status=none"]
+        found = trio.run(job.run, command, [mountinfo.mounted_at(str(point), mountinfo.mounts())])
+    assert (found["cause"], "Its requests took" in found["advice"]) == ("unknown", True)
+
+
+def test_job_gets_each_signal_once_however_it_is_addressed(own, tmp_path):
+    program = """
+import signal
+wanted = {signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1}
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+print(0, flush=True)
+while got := signal.sigtimedwait(wanted, 120): print(got.si_signo, flush=True)
+"""
+    profile = [sys.executable, "-m", "shoalfs", "profile", own.point, "--", sys.executable, "-c", program]
+    command, log, sent = ["env", "--default-signal", *profile], tmp_path / "log", [0]
+
+    def expect():
+        wait_until(lambda: len(log.read_text().split()) >= len(sent), "the job has got the signal", 60)
+        assert list(map(int, log.read_text().split())) == sent
+
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, start_new_session=True) as process:
+        try:
+            expect()
+            for send in (os.kill, os.killpg, os.kill):
+                for how, number in ((send, signal.SIGINT), (send, signal.SIGQUIT), (os.kill, signal.SIGUSR1)):
+                    how(process.pid, number)
+                    sent.append(number)
+                    expect()
+        finally:
+            process.terminate()
+    expect()
