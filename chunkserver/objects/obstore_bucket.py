@@ -1,7 +1,7 @@
 """A bucket over the package obstore: S3, Google Cloud Storage, Azure, or a local directory.
 
 obstore repeats requests that the store asks to repeat (503 SlowDown, 429, 5xx, broken connections), with pauses that
-double and vary, as the stores' documentation wants. A request that still fails is reported in one line, with a remedy.
+vary, as the stores' documentation wants. A request that still fails is reported in one line, with a remedy.
 The texts of obstore are never shown, because they quote answers of the store, which may name keys.
 
 Every request is made at once and whole, so there are no multipart uploads that could be left behind. S3 verifies what
@@ -13,6 +13,7 @@ import hashlib
 import os
 import re
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 READ_S: Final = 20.0  # a read that fails is repeated for this long
 WRITE_S: Final = 60.0
+PAUSE_S: Final = 0.1  # the shortest before a patient request is repeated
 _BEAT_S: Final = 8.0  # for small objects that are written again and again: the next one is as good
 _KEY_FILE_BYTES_MAX: Final = 1 << 20
 _JOINED_BYTES: Final = 256 * KIB  # ranges closer than this are one request: the gap costs less than a round trip
@@ -46,7 +48,7 @@ _CODE: Final = re.compile(r"<Code>(\w+)</Code>")
 _CLOCK: Final = "this machine's clock is wrong: set it, for example with `timedatectl set-ntp true`"
 _EXPIRED: Final = "the credentials have expired: renew them; new ones are used at once"
 _WRONG: Final = "the credentials are not accepted: check key, secret and region"
-_SLOW: Final = "the store asks for fewer requests; they are repeated"
+_SLOW: Final = "the store asks for fewer requests: make fewer at a time, or try later"
 _ADVICE: Final = {
     **dict.fromkeys(("RequestTimeTooSkewed", "RequestExpired", "RequestInTheFuture"), _CLOCK),
     **dict.fromkeys(("ExpiredToken", "TokenRefreshRequired", "ExpiredTokenException"), _EXPIRED),
@@ -57,8 +59,13 @@ _ADVICE: Final = {
     **dict.fromkeys(("InvalidObjectState", "BlobArchived"), "the object was archived: restore it, and end that rule"),
     "QuotaExceeded": "the store has no room for this account: raise its quota",
 }
+_ADVICE_BY_STATUS: Final = {"401": _WRONG, "403": _ADVICE["AccessDenied"], "429": _SLOW, "503": _SLOW}
 _NEW_CREDENTIALS: Final = frozenset({_EXPIRED, _WRONG})
 _OF_BUCKET: Final = frozenset({"NoSuchBucket", "ContainerNotFound"})
+
+
+class StoreBusy(StoreAway):
+    """The store asks for fewer requests."""
 
 
 class ObstoreBucket:
@@ -82,7 +89,7 @@ class ObstoreBucket:
         self._api = obstore
         self._location = location
         self._environment = environment
-        self._limits_s = {"read": read_s, "write": write_s, "beat": min(_BEAT_S, write_s)}
+        self._limits_s = {"read": read_s, "write": write_s, "beat": min(_BEAT_S, write_s), "patient": write_s}
         self._stores: dict[str, ObjectStore] = {}
         self._lock = threading.Lock()
         self._no_keys = ""  # why there were none when they were looked for last
@@ -156,7 +163,7 @@ class ObstoreBucket:
         except _EndsBefore:
             return
         pieces = answer.stream(min_chunk_size=_PIECE_BYTES)
-        while data := self.call("read", lambda store: next(pieces, b"")):
+        while data := self.call_once("read", lambda store: next(pieces, b"")):
             self._count(received=len(data))
             yield memoryview(data)
 
@@ -195,7 +202,18 @@ class ObstoreBucket:
             self.counters["object_received_bytes"] += received
 
     def call(self, kind: str, work: Callable[["ObjectStore"], _T]) -> _T:
-        """Make any request, with the time limit of "read" or "write". Raises StoreAway, NoSuchObject, ObjectExists."""
+        """As :meth:`call_once`, and again until the time limit while the store throttles."""
+        deadline_s = time.monotonic() + self._limits_s[kind]
+        while True:
+            try:
+                return self.call_once(kind, work)
+            except StoreBusy:
+                if time.monotonic() >= deadline_s:
+                    raise
+
+    def call_once(self, kind: str, work: Callable[["ObjectStore"], _T]) -> _T:
+        """Make any request. obstore repeats a "read" or "write" ten times, which takes a few seconds, and a "patient"
+        one until the time limit of writes. Raises StoreAway, NoSuchObject, ObjectExists."""
         store = self._store(kind)
         try:
             return work(store)
@@ -212,14 +230,16 @@ class ObstoreBucket:
             raise ObjectExists from None  # Azure says it with 409, which from S3 means: try again
         if status == "416" or "range was invalid" in text:
             raise _EndsBefore from None
-        advice = _ADVICE.get(code) or {"401": _WRONG, "429": _SLOW, "403": _ADVICE["AccessDenied"]}.get(status, "")
+        advice = _ADVICE.get(code) or _ADVICE_BY_STATUS.get(status, "")
         if advice in _NEW_CREDENTIALS:
             with self._lock:
                 self._stores.clear()  # the next request looks for them again
         if self._no_keys:
             raise StoreAway(f"{self.url}: {self._no_keys}") from None
         what = f"it answers {status} {code}".rstrip() if status else self._silence(error, text, kind)
-        raise StoreAway(f"{self.url}: {what}{advice and f': {advice}'}") from None
+        raise (StoreBusy if status in ("429", "503") else StoreAway)(
+            f"{self.url}: {what}{advice and f': {advice}'}"
+        ) from None
 
     def _silence(self, error: Exception, text: str, kind: str) -> str:
         if isinstance(error, OSError):
@@ -228,6 +248,12 @@ class ObstoreBucket:
             return (
                 'a key has a control character, or a part that is empty, "." or "..": rename it, or use another prefix'
             )
+        if "MissingContentLength" in text:
+            return (
+                "it sends the object without a length, as Google does for Content-Encoding gzip: remove that encoding"
+            )
+        if "ToStrError" in text or "InvalidMetadata" in text:
+            return "the object's metadata or Content-Disposition is not ASCII: change it, or fetch it with another tool"
         if "BareRedirect" in text:
             return "it answers with a redirection: set the bucket's region"
         if "Timeout" in text or "TimedOut" in text:
@@ -259,14 +285,14 @@ class ObstoreBucket:
         with self._lock:
             if kind not in self._stores:
                 try:
-                    self._stores[kind] = self._open(self._limits_s[kind])
+                    self._stores[kind] = self._open(self._limits_s[kind], is_patient=kind == "patient")
                 except OSError as error:
                     raise StoreAway(f"{self.url}: {error.strerror}") from None
                 except (self._api.exceptions.BaseError, ValueError, msgspec.DecodeError):  # may quote credentials
                     raise StoreAway(f"{self.url}: credentials or endpoint are malformed: correct them") from None
             return self._stores[kind]
 
-    def _open(self, limit_s: float) -> "ObjectStore":
+    def _open(self, limit_s: float, *, is_patient: bool) -> "ObjectStore":
         """Raises StoreAway if there are no credentials: obstore would ask the network for some."""
         from obstore import store
 
@@ -283,6 +309,14 @@ class ObstoreBucket:
             },
             "retry_config": {"max_retries": 10, "retry_timeout": timedelta(seconds=limit_s)},
         }
+        if is_patient:
+            # A pause is random, up to ``base`` times the last. With the default of 2, pauses do not tend to grow.
+            backoff = {
+                "init_backoff": timedelta(seconds=PAUSE_S),
+                "max_backoff": timedelta(seconds=100 * PAUSE_S),
+                "base": 3,
+            }
+            options["retry_config"] |= {"max_retries": int(limit_s / PAUSE_S), "backoff": backoff}
         if place.scheme == "s3":
             # obstore also reads the environment, where AWS_ENDPOINT_URL_S3 would win over ``endpoint``.
             config = {"endpoint": place.endpoint, "aws_endpoint_url_s3": place.endpoint, "region": place.region}
