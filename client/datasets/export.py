@@ -3,7 +3,7 @@
 import os
 import stat
 import tarfile
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from functools import partial
 from itertools import chain
@@ -14,15 +14,32 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
 from shoalfs.client.datasets.image import Image
-from shoalfs.client.datasets.manifest import DIRECTORY, SYMLINK
+from shoalfs.client.datasets.manifest import BLOCK, DIRECTORY, SYMLINK, Manifest
 from shoalfs.client.mounted.system_calls import in_thread
 
+_GROUP_BYTES: Final = 16 * MIB
 _TAR_TYPES: Final = {DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
 
 
-async def _members(image: Image) -> AsyncGenerator[tuple[tarfile.TarInfo, AsyncGenerator[Buffer, None]], None]:
+def _by_name(manifest: Manifest) -> Iterator[list[int]]:
+    """All entries, directory by directory, in groups that fit into memory."""
+    group, size_bytes = [], 0
+    for number in manifest.numbers:
+        group.append(number)
+        size_bytes += max(BLOCK, manifest.row(number).size_bytes)
+        if size_bytes >= _GROUP_BYTES:
+            yield group
+            group, size_bytes = [], 0
+    yield group
+
+
+async def _members(
+    image: Image, *, by_name: bool = False
+) -> AsyncGenerator[tuple[tarfile.TarInfo, AsyncGenerator[Buffer, None]], None]:
     """Each directory comes before what is in it."""
-    manifest, groups = image.manifest, await image.groups()
+    manifest, groups = image.manifest, await image.groups()  # which checks the manifest
+    if by_name:
+        groups = _by_name(manifest)
     directories = ([number] for number in manifest.numbers[1:] if manifest.row(number).mode == DIRECTORY)
     others = ([number for number in group if manifest.row(number).mode != DIRECTORY] for group in groups)
     for group in chain(directories, others):
@@ -39,9 +56,10 @@ async def _members(image: Image) -> AsyncGenerator[tuple[tarfile.TarInfo, AsyncG
 
 
 async def to_tar(image: Image, out: BinaryIO, advance: Callable[[int], None]) -> None:
-    """Writes are made in a thread: a pipe may block for longer than the session lasts."""
+    """In the order of names: readers of WebDataset shards need the files of a sample together. Writes are made in a
+    thread: a pipe may block for longer than the session lasts."""
     buffer = bytearray()
-    async with aclosing(_members(image)) as members:
+    async with aclosing(_members(image, by_name=True)) as members:
         async for member, pieces in members:
             buffer += member.tobuf(tarfile.PAX_FORMAT)
             async for piece in pieces:
