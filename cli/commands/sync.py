@@ -45,6 +45,9 @@ def sync(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would change, and change nothing.")] = False,
     verify: Annotated[bool, typer.Option("--verify", help="Compare contents too, and read each copy back.")] = False,
     owners: Annotated[bool, typer.Option("--owners", help="Keep owners, groups and set-id bits; needs root.")] = False,
+    dereference: Annotated[
+        bool, typer.Option("--dereference", "-L", help="Copy what symlinks lead to, in place of the symlinks.")
+    ] = False,
     rate: Annotated[str, typer.Option(metavar="SIZE", help="Bytes per second, such as 200MiB; 0: no limit.")] = "0",
     jobs: Annotated[int, typer.Option(min=1, max=32, help="Large files, or batches of small ones, at a time.")] = 8,
     endpoint: EndpointOption = None,
@@ -56,7 +59,7 @@ def sync(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Copy the files of SOURCE that TARGET lacks, or has with another size or time. Each file appears whole. After an
+    """Copy the files of SOURCE that TARGET lacks, or has in another version. Each file appears whole. After an
     interruption, run it again. Exit code 1 if any file has failed."""
     try:
         bytes_per_s = int(ByteSize.parse(rate))
@@ -69,13 +72,16 @@ def sync(
         from_ = places.Access(config=from_cluster) if os.path.isfile(from_cluster) else places.Access(from_cluster)
 
     async def run(options: Options, report: Report) -> None:
-        async with places.opened(sources, from_, target, to, options) as trees:
+        async with places.opened(sources, from_, target, to, options, report) as trees:
             await sync_trees(*trees, options, report)
 
     with umask.for_others():
         os.umask(mask := os.umask(0o077))
-        selection = Selection(include or (), exclude or ())
-        _reporting(run, Options(selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask), output)
+        selection = Selection(
+            include or (), exclude or (), [os.path.basename(os.path.abspath(one)) for one in (sources[0], target)]
+        )
+        options = Options(selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask, follows=dereference)
+        _reporting(run, options, output)
 
 
 def clone(
@@ -127,7 +133,7 @@ def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Optio
         elif options.is_dry and action in _VERBS and output is not Format.JSON:
             print_line(f"{_VERBS[action]} {os.fsdecode(entry.path)}")
 
-    report = Report(on_entry, meter.advance)
+    report = Report(on_entry, meter.advance, on_warning=lambda text: say(f"warning: {text}"))
     counts = report.counts
     try:
         with meter:
@@ -151,4 +157,5 @@ def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Optio
 
 
 def as_json(report: Report) -> dict[str, Any]:
-    return {**report.counts, "failures": [{"path": path, "error": error} for path, error in report.failures]}
+    failures = [{"path": path, "error": error} for path, error in report.failures]
+    return {**report.counts, "failures": failures, "warnings": report.warnings}

@@ -1,10 +1,12 @@
 """BucketTree: the objects below a prefix in S3, Google Cloud Storage or Azure, as a source or a target.
 
 An object keeps a file's attributes in its metadata: ``mtime`` in seconds, ``mode`` in octal, ``uid``, ``gid``, and
-``xattrs`` as JSON. A symlink is an object with that mode, whose bytes are its target.
+``xattrs`` as JSON. A symlink is an object with that mode, whose bytes are its target. A directory's attributes are
+those of an empty object in it, its record: obstore cannot write a key that ends with a slash.
 """
 
 import errno
+import os
 import re
 import stat
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping, Sequence
@@ -20,15 +22,17 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.objects.bucket import NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.location import ObjectLocation
-from shoalfs.chunkserver.objects.obstore_bucket import ObstoreBucket
+from shoalfs.chunkserver.objects.obstore_bucket import ObstoreBucket, StoreBusy
 from shoalfs.client.errors import do_each
 from shoalfs.client.transfer.entries import (
     PAGE_ENTRIES,
     PIECE_BYTES,
+    PLAIN_DIRECTORY,
     SMALL_BYTES,
     Entry,
     Target,
     Wanted,
+    ancestors,
     changed_meanwhile,
     check_attributes,
     checked_path,
@@ -44,6 +48,8 @@ _REQUEST_S: Final = 180.0
 _PARTS_AT_A_TIME: Final = 4  # of one object
 _PART_BYTES_MIN: Final = 8 * MIB
 _PARTS_MAX: Final = 9_000  # S3 takes 10,000
+_RECORD: Final = b".shoal-directory"
+_DIRECTORY_TYPES: Final = ("application/x-directory", "application/directory")
 
 
 class BucketTree(Target):
@@ -54,35 +60,67 @@ class BucketTree(Target):
         self._bucket = ObstoreBucket(location, read_s=_REQUEST_S, write_s=_REQUEST_S)
         self._prefix = f"{''.join(parts[3:]).strip('/')}/".lstrip("/")
         self._threads = trio.CapacityLimiter(_REQUESTS)
+        # A request is repeated for long only while the store answers, so a wrong endpoint fails within seconds.
+        self._kind = "write"
 
-    async def _call(self, work: Callable[[Any], T]) -> T:
+    async def _call(self, work: Callable[[Any], T], *, is_repeatable: bool = True) -> T:
+        """Work that consumes a stream is not repeatable: it would take the rest for the whole."""
         try:
-            call = partial(self._bucket.call, "write", work)
-            return await trio.to_thread.run_sync(call, limiter=self._threads, abandon_on_cancel=True)
+            call = partial(self._bucket.call if is_repeatable else self._bucket.call_once, self._kind, work)
+            result = await trio.to_thread.run_sync(call, limiter=self._threads, abandon_on_cancel=True)
         except NoSuchObject:
+            self._kind = "patient"
             raise OSError(errno.ENOENT, "no such object") from None
         except ObjectExists:
             raise changed_meanwhile() from None
         except StoreAway as error:
+            self._kind = "patient" if isinstance(error, StoreBusy) else "write"
             raise OSError(errno.EIO, str(error)) from None
+        self._kind = "patient"
+        return result
 
     def _key(self, entry: Entry) -> str:
         try:
-            return self._prefix + entry.path.decode()
+            return self._prefix + (os.path.join(entry.path, _RECORD) if entry.is_dir else entry.path).decode()
         except UnicodeDecodeError:
             raise OSError(errno.EILSEQ, "the key of an object must be UTF-8: rename the file") from None
 
+    async def describe_top(self) -> Entry | None:
+        return await self._fetch_directory(b"")
+
+    async def _fetch_directory(self, path: bytes) -> Entry | None:
+        """By GET, because an error of HEAD does not name its cause."""
+        key = self._key(entry := Entry(os.path.join(path, _RECORD), stat.S_IFREG))
+        try:
+            answer = await self._call(lambda store: store.get(key))
+        except FileNotFoundError:
+            return None
+        entry.size_bytes = answer.meta["size"]
+        _take_metadata(entry, answer)
+        return entry if entry.path == path else None
+
     async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+        """A directory with a record comes before what is in it, so that a private one is never created open."""
+        if self._kind != "patient":
+            await self.describe_top()  # a listing keeps the retry limits with which it began
         pages = await self._call(lambda store: store.list(self._prefix or None, chunk_size=PAGE_ENTRIES))
-        while listed := await self._call(lambda _: next(pages, None)):
+        begun = set[bytes]()
+        while listed := await self._call(lambda _: next(pages, None), is_repeatable=False):
             page = [self._entry(one) for one in listed if one["path"].startswith(self._prefix)]
             await self.describe([entry for entry in page if not entry.size_bytes and not entry.problem])
-            yield page
+            early = []  # directories with a key that is listed before their record would be
+            for entry in page:
+                if not entry.problem:
+                    key = entry.path + (b"/" + (_RECORD if entry.is_described else b"") if entry.is_dir else b"")
+                    early += [one for one in ancestors(key) if one not in begun and key < one + b"/" + _RECORD]
+                    begun = set(ancestors(key))
+            page += filter(None, await do_each(self._fetch_directory, early))
+            yield sorted((entry for entry in page if entry.path), key=lambda one: (one.path, not one.is_described))
 
     def _entry(self, listed: Mapping[str, Any]) -> Entry:
         path, seconds = listed["path"].removeprefix(self._prefix).encode(), int(listed["last_modified"].timestamp())
         entry = Entry(path, stat.S_IFREG | 0o644, listed["size"], seconds * 10**9, is_described=False)
-        entry.etag = listed["e_tag"]
+        entry.etag, entry.changed_ns = listed["e_tag"], entry.mtime_ns
         try:
             entry.path = checked_path(path)
         except OSError as error:
@@ -90,7 +128,7 @@ class BucketTree(Target):
         return entry
 
     async def describe(self, entries: Sequence[Entry]) -> None:
-        await for_each(self._describe, [entry for entry in entries if not entry.is_described])
+        await for_each(self._describe, [entry for entry in entries if not (entry.is_described or entry.is_dir)])
 
     async def _describe(self, entry: Entry) -> None:
         key = self._key(entry)
@@ -99,7 +137,7 @@ class BucketTree(Target):
         except FileNotFoundError:
             if entry.size_bytes:
                 raise
-            entry.mode, entry.is_described = stat.S_IFDIR | 0o755, True  # obstore lists the marker "a/" as "a"
+            entry.mode = PLAIN_DIRECTORY  # obstore lists the marker "a/" as "a"
         if entry.is_symlink:
             await self._load(entry)
 
@@ -110,7 +148,7 @@ class BucketTree(Target):
         key = self._key(entry)
         answer = await self._call(lambda store: store.get(key))
         _take_metadata(entry, answer)
-        entry.data = await self._call(lambda _: bytes(answer.bytes()))
+        entry.data = await self._call(lambda _: bytes(answer.bytes()), is_repeatable=False)
         if entry.is_symlink:
             entry.link, entry.data, entry.size_bytes = entry.data, None, 0
             check_attributes(entry)
@@ -128,10 +166,12 @@ class BucketTree(Target):
         answer = await self._call(lambda store: store.get(key, options={"range": (start, end)}))
         if (answer.meta["e_tag"], answer.meta["size"]) != (entry.etag, entry.size_bytes):
             raise changed_meanwhile()
-        return memoryview(await self._call(lambda _: answer.bytes()))
+        return memoryview(await self._call(lambda _: answer.bytes(), is_repeatable=False))
 
     async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
         async def put(entry: Entry) -> None:
+            if entry.name == _RECORD:
+                raise OSError(errno.EINVAL, "in a bucket this name is for the attributes of a directory: exclude it")
             key, data = self._key(entry), entry.link if entry.is_symlink else entry.data
             await self._call(lambda store: store.put(key, data, attributes=_metadata(entry), use_multipart=False))
 
@@ -155,12 +195,24 @@ class BucketTree(Target):
         body: bytes | Iterator[Buffer] = pulled()
         if entry.size_bytes <= _PART_BYTES_MIN:
             body = b"".join([piece async for piece in left])
-        options |= {"chunk_size": max(_PART_BYTES_MIN, entry.size_bytes // _PARTS_MAX)}
+        options |= {
+            "chunk_size": max(_PART_BYTES_MIN, entry.size_bytes // _PARTS_MAX),
+            "max_concurrency": _PARTS_AT_A_TIME,
+        }
         try:
-            await self._call(lambda store: store.put(key, body, max_concurrency=_PARTS_AT_A_TIME, **options))
+            await self._call(lambda store: store.put(key, body, **options), is_repeatable=isinstance(body, bytes))
         finally:
             for failure in failures:
                 raise failure
+
+    async def make_directory(self, entry: Entry) -> None:
+        if entry.mode & PLAIN_DIRECTORY != PLAIN_DIRECTORY:  # an interrupted upload is private, too
+            await self.set_attributes(entry)
+
+    async def set_attributes(self, entry: Entry) -> None:
+        assert entry.is_dir
+        key = self._key(entry)
+        await self._call(lambda store: store.put(key, b"", attributes=_metadata(entry), use_multipart=False))
 
     async def remove(self, entry: Entry) -> None:
         key = self._key(entry)
@@ -195,3 +247,10 @@ def _take_metadata(entry: Entry, answer: Any) -> None:
         found = msgspec.json.decode(xattrs or "{}", type=dict[bytes, bytes])
         entry.xattrs = {name: value for name, value in found.items() if is_copied(name)}
     check_attributes(entry)
+    if entry.size_bytes:
+        return
+    given = {key.lower(): value.lower() for key, value in answer.attributes.items()}
+    if entry.name == _RECORD and re.fullmatch(r"4[0-7]{4}", mode):
+        entry.path, entry.mode, entry.etag = entry.parent, int(mode, 8), entry.etag or ""
+    elif given.get("hdi_isfolder") == "true" or given.get("content-type", "").startswith(_DIRECTORY_TYPES):
+        entry.mode, entry.is_described = PLAIN_DIRECTORY, False  # a marker of blobfuse, Data Lake, s3fs or Swift

@@ -10,6 +10,7 @@ import stat
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
+from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
@@ -18,29 +19,55 @@ from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import os_errors, try_each
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.transfer.entries import (
+    LOOP,
     PAGE_ENTRIES,
+    VANISHED,
     Entry,
     Filesystem,
     Source,
+    Target,
     Wanted,
     changed_meanwhile,
     for_each,
     is_copied,
     is_hole,
     temporary_name,
+    unfollowed,
 )
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
 
-class ClusterTree(Filesystem):
-    """``top``: a path of the client."""
+class _Listing(NamedTuple):
+    """``inos``: the directories that a symlink must not lead to, of which this one is the last."""
 
-    def __init__(self, client: AsyncClient, top: str) -> None:
+    path: bytes
+    inos: tuple[InodeId, ...]
+    cookie: int = 0
+
+
+class ClusterTree(Filesystem):
+    """``top``: a path of the client. ``follows``: as a source, show what symlinks lead to."""
+
+    def __init__(self, client: AsyncClient, top: str, *, follows: bool = False) -> None:
         self._client = client
         self._top = os.fsencode(top)
         self._who = client.user
         self._vfs = client.shared.vfs
+        self._follows = follows
+        self._avoided: tuple[InodeId, ...] = ()
+
+    async def follow_symlinks(self, target: Target) -> None:
+        self._follows = True
+        if isinstance(target, ClusterTree):
+            ours, theirs = (tree._client.shared.metadata.map.cluster_id for tree in (self, target))
+            with suppress(FileNotFoundError), os_errors(target._top):  # in a dry run
+                self._avoided = ((await target._find(b"")).ino,) if ours == theirs else ()
+
+    async def describe_top(self) -> Entry:
+        with os_errors(self._top):
+            await self._describe(entry := Entry(b"", 0), (await self._find(b"")).ino)
+        return entry
 
     async def _find(self, path: bytes) -> m.Inode:
         inode = await self._client.shared.walker.inode(self._who, self._top)
@@ -58,7 +85,7 @@ class ClusterTree(Filesystem):
 
     async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
         with os_errors(self._top):
-            left = [(b"", (await self._find(b"")).ino, 0)]
+            left = [_Listing(b"", (*self._avoided, (await self._find(b"")).ino))]
         while left:
             places = [left.pop() for _ in range(min(len(left), 8))]
             for (path, _, _), page in zip(
@@ -68,26 +95,39 @@ class ClusterTree(Filesystem):
                     raise OSError(page.errno, page.strerror, self._top)
                 yield [Entry(path, stat.S_IFDIR, problem=str(page.strerror))] if isinstance(page, OSError) else page
 
-    async def _list(
-        self, left: list[tuple[bytes, InodeId, int]], wanted: Wanted, place: tuple[bytes, InodeId, int]
-    ) -> list[Entry]:
+    async def _list(self, left: list[_Listing], wanted: Wanted, place: _Listing) -> list[Entry]:
         """One page of a directory. Its next page and its subdirectories are added to ``left``."""
-        path, ino, cookie = place
-        listing = await self._client.shared.metadata.readdir(m.ReadDir(self._who, ino, cookie, PAGE_ENTRIES))
+        path, inos, cookie = place
+        listing = await self._client.shared.metadata.readdir(m.ReadDir(self._who, inos[-1], cookie, PAGE_ENTRIES))
         if listing.entries and not listing.eof:
-            left.append((path, ino, listing.entries[-1].cookie))
-        page, more = [], {}
+            left.append(_Listing(path, inos, listing.entries[-1].cookie))
+        page, more, numbers = [], [], {}
         for found in listing.entries:
             page.append(entry := Entry(os.path.join(path, found.name), 0))
             _take_inode(entry, found.inode)
+            numbers[entry.path] = found.inode.ino
             if found.damaged:
                 entry.problem = "its metadata is damaged: run `shoal fsck`"
-                continue
-            if entry.is_symlink or found.inode.xattr_bytes or found.inode.ino in listing.unleased:
-                more[entry.path] = found.inode.ino
-            if entry.is_dir and wanted(entry.path):
-                left.append((entry.path, found.inode.ino, 0))
-        await for_each(lambda one: self._describe(one, more[one.path]), [one for one in page if one.path in more])
+            elif entry.is_symlink or found.inode.xattr_bytes or found.inode.ino in listing.unleased:
+                more.append(entry)
+
+        async def describe(entry: Entry) -> None:
+            await self._describe(entry, numbers[entry.path])
+            if self._follows and entry.is_symlink:
+                try:
+                    numbers[entry.path] = InodeId((await self._client.stat(self._top + b"/" + entry.path)).ino)
+                except OSError as error:
+                    raise unfollowed(entry.link, error) from error
+                entry.link = b""
+                await self._describe(entry, numbers[entry.path])
+
+        await for_each(describe, more)
+        for entry in page:
+            if entry.is_dir and not entry.problem and wanted(entry.path):
+                if numbers[entry.path] in inos:
+                    entry.problem = LOOP
+                else:
+                    left.append(_Listing(entry.path, (*inos, numbers[entry.path])))
         return page
 
     async def _describe(self, entry: Entry, ino: InodeId) -> None:
@@ -98,9 +138,10 @@ class ClusterTree(Filesystem):
             entry.xattrs[name] = await self._vfs.xattrs.get(self._who, ino, name)
 
     async def load(self, entries: Sequence[Entry]) -> None:
-        client = await self._below(Entry(b"", 0))
-        paths = [b"/" + entry.path for entry in entries]
-        found = zip(await client.read_many(paths), await client.stat_many(paths, follow_symlinks=False), strict=True)
+        client, top = (self._client, self._top) if self._follows else (await self._below(Entry(b"", 0)), b"")
+        paths = [top + b"/" + entry.path for entry in entries]
+        contents = await client.read_many(paths)
+        found = zip(contents, await client.stat_many(paths, follow_symlinks=self._follows), strict=True)
         for entry, (data, now) in zip(entries, found, strict=True):
             if isinstance(data, OSError):
                 entry.fail(data)
@@ -110,8 +151,11 @@ class ClusterTree(Filesystem):
                 entry.data = data
 
     async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
-        client = await self._below(entry)
-        async with await client.open(entry.name, os.O_NOFOLLOW) as file:
+        if self._follows:
+            file = await self._client.open(self._top + b"/" + entry.path)
+        else:
+            file = await (await self._below(entry)).open(entry.name, os.O_NOFOLLOW)
+        async with file:
             async with aclosing(file.stream(0, entry.size_bytes)) as pieces:
                 async for piece in pieces:
                     yield piece
@@ -185,6 +229,7 @@ class ClusterTree(Filesystem):
         try:
             old = await (await source._below(entry)).open(entry.name, os.O_NOFOLLOW)
         except FileNotFoundError:
+            entry.warning = VANISHED
             return
         async with old, self._new_file(entry) as file:
             with os_errors():
@@ -246,7 +291,7 @@ class ClusterTree(Filesystem):
 
 def _take_inode(entry: Entry, inode: m.Inode) -> None:
     entry.mode, entry.mtime_ns, entry.owner = inode.mode, inode.mtime_ns, (inode.uid, inode.gid)
-    entry.xattrs = inode.access_lists
+    entry.xattrs, entry.changed_ns = inode.access_lists, inode.ctime_ns
     if inode.is_file:
         entry.size_bytes, entry.identity = inode.size_bytes, b"%d" % inode.ino if inode.nlink > 1 else b""
 

@@ -2,7 +2,7 @@
 
 import errno
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
@@ -12,7 +12,14 @@ from xxhash import xxh3_128
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import CHANGES_TOGETHER_MAX, INLINE_BYTES_DEFAULT, MIB
-from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Filesystem, Source, Target, for_each
+from shoalfs.client.transfer.comparison import (
+    has_attributes,
+    has_changed_since,
+    has_coarse_time,
+    has_fixed_time,
+    looks_same,
+)
+from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Filesystem, Source, Target, changed_meanwhile, for_each
 from shoalfs.client.transfer.report import Action, Options, Report
 
 _BATCH_BYTES: Final = 8 * MIB
@@ -36,19 +43,6 @@ def batches(pairs: Sequence[Pair]) -> Iterator[list[Pair]]:
     yield from ([pair] for pair in pairs if pair[0].size_bytes > SMALL_BYTES)
 
 
-def looks_same(new: Entry, old: Entry) -> bool:
-    return (new.is_file, new.size_bytes, new.mtime_ns, new.link) == (
-        old.is_file,
-        old.size_bytes,
-        old.mtime_ns,
-        old.link,
-    )
-
-
-def has_attributes(old: Entry, new: Entry) -> bool:
-    return old.mode == new.mode and new.owner in (None, old.owner) and new.xattrs.items() <= old.xattrs.items()
-
-
 def _sound(entries: Sequence[Entry]) -> list[Entry]:
     return [entry for entry in entries if not entry.problem]
 
@@ -63,46 +57,108 @@ class Copier:
 
     async def run(self, batch: Sequence[Pair]) -> dict[Action, list[Entry]]:
         """Returns the entries by what was done, or tried if they have a problem."""
-        todo = await self._compare(batch)
+        same, first = await self._find_same(batch), batch[0][0]
+        if self._source.is_stream and first.size_bytes > SMALL_BYTES and self._action(first, same) != "copied":
+            try:
+                if await self._copy_if_different(first, same[first.path]):
+                    return {"copied": [first]}
+            except OSError as error:
+                first.fail(error)
+        todo: dict[Action, list[Entry]] = {"copied": [], "updated": [], "unchanged": []}
+        for new, _ in batch:
+            todo[self._action(new, same)].append(new)
         if self._options.is_dry:
             return todo
-        if isinstance(self._target, Filesystem):
-            await for_each(self._target.set_attributes, todo["updated"])
+        await for_each(self._target.set_attributes, todo["updated"])
         copied = _sound(todo["copied"])
         self._report.on_bytes(0)
         replaces = {old.path for _, old in batch if old is not None}
         if self._options.shares:
             await self._clone(copied, replaces)
-        elif batch[0][0].size_bytes > SMALL_BYTES:
-            await for_each(self._copy_large, copied)
+        elif first.size_bytes > SMALL_BYTES:
+            await for_each(lambda entry: self._copy_large(entry, self._source.read(entry)), copied)
         elif copied:
             await self._copy_small(copied, replaces)
         return todo
 
-    async def _compare(self, batch: Sequence[Pair]) -> dict[Action, list[Entry]]:
+    async def _find_same(self, batch: Sequence[Pair]) -> dict[bytes, Entry]:
+        """The target's entries that have the source's bytes. A large file of a stream is not read here."""
         both = [(new, old) for new, old in batch if old is not None]
         await self._target.describe([old for _, old in both])
         await self._source.describe([new for new, old in both if not (looks_same(new, old) and new.mode == old.mode)])
         same = {new.path: old for new, old in both if looks_same(new, old) and not (new.problem or old.problem)}
+        doubted = [new for new, old in both if new.path in same and new.is_file and self._doubts(new, old)]
 
         async def compare_bytes(new: Entry) -> None:
-            is_read_once = self._source.is_stream and new.data is None
-            if is_read_once or not await self._holds(same[new.path], await self._digest(self._source, new)):
+            if not await self._holds(same[new.path], await self._digest(self._source, new)):
                 del same[new.path]
 
-        if self._options.verifies:
-            await for_each(compare_bytes, [new for new, _ in both if new.path in same and new.is_file])
-        todo: dict[Action, list[Entry]] = {"copied": [], "updated": [], "unchanged": []}
-        for new, _ in batch:
-            self._options.restrict(new)
-            old = None if new.problem else same.get(new.path)
-            if old is not None and has_attributes(old, new):
-                todo["unchanged"].append(new)
-            elif old is not None and new.is_file and not old.identity and isinstance(self._target, Filesystem):
-                todo["updated"].append(new)  # with more names, that would change other paths, too
-            else:
-                todo["copied"].append(new)
-        return todo
+        if small := [new for new in doubted if new.size_bytes <= SMALL_BYTES]:
+            news, olds = [replace(new) for new in small], [replace(same[new.path]) for new in small]
+            await self._pace(2 * sum(new.size_bytes for new in small))
+            await self._source.load(news)
+            await self._target.load(olds)
+            for new, old in zip(news, olds, strict=True):
+                if new.problem or old.problem or new.data != old.data:
+                    del same[new.path]
+        elif not self._source.is_stream:
+            await for_each(compare_bytes, doubted)
+        if isinstance(self._target, Filesystem) and not self._options.is_dry:
+            # A new ctime saves the next run this comparison. Nothing else depends on it, so it may fail.
+            equal = [one for new in _sound(doubted) if (one := same.get(new.path)) and has_changed_since(new, one)]
+            await for_each(self._target.set_attributes, [Entry(one.path, one.mode, 0, one.mtime_ns) for one in equal])
+        return same
+
+    def _doubts(self, new: Entry, old: Entry) -> bool:
+        """Whether two files of equal size and mtime may have other bytes."""
+        if self._options.verifies or self._source.is_stream or has_fixed_time(new):
+            return True
+        # An object cannot record a comparison: after a restore, each backup would download all files again.
+        return has_changed_since(new, old) and (isinstance(self._target, Filesystem) or has_coarse_time(old))
+
+    def _action(self, new: Entry, same: dict[bytes, Entry]) -> Action:
+        self._options.restrict(new)
+        if new.problem or (old := same.get(new.path)) is None:
+            return "copied"
+        if has_attributes(old, new):
+            return "unchanged"
+        # With more names, an update would change other paths, too.
+        return "updated" if new.is_file and not old.identity and isinstance(self._target, Filesystem) else "copied"
+
+    async def _copy_if_different(self, new: Entry, old: Entry) -> bool:
+        """For a file that can be read only once: up to the first difference, the copy takes the target's bytes."""
+        equal, equal_bytes, held = xxh3_128(), 0, bytearray()
+
+        async def joined(different: Buffer, rest: AsyncGenerator[Buffer, None]) -> AsyncGenerator[Buffer, None]:
+            digest, left_bytes = xxh3_128(), equal_bytes
+            async with aclosing(self._target.read(old)) as again:
+                while left_bytes and (part := (await anext(again, b""))[:left_bytes]):
+                    digest.update(part)
+                    left_bytes -= len(part)
+                    yield part
+            if digest.digest() != equal.digest():
+                raise changed_meanwhile()
+            yield different
+            async for part in rest:
+                yield part
+
+        async with aclosing(self._source.read(new)) as news:
+            async with aclosing(self._target.read(old)) as olds:
+                async for piece in news:
+                    await self._pace(len(piece))
+                    with suppress(OSError):  # what cannot be read is replaced
+                        while len(held) < len(piece) and (more := await anext(olds, b"")):
+                            held += more
+                    if not held.startswith(piece):
+                        break
+                    del held[: len(piece)]
+                    equal.update(piece)
+                    equal_bytes += len(piece)
+                else:
+                    return False
+            if not self._options.is_dry:
+                await self._copy_large(new, joined(piece, news))
+        return True
 
     async def _clone(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
         """Inline files have no chunks, and are quicker to copy together. One that has changed is tried alone."""
@@ -129,11 +185,11 @@ class Copier:
         for entry in entries:
             entry.data = None
 
-    async def _copy_large(self, entry: Entry) -> None:
+    async def _copy_large(self, entry: Entry, read: AsyncGenerator[Buffer, None]) -> None:
         digest = xxh3_128()
 
         async def pieces() -> AsyncGenerator[Buffer, None]:
-            async with aclosing(self._source.read(entry)) as read:
+            async with aclosing(read):
                 async for piece in read:
                     await self._pace(len(piece))
                     if self._options.verifies:

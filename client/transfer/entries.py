@@ -1,6 +1,7 @@
 """Entry: one name of a tree, wherever that tree is; and what sources and targets of a copy can do."""
 
 import errno
+import re
 import secrets
 import stat
 from abc import abstractmethod
@@ -17,8 +18,12 @@ from shoalfs.mds.messages import ACL_NAMES
 SMALL_BYTES: Final = MIB  # files up to this size travel whole, many together
 PIECE_BYTES: Final = 4 * MIB  # of larger files
 PAGE_ENTRIES: Final = 256
-TEMPORARY_PREFIX: Final = b".shoal-sync-"
+PLAIN_DIRECTORY: Final = stat.S_IFDIR | 0o755
+LOOP: Final = "a symlink leads to a directory above itself, or to the target: leave it out"
+VANISHED: Final = "files that were removed or renamed meanwhile are left out: stop the writers for a complete copy"
 
+_TEMPORARY_PREFIX: Final = b".shoal-sync-"
+_TEMPORARY: Final = re.compile(re.escape(_TEMPORARY_PREFIX) + rb"[0-9a-f]{16}")
 _ZEROS: Final = bytes(PIECE_BYTES)
 
 Wanted = Callable[[bytes], bool]
@@ -41,6 +46,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     is_described: bool = True  # False: from a bucket's listing; type, mode and time are guesses until it is read
     problem: str = ""  # why it cannot be copied
     data: bytes | None = None  # all bytes of a small file, once they are read
+    changed_ns: int = 0  # when it last changed where it is, which no program can set: ctime, or the time of upload
+    warning: str = ""  # what the copy lacks, although it has not failed
 
     @property
     def is_dir(self) -> bool:
@@ -57,6 +64,15 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     @property
     def is_hardlink(self) -> bool:
         return self.is_file and bool(self.link)
+
+    @property
+    def is_temporary(self) -> bool:
+        return not self.is_dir and bool(_TEMPORARY.fullmatch(self.name))
+
+    @property
+    def is_plain_directory(self) -> bool:
+        """Whether a bucket need not store its attributes."""
+        return self.mode == PLAIN_DIRECTORY and self.owner is None and not self.xattrs
 
     @property
     def parent(self) -> bytes:
@@ -80,6 +96,10 @@ class Source(Protocol):
     """Methods raise OSError. Those for many entries set the ``problem`` of each that fails instead."""
 
     is_stream: bool = False  # a large file can be read only once, and only before the next page is requested
+    is_partial: bool = False  # the scan has shown that it leaves out files that still exist
+
+    async def describe_top(self) -> Entry | None:
+        """The directory that all entries are in; None if its attributes are unknown."""
 
     def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
         """All entries below the top, page by page, in any order."""
@@ -103,6 +123,12 @@ class Target(Source, Protocol):
 
     async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None: ...
 
+    async def make_directory(self, entry: Entry) -> None:
+        """With the entry's mode; it may exist."""
+
+    async def set_attributes(self, entry: Entry) -> None:
+        """A bucket does it for directories only."""
+
     async def remove(self, entry: Entry) -> None:
         """A directory must be empty."""
 
@@ -112,11 +138,11 @@ class Target(Source, Protocol):
 
 
 class Filesystem(Target):
-    """A target with directories and hard links. It follows no symlink below its top."""
+    """A tree with hard links. As a target it follows no symlink below its top."""
 
     @abstractmethod
-    async def make_directory(self, entry: Entry) -> None:
-        """With the entry's mode; it may exist."""
+    async def follow_symlinks(self, target: Target) -> None:
+        """As a source, show what symlinks lead to from now on. One that leads to ``target`` fails."""
 
     @abstractmethod
     async def put_link(self, entry: Entry) -> bool:
@@ -125,9 +151,6 @@ class Filesystem(Target):
     @abstractmethod
     async def put_clone(self, source: Source, entry: Entry) -> None:
         """Share the chunks that a file has now in ``source``, a tree of this client. One that is gone is left out."""
-
-    @abstractmethod
-    async def set_attributes(self, entry: Entry) -> None: ...
 
 
 async def for_each(call: Callable[[Entry], Awaitable[object]], entries: Sequence[Entry]) -> None:
@@ -170,7 +193,12 @@ def is_hole(piece: Buffer) -> bool:
 
 
 def temporary_name() -> bytes:
-    return TEMPORARY_PREFIX + secrets.token_hex(8).encode()
+    return _TEMPORARY_PREFIX + secrets.token_hex(8).encode()
+
+
+def unfollowed(link: bytes, error: OSError) -> OSError:
+    text = f"the symlink to {link.decode(errors='surrogateescape')} cannot be followed ({error.strerror})"
+    return OSError(errno.ELOOP, f"{text}: correct it, or leave it out")
 
 
 def changed_meanwhile() -> OSError:

@@ -12,7 +12,7 @@ import msgspec
 
 from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry
 
-Postponed = Literal["link", "directory", "skipped directory", "leftover"]
+Postponed = Literal["link", "symlink", "directory", "skipped directory", "implied directory", "leftover"]
 
 _SCHEMA: Final = """
 PRAGMA journal_mode = OFF;
@@ -50,6 +50,10 @@ class Ledger:
         """What the target has there, and whether that is claimed."""
         row = self._run("SELECT entry, is_claimed FROM target WHERE path = ?", (path,)).fetchone()
         return (None, False) if row is None else (_decode(row[0]), bool(row[1]))
+
+    def has_below(self, path: bytes) -> bool:
+        found = self._run("SELECT 1 FROM target WHERE path > ? AND path < ? LIMIT 1", (path + b"/", path + b"0"))
+        return found.fetchone() is not None
 
     def forget(self, path: bytes) -> None:
         self._run("DELETE FROM target WHERE path = ?", (path,))

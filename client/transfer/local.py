@@ -17,16 +17,20 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.client.mounted.file import copy_some, read_all, write_all
 from shoalfs.client.mounted.system_calls import closed_after, in_thread, path_of, syncfs
 from shoalfs.client.transfer.entries import (
+    LOOP,
     PAGE_ENTRIES,
     PIECE_BYTES,
+    VANISHED,
     Entry,
     Filesystem,
     Source,
+    Target,
     Wanted,
     changed_meanwhile,
     is_copied,
     is_hole,
     temporary_name,
+    unfollowed,
 )
 
 _READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -34,17 +38,35 @@ _CREATE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 
 
 class LocalTree(Filesystem):
-    def __init__(self, top: str) -> None:
+    """``follows``: as a source, show what symlinks lead to. One that dangles or makes a loop has a problem."""
+
+    def __init__(self, top: str, *, follows: bool = False) -> None:
         self._top = os.fsencode(top)
+        self._follows = follows
+        self._avoided: tuple[bytes, ...] = ()  # identities of directories
+
+    async def follow_symlinks(self, target: Target) -> None:
+        self._follows = True
+        with suppress(FileNotFoundError):  # in a dry run
+            if isinstance(target, LocalTree):
+                self._avoided = ((await target.describe_top()).identity,)
+
+    def _open(self, name: bytes, directory: int, flags: int = _READ) -> int:
+        return os.open(name, flags & ~os.O_NOFOLLOW if self._follows else flags, dir_fd=directory)
 
     @contextmanager
     def _directory(self, path: bytes) -> Iterator[int]:
         directory = os.open(self._top, os.O_PATH | os.O_DIRECTORY)
         for name in filter(None, path.split(b"/")):
             with closed_after(directory):
-                directory = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
+                directory = self._open(name, directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
         with closed_after(directory):
             yield directory
+
+    async def describe_top(self) -> Entry:
+        entry = Entry(b"", 0)
+        await in_thread(lambda: _describe(entry, self._top, os.stat(self._top), follows=True))
+        return entry
 
     async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
         entries = self._walk(wanted)
@@ -52,7 +74,7 @@ class LocalTree(Filesystem):
             yield page
 
     def _walk(self, wanted: Wanted) -> Iterator[Entry]:
-        listings = [(b"", self._list(b""))]
+        listings = [(b"", self._list(b""), _identity(os.stat(self._top)))]
         while listings:
             try:
                 entry = next(listings[-1][1], None)
@@ -65,7 +87,10 @@ class LocalTree(Filesystem):
                 listings.pop()
                 continue
             if entry.is_dir and not entry.problem and wanted(entry.path):
-                listings.append((entry.path, self._list(entry.path)))
+                if self._follows and entry.identity in (*self._avoided, *(above for _, _, above in listings)):
+                    entry.problem = LOOP
+                else:
+                    listings.append((entry.path, self._list(entry.path), entry.identity))
             yield entry
 
     def _list(self, path: bytes) -> Iterator[Entry]:
@@ -77,6 +102,8 @@ class LocalTree(Filesystem):
                         _describe(entry, found.path, os.lstat(found.name, dir_fd=directory))
                     except FileNotFoundError:
                         continue
+                    if self._follows and entry.is_symlink:
+                        _follow(entry, found.path)
                 yield entry
 
     async def load(self, entries: Sequence[Entry]) -> None:
@@ -86,13 +113,13 @@ class LocalTree(Filesystem):
         for siblings in _by_parent(entries):
             with _failing(*siblings), self._directory(siblings[0].parent) as directory:
                 for entry in siblings:
-                    with _failing(entry), closed_after(os.open(entry.name, _READ, dir_fd=directory)) as file:
+                    with _failing(entry), closed_after(self._open(entry.name, directory)) as file:
                         entry.data = _read_piece(file, entry, 0)
 
     async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
         def opened() -> int:
             with self._directory(entry.parent) as directory:
-                return os.open(entry.name, _READ, dir_fd=directory)
+                return self._open(entry.name, directory)
 
         with closed_after(await in_thread(opened)) as file:
             for start in range(0, entry.size_bytes, PIECE_BYTES):
@@ -141,6 +168,7 @@ class LocalTree(Filesystem):
             with source._directory(entry.parent) as directory:
                 old = os.open(entry.name, _READ, dir_fd=directory)
         except FileNotFoundError:
+            entry.warning = VANISHED
             return
         name, done = temporary_name(), 0
         with closed_after(old), self._directory(entry.parent) as directory, _removed_on_failure(directory, name):
@@ -180,7 +208,7 @@ class LocalTree(Filesystem):
     async def set_attributes(self, entry: Entry) -> None:
         def change() -> None:
             with self._directory(entry.parent) as directory:
-                file = os.open(entry.name, _READ, dir_fd=directory)
+                file = os.open(entry.name or b".", _READ, dir_fd=directory)
             with closed_after(file):
                 if entry.xattrs:
                     os.chmod(file, stat.S_IMODE(entry.mode) & 0o777 | stat.S_IWUSR)
@@ -229,7 +257,20 @@ def _removed_on_failure(directory: int, name: bytes) -> Iterator[None]:
         raise
 
 
-def _describe(entry: Entry, path: bytes, found: os.stat_result) -> None:
+def _identity(found: os.stat_result) -> bytes:
+    return b"%d:%d" % (found.st_dev, found.st_ino)
+
+
+def _follow(entry: Entry, path: bytes) -> None:
+    try:
+        _describe(entry, path, os.stat(path), follows=True)
+    except OSError as error:
+        raise unfollowed(entry.link, error) from error
+    entry.link = b""
+
+
+def _describe(entry: Entry, path: bytes, found: os.stat_result, *, follows: bool = False) -> None:
+    entry.changed_ns = found.st_ctime_ns
     entry.mode, entry.mtime_ns, entry.owner = found.st_mode, found.st_mtime_ns, (found.st_uid, found.st_gid)
     if entry.is_symlink:
         entry.link = os.readlink(path)
@@ -238,10 +279,10 @@ def _describe(entry: Entry, path: bytes, found: os.stat_result) -> None:
         entry.size_bytes = found.st_size
         is_settled = abs(time.time_ns() - found.st_ctime_ns) > 10**9  # else a change may leave the ctime as it is
         entry.etag = f"{found.st_ino}:{found.st_ctime_ns}" if is_settled else None
-        entry.identity = b"%d:%d" % (found.st_dev, found.st_ino) if found.st_nlink > 1 else b""
+    entry.identity = _identity(found) if entry.is_dir or found.st_nlink > 1 else b""
     try:
-        names = map(os.fsencode, os.listxattr(path, follow_symlinks=False))
-        entry.xattrs = {name: os.getxattr(path, name, follow_symlinks=False) for name in names if is_copied(name)}
+        names = map(os.fsencode, os.listxattr(path, follow_symlinks=follows))
+        entry.xattrs = {name: os.getxattr(path, name, follow_symlinks=follows) for name in names if is_copied(name)}
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise

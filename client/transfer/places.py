@@ -6,6 +6,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+import trio
+
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.client.client import AsyncClient
@@ -15,9 +17,10 @@ from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.transfer.archive import Archives
 from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.entries import Source, Target
+from shoalfs.client.transfer.entries import Filesystem, Source, Target
 from shoalfs.client.transfer.local import LocalTree
-from shoalfs.client.transfer.report import Options
+from shoalfs.client.transfer.report import Options, Report
+from shoalfs.client.transfer.top_directory import protect_top
 from shoalfs.host import mountinfo
 
 SCHEMES: Final = ("s3://", "gs://", "az://")
@@ -49,7 +52,7 @@ class Place(NamedTuple):
 
 @asynccontextmanager
 async def opened(
-    sources: Sequence[str], source_access: Access, target: str, target_access: Access, options: Options
+    sources: Sequence[str], source_access: Access, target: str, target_access: Access, options: Options, report: Report
 ) -> AsyncIterator[tuple[Source, Target]]:
     """Creates the target's directory. Raises UserError and OSError."""
     if target == "-" or is_archive(target):
@@ -71,9 +74,28 @@ async def opened(
         place = await _open(stack, target, target_access)
         if place.overlaps(names):
             raise UserError(f"sync: {target}: it is in the source, or the source is in it: choose another target")
-        if not options.is_dry and place.path:
-            await place.client.makedirs(place.path) if place.client else os.makedirs(place.path, exist_ok=True)
+        if options.follows and not isinstance(source, Filesystem):
+            raise UserError(f"sync: {sources[0]}: --dereference needs a directory: copy it into one first")
+        if not options.is_dry:
+            top = await source.describe_top()  # first, so that a source that fails leaves no open directory
+            is_new = await _create(place)
+            if top is not None:
+                await protect_top(top, place.tree, options, report, is_new=is_new)
+        if options.follows and isinstance(source, Filesystem):
+            if "://" not in sources[0]:  # only the kernel can follow a symlink out of a mount
+                source = LocalTree(sources[0])
+            is_local = isinstance(source, LocalTree) and "://" not in target
+            await source.follow_symlinks(LocalTree(target) if is_local else place.tree)
         yield source, place.tree
+
+
+async def _create(place: Place) -> bool:
+    """Returns whether it has made a directory."""
+    if not place.path:
+        return False
+    existed = await place.client.exists(place.path) if place.client else await trio.Path(place.path).exists()
+    await place.client.makedirs(place.path) if place.client else os.makedirs(place.path, exist_ok=True)
+    return not existed
 
 
 def is_archive(text: str) -> bool:

@@ -28,6 +28,7 @@ class Options:
     jobs: int = 8
     umask: int = 0o022
     shares: bool = False  # source and target are of one client, and copies share their chunks
+    follows: bool = False  # copy what symlinks lead to
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""
@@ -51,6 +52,23 @@ class Report:
         )
     )
     failures: list[tuple[str, str]] = field(default_factory=list)
+    on_warning: Callable[[str], None] = lambda text: None
+    warnings: list[str] = field(default_factory=list)
+    _gathered: dict[str, tuple[bytes, int]] = field(default_factory=dict, init=False)
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(text)
+        self.on_warning(text)
+
+    def gather(self, warning: str, path: bytes) -> None:
+        """All paths with the same warning get one line from :meth:`warn_of_gathered`."""
+        first, count = self._gathered.get(warning, (path, 0))
+        self._gathered[warning] = min(first, path), count + 1
+
+    def warn_of_gathered(self) -> None:
+        for warning, (first, count) in self._gathered.items():
+            self.warn(f"{os.fsdecode(first)}{f' and {count - 1} more' if count > 1 else ''}: {warning}")
+        self._gathered.clear()
 
     def note(self, action: Action, entry: Entry) -> None:
         outcome = "failed" if entry.problem else action
@@ -59,4 +77,6 @@ class Report:
             self.counts["copied_bytes"] += entry.size_bytes
         if entry.problem and len(self.failures) < FAILURES_KEPT_MAX:
             self.failures.append((os.fsdecode(entry.path), entry.problem))
+        if entry.warning:
+            self.gather(entry.warning, entry.path)
         self.on_entry(outcome, entry)

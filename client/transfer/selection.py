@@ -1,33 +1,145 @@
-"""Selection: which paths `--include` and `--exclude` leave. Pure."""
+"""Which paths `--include` and `--exclude` leave, and where a pattern may not do what was meant. Pure."""
 
+import errno
 import fnmatch
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
+from shoalfs.base.errors import UserError
 from shoalfs.client.transfer.entries import Entry, ancestors
+
+_GLOBS_MAX: Final = 1_000
+_CHOICE: Final = re.compile(r"\{([^{}]*,[^{}]*)\}|(?<![^/])\*\*/")
+_UNSUPPORTED: Final = re.compile(r"\[:[a-z]+:\]|\{\{.*\}\}|\{\w+\.\.\w+\}|(^|/)\.\.(/|$)")
+
+
+class Pattern:
+    """One with a slash before its end is for the whole path, any other for a name at any depth. What matches a
+    directory matches all below it. The constructor raises UserError."""
+
+    def __init__(self, option: str, text: str) -> None:
+        self.text, self.label = text, f"{option} '{text}'"
+        if found := _UNSUPPORTED.search(text):
+            raise UserError(f"{self.label}: '{found[0]}' is not supported: use *, **, ?, [a-z] and {{a,b}}")
+        text = re.sub(r"/\*\*\*$", "/", text)  # rsync's "the directory and all in it"
+        self._is_for_directories = text.endswith("/")
+        self.is_for_paths = "/" in text.rstrip("/")
+        self.is_anchored = text.startswith(("/", "./"))
+        self.parts = [part for part in text.split("/") if part not in ("", ".")]
+        literal = "/".join(self.parts).replace("[^", "[!")  # a name may have braces or backslashes itself
+        glob = re.sub(r"\\([^!^])", r"[\1]", literal)
+        self._match = re.compile("|".join(map(fnmatch.translate, {literal, *self._expand(glob)}))).match
+
+    def _expand(self, glob: str) -> list[str]:
+        """Into globs that fnmatch understands, whose * also matches slashes."""
+        left, done = [glob], []
+        while left:
+            if found := _CHOICE.search(glob := left.pop()):
+                choices = found[1].split(",") if found[1] else ["", "*/"]
+                left += [glob[: found.start()] + one + glob[found.end() :] for one in choices]
+            else:
+                done.append(glob)
+            if len(done) > _GLOBS_MAX:
+                raise UserError(f"{self.label}: it has more than {_GLOBS_MAX} alternatives: use * for some")
+        return done
+
+    def find(self, path: bytes, *, is_file: bool) -> str:
+        """The shortest of the path and its ancestors that matches; empty if none does."""
+        found, own = "", [] if is_file and self._is_for_directories else [path]
+        for text in map(os.fsdecode, (*own, *ancestors(path))):
+            if self._match(text if self.is_for_paths else text.rpartition("/")[2]):
+                found = text
+        return found
+
+    def matches(self, entry: Entry) -> bool:
+        return bool(self.find(entry.path, is_file=entry.is_file))
 
 
 class Selection:
-    """A pattern with a slash before its end is for the whole path, any other for a name at any depth. What matches a
-    directory matches all below it."""
+    """``tops``: the names of the source's and the target's directory. The constructor raises UserError."""
 
-    def __init__(self, include: Sequence[str] = (), exclude: Sequence[str] = ()) -> None:
-        self._include, self._exclude = (
-            [("/" in one.rstrip("/"), re.compile(fnmatch.translate(one.strip("/")))) for one in patterns]
-            for patterns in (include, exclude)
-        )
+    def __init__(self, include: Sequence[str] = (), exclude: Sequence[str] = (), tops: Sequence[str] = ()) -> None:
+        self.include = [Pattern("--include", text) for text in include]
+        self.exclude = [Pattern("--exclude", text) for text in exclude]
+        self.tops = tops
+        for one in self.exclude:
+            if include and re.fullmatch(r"/?(\*\*/)?\*+", one.text):
+                raise UserError(f"{one.label}: it wins over --include, so nothing is left: give --include alone")
+        if len(include) > 1 and "*/" in include:
+            raise UserError("--include '*/': it takes all files of all directories: leave it out")
 
     def enters(self, directory: bytes) -> bool:
-        return not (self._exclude and _matches(self._exclude, directory))
+        return not any(one.find(directory, is_file=False) for one in self.exclude)
+
+    def excludes(self, entry: Entry) -> bool:
+        return any(one.matches(entry) for one in self.exclude)
 
     def takes(self, entry: Entry) -> bool:
-        return self.enters(entry.path) and (not self._include or _matches(self._include, entry.path))
+        return not self.excludes(entry) and (not self.include or any(one.matches(entry) for one in self.include))
 
 
-def _matches(patterns: Sequence[tuple[bool, re.Pattern[str]]], path: bytes) -> bool:
-    return any(
-        pattern.match(text if is_whole else text.rpartition("/")[2])
-        for text in map(os.fsdecode, (path, *ancestors(path)))
-        for is_whole, pattern in patterns
-    )
+class PatternCheck:
+    """Watches the patterns during one run. ``warn`` gets each message once."""
+
+    def __init__(self, selection: Selection, warn: Callable[[str], None]) -> None:
+        self._selection = selection
+        self._warn = warn
+        patterns = [*selection.include, *selection.exclude]
+        self._unmatched = list(patterns)
+        self._reported = set[Pattern]()
+        # As rsync and rclone read them.
+        floating = [one for one in patterns if one.is_for_paths and not one.is_anchored]
+        self._deeper = {one: Pattern("", f"**/{one.text}") for one in floating if not one.text.startswith("*")}
+        self._unwarned_deeper = dict(self._deeper)
+        self._starred = [
+            one for one in patterns if one.is_for_paths and "**" not in one.text and not one.text.startswith("*")
+        ]
+        # As paths from the working directory or the root.
+        self._shortened = [
+            (one, Pattern("", "/" + "/".join(one.parts[at + 1 :])))
+            for one in selection.exclude
+            for at, part in enumerate(one.parts[:-1])
+            if part in selection.tops
+        ]
+
+    def see_target(self, entry: Entry) -> None:
+        self._count(entry, self._selection.exclude)
+
+    def see_source(self, entry: Entry) -> None:
+        selection = self._selection
+        if self._unmatched:
+            self._count(entry, selection.exclude if selection.excludes(entry) else selection.include)
+        for one, deeper in list(self._unwarned_deeper.items()):
+            if deeper.matches(entry) and not one.matches(entry):
+                del self._unwarned_deeper[one]
+                self._warn(f"{one.label} does not match {os.fsdecode(entry.path)}: {_say_where(one)}")
+        for one in list(self._starred):
+            if (found := one.find(entry.path, is_file=entry.is_file)).count("/") >= max(1, len(one.parts)):
+                self._starred.remove(one)
+                self._warn(f"{one.label} also matches {found}, because * matches slashes: write ** if you mean that")
+
+    def _count(self, entry: Entry, patterns: Sequence[Pattern]) -> None:
+        self._unmatched = [one for one in self._unmatched if not (one in patterns and one.matches(entry))]
+
+    def report_unmatched(self, *, is_final: bool) -> None:
+        for one in self._unmatched:
+            if one not in self._reported:
+                self._reported.add(one)
+                what = "matches nothing" if one in self._selection.exclude else "selects nothing in the source"
+                self._warn(f"{one.label} {what}{'' if is_final else ' so far'}: check its spelling")
+
+    def check_deletion(self, entries: Iterable[Entry]) -> None:
+        """Raises OSError if an --exclude was probably meant to protect one of them."""
+        guesses = [(one, meant, f"write '{meant.text}'") for one, meant in self._shortened if one in self._unmatched]
+        guesses += [(one, self._deeper[one], _say_where(one)) for one in self._selection.exclude if one in self._deeper]
+        for entry in entries if guesses else ():
+            for one, meant, remedy in guesses:
+                if meant.matches(entry) and self._selection.takes(entry):
+                    problem = f"{one.label} does not protect {os.fsdecode(entry.path)}, so --delete has stopped"
+                    raise OSError(errno.EINVAL, f"{problem}: {remedy}")
+
+
+def _say_where(pattern: Pattern) -> str:
+    return f"write '**/{pattern.text}' for any depth, or '/{pattern.text}' for the top only"

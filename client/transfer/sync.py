@@ -2,7 +2,7 @@
 
 1. List the target into the ledger.
 2. For each page of the source: create its directories, and hand its files to concurrent jobs (`copier.py`).
-3. Make hard links.
+3. Make hard links. Warn of patterns that match nothing, and of symlinks to what was not copied.
 4. Remove temporary files of killed runs. If asked to, and nothing has failed, remove what the source lacks.
 5. Give directories their attributes, the deepest first.
 """
@@ -12,17 +12,18 @@ import sqlite3
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, closing, suppress
-from itertools import groupby
+from itertools import chain, groupby
 
 import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import leaves
-from shoalfs.client.transfer.copier import Copier, Pair, batches, has_attributes
+from shoalfs.client.transfer.comparison import has_attributes
+from shoalfs.client.transfer.copier import Copier, Pair, batches
 from shoalfs.client.transfer.entries import (
     PAGE_ENTRIES,
+    PLAIN_DIRECTORY,
     SMALL_BYTES,
-    TEMPORARY_PREFIX,
     Entry,
     Filesystem,
     Source,
@@ -32,6 +33,8 @@ from shoalfs.client.transfer.entries import (
 )
 from shoalfs.client.transfer.ledger import Ledger
 from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, Action, Options, Report
+from shoalfs.client.transfer.selection import PatternCheck
+from shoalfs.client.transfer.symlinks import warn_of_symlinks
 
 
 async def sync(source: Source, target: Target, options: Options, report: Report) -> None:
@@ -42,6 +45,8 @@ async def sync(source: Source, target: Target, options: Options, report: Report)
     except* sqlite3.OperationalError as errors:
         text = f"cannot keep the list of files ({next(leaves(errors))}): set TMPDIR to a directory with more space"
         raise OSError(errno.ENOSPC, text) from errors
+    finally:
+        report.warn_of_gathered()
 
 
 class _Run:
@@ -53,12 +58,14 @@ class _Run:
         self._report = report
         self._ledger = ledger
         self._copier = Copier(source, target, options, report)
+        self._patterns = PatternCheck(options.selection, report.warn)
         self._slots = trio.Semaphore(options.jobs)
         # Planned, and not begun.
         self._directories: list[Entry] = []
         self._files: list[Pair] = []
         self._last_parent = b""
         self._listed = 0
+        self._selected = 0
         self._failed_in_a_row = 0
         self._fatal: OSError | None = None
 
@@ -73,13 +80,35 @@ class _Run:
         if self._fatal is not None:
             raise self._fatal
         await self._make_links()
-        await self._clean_up()
-        if self._filesystem is not None:
-            for page in self._ledger.postponed("directory"):
-                changed = [entry for entry in page if self._ledger.is_marked("changed", entry.path)]
-                await self._change(self._filesystem.set_attributes, changed)
+        self._warn()
+        try:
+            await self._clean_up()
+        except OSError as error:  # a refused deletion must not leave directories open
+            self._fatal = error
+        for page in self._ledger.postponed("directory"):
+            await self._change(self._target.set_attributes, list(filter(self._needs_attributes, page)))
         if not self._options.is_dry:
             await self._target.flush()
+        if self._fatal is not None:
+            raise self._fatal
+
+    def _warn(self) -> None:
+        self._patterns.report_unmatched(is_final=True)
+        warn_of_symlinks(self._ledger, self._source, self._report)
+        for page in self._ledger.postponed("implied directory"):
+            for entry in page:
+                text = "the source has no owner and mode for such directories, so they are yours: check who may enter"
+                self._report.gather(text, entry.path)
+        self._report.warn_of_gathered()
+
+    def _needs_attributes(self, directory: Entry) -> bool:
+        if self._filesystem is not None:
+            return self._ledger.is_marked("changed", directory.path)
+        old, _ = self._ledger.find(directory.path)
+        if old is not None and old.etag is not None:
+            return old.mtime_ns != directory.mtime_ns or not has_attributes(old, directory)
+        is_plain = directory.is_plain_directory and (old is None or old.is_plain_directory)
+        return not (is_plain and self._ledger.has_below(directory.path))
 
     async def _list_target(self) -> None:
         selection = self._options.selection
@@ -87,9 +116,10 @@ class _Run:
             async for page in pages:
                 recorded = []
                 for entry in page:
-                    if entry.name.startswith(TEMPORARY_PREFIX) and not entry.is_dir:
+                    self._patterns.see_target(entry)
+                    if entry.is_temporary:
                         self._ledger.postpone("leftover", entry)
-                    elif self._filesystem is not None or not entry.is_dir:
+                    elif entry.is_described or not entry.is_dir:
                         recorded.append(entry)
                 self._ledger.record(recorded, is_claimed=False)
                 self._report.on_bytes(0)
@@ -102,15 +132,19 @@ class _Run:
             async for page in pages:
                 self._listed += len(page)
                 for entry in page:
-                    if entry.name.startswith(TEMPORARY_PREFIX) or not selection.enters(entry.path):
+                    self._patterns.see_source(entry)
+                    if entry.is_temporary or selection.excludes(entry):
                         continue
                     if not entry.problem and selection.takes(entry):
+                        self._selected += 1
                         try:
                             await self._plan(entry)
                         except OSError as error:
                             entry.fail(error)
                     elif entry.is_dir and not entry.problem:
                         self._ledger.postpone("skipped directory", entry)
+                    elif entry.is_symlink and not entry.problem:
+                        self._ledger.postpone("symlink", entry)
                     if entry.problem:
                         self._note("copied", [entry])
                 if self._source.is_stream or len(self._files) + len(self._directories) >= PAGE_ENTRIES:
@@ -124,12 +158,12 @@ class _Run:
             raise OSError(errno.EOPNOTSUPP, "devices, fifos and sockets are not copied: exclude it")
         if self._filesystem is None and entry.is_hardlink:
             raise OSError(errno.EOPNOTSUPP, "a bucket has no hard links: pack it with tar --hard-dereference")
-        if self._filesystem is not None and entry.parent != self._last_parent:
+        if entry.parent != self._last_parent:
             await self._plan_parents(entry.path)
             self._last_parent = entry.parent
         if not entry.is_dir:
             await self._plan_file(entry)
-        elif self._filesystem is not None:
+        else:
             await self._plan_directory(entry.path, entry)
 
     async def _plan_parents(self, path: bytes) -> None:
@@ -144,6 +178,7 @@ class _Run:
 
     async def _plan_directory(self, path: bytes, listed: Entry | None) -> None:
         """``listed``: its entry, if the source has one. Until step 5 its owner may write to it."""
+        listed = listed if listed is not None and listed.is_described else None
         old, is_claimed = self._ledger.find(path)
         if old is not None and not old.is_dir:
             if is_claimed:
@@ -153,7 +188,10 @@ class _Run:
         if old is not None and old.problem:
             raise OSError(errno.EIO, f"in the target: {old.problem}")
         if old is None:
-            old = Entry(path, (listed.mode if listed else stat.S_IFDIR | 0o777 & ~self._options.umask) | stat.S_IRWXU)
+            implied = PLAIN_DIRECTORY if self._filesystem is None else stat.S_IFDIR | 0o777 & ~self._options.umask
+            old = Entry(path, (listed.mode if listed else implied) | stat.S_IRWXU)
+            if listed is None and self._options.keeps_owners and self._filesystem is not None:
+                self._ledger.postpone("implied directory", old)
             self._directories.append(old)
             self._ledger.mark("changed", [path, old.parent])
         elif listed is not None:
@@ -161,6 +199,9 @@ class _Run:
         self._ledger.record([old], is_claimed=True)
         if listed is not None:
             self._options.restrict(listed)
+            if listed.warning:
+                self._report.gather(listed.warning, path)
+            self._ledger.take("implied directory", path)
             self._ledger.postpone("directory", listed)
             if old.mtime_ns != listed.mtime_ns or not has_attributes(old, listed):
                 self._ledger.mark("changed", [path])
@@ -195,6 +236,10 @@ class _Run:
         if not self._options.deletes:
             kinds = "a directory in place of this file" if old.is_dir else "a symlink or a file in place of a directory"
             raise OSError(errno.EEXIST, f"the target has {kinds}: remove it, or use --delete")
+        self._patterns.report_unmatched(is_final=False)
+        self._patterns.check_deletion([old])
+        if self._options.selection.excludes(old):
+            raise OSError(errno.EEXIST, "the target has another kind of file there, which is excluded: remove it")
         await self._open_up([old])
         await self._delete_below(old.path)
         if not self._options.is_dry:
@@ -207,8 +252,7 @@ class _Run:
         """Begin all that is planned."""
         directories, files, self._directories, self._files = self._directories, self._files, [], []
         for _, level in groupby(sorted(directories, key=_depth), _depth):
-            assert self._filesystem is not None
-            await self._change(self._filesystem.make_directory, list(level))
+            await self._change(self._target.make_directory, list(level))
         for batch in batches(files):
             if self._fatal is not None:
                 raise self._fatal
@@ -222,6 +266,10 @@ class _Run:
         try:
             for action, entries in (await self._copier.run(batch)).items():
                 self._note(action, entries)
+            for new, _ in batch:  # of an object this is known only now
+                if new.is_symlink and not new.problem:
+                    self._ledger.postpone("symlink", new)
+                    self._ledger.record([new], is_claimed=True)
         except OSError as error:
             self._fatal = error
         finally:
@@ -255,10 +303,22 @@ class _Run:
             await self._change(self._target.remove, page)
             self._ledger.mark("changed", {entry.parent for entry in page})
         if self._options.deletes and not self._report.counts["failed"]:
+            if self._source.is_partial:
+                text = (
+                    "an incremental archive lacks the unchanged files, so --delete has stopped: leave that option out"
+                )
+                raise OSError(errno.EINVAL, text)
+            if not self._selected and any(
+                map(self._options.selection.takes, chain.from_iterable(self._ledger.unclaimed()))
+            ):
+                raise OSError(
+                    errno.ENOENT, "the patterns leave nothing of the source, so --delete has stopped: check them"
+                )
             await self._delete_below(b"")
 
     async def _delete_below(self, path: bytes) -> None:
         """What is not selected stays, with the directories above it."""
+        self._patterns.check_deletion(chain.from_iterable(self._ledger.unclaimed(path)))
         for page in self._ledger.unclaimed(path):
             await self._open_up([entry for entry in page if self._options.selection.takes(entry)])
         for page in self._ledger.unclaimed(path):
@@ -268,7 +328,7 @@ class _Run:
                     going.append(replace(entry, problem=""))
                     self._ledger.forget(entry.path)
                 else:
-                    self._ledger.mark("kept", [entry.parent])
+                    self._ledger.mark("kept", ancestors(entry.path))
             await self._change(self._target.remove, going)
             self._note("deleted", [entry for entry in going if not entry.problem])
 

@@ -3,11 +3,13 @@
 import json
 import os
 import shutil
+import tarfile
 
 import pytest
 
 import shoalfs
 from harness.cluster import shoal
+from harness.syncing import packed
 from harness.users import NOBODY, run_as
 from harness.workloads.varied_tree import kept, make
 from shoalfs.__main__ import main
@@ -131,3 +133,32 @@ def test_ordinary_user_clones_a_read_only_directory(cluster, mnt, monkeypatch):
 
     assert run_as(work) == 0
     check_clone(cluster, mnt)
+
+
+def test_symlinks_in_a_cluster_are_reported_or_followed(cluster, mnt, tmp_path):
+    make(mnt / "blobs")
+    (source := mnt / "snapshot").mkdir(0o700)
+    (source / "model").symlink_to("../blobs/large")
+    (source / "data").symlink_to(mnt / "blobs/a/b")
+    assert "warning: data and 1 more: symlinks lead" in shoal("sync", source, tmp_path).stderr
+    for name, to in {"dangling": "nowhere", "loop": ".", "copy": "../copy"}.items():
+        (source / name).symlink_to(to)
+    for named in (f"shoal://{mnt.name}/snapshot", source):
+        done = shoal("sync", "-L", named, mnt / "copy", "--state", cluster.state, "-o", "json")
+        assert sorted(one["path"] for one in json.loads(done.stdout)["failures"]) == ["copy", "dangling", "loop"]
+        assert kept(mnt / "copy")[b"./model"] == kept(mnt / "blobs")[b"./large"]
+        assert (mnt / "copy/data/chunk").read_bytes() == (mnt / "blobs/linked").read_bytes()
+        assert (mnt / "copy").stat().st_mode == 0o40700
+
+
+def test_corrected_shard_arrives_and_is_exported_in_order(cluster, mnt, tmp_path):
+    shard = {f"{at}.{kind}": data for at in range(4) for kind, data in (("cls", b"3"), ("jpg", b"%d" % at * 5_000_000))}
+    for corrected, copied in (({}, 8), ({"1.cls": b"7", "2.jpg": shard["2.jpg"][:-1] + b"!"}, 2)):
+        shard |= corrected
+        (tmp_path / "in.tar").write_bytes(packed(*shard.items()))
+        assert changes(tmp_path / "in.tar", mnt / "files") == (copied, 0, 0)
+    assert {path.name: path.read_bytes() for path in (mnt / "files").iterdir()} == shard
+    for verb, name in (("create", "in.tar"), ("export", "out.tar")):
+        cluster.run("dataset", verb, f"/{mnt.name}/set:v1", tmp_path / name, "--state", cluster.state)
+    with tarfile.open(tmp_path / "out.tar") as archive:
+        assert archive.getnames() == list(shard)

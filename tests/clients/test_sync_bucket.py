@@ -51,7 +51,9 @@ def test_sync_that_is_killed_and_repeated_ends_with_equal_trees(store, there, tm
         (source / f"a/{number}").write_bytes(random.Random(number).randbytes(number * 10))
     expected = kept(source, by_bucket=True)
     ways = {
-        (source, url): lambda: client.list_objects_v2(Bucket=BUCKET, Prefix="year=2026/")["KeyCount"],
+        (source, url): lambda: any(
+            one["Size"] for one in client.list_objects_v2(Bucket=BUCKET, Prefix="year=2026/").get("Contents", ())
+        ),
         (url, there): lambda: any(name.isdigit() for _, _, names in os.walk(there) for name in names),
     }
     for way, has_begun in ways.items():
@@ -59,6 +61,7 @@ def test_sync_that_is_killed_and_repeated_ends_with_equal_trees(store, there, tm
         resumed = synced(*way, *options)
         assert 0 < resumed["unchanged"] == len(expected) - resumed["copied"] < len(expected)
     assert kept(there, by_bucket=True) == expected
+    assert ((there / "a/b").stat().st_mode, (there / "a/b/empty").is_dir()) == (0o40550, True)
     assert client.get_object(Bucket=BUCKET, Key="year=2026/ü +%20#?[*].txt")["ContentLength"] == 3
     (there / "large").unlink()
     last = synced(there, url, *options, "--delete")

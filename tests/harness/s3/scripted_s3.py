@@ -45,6 +45,7 @@ class ScriptedS3:
 
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
+        self.headers: dict[str, dict[str, str]] = {}  # of objects
         self.faults: list[Fault] = []
         self.seen: list[Seen] = []
         self.ignores_conditions = False
@@ -78,6 +79,7 @@ class ScriptedS3:
 class _Handler(BaseHTTPRequestHandler):
     world: ScriptedS3
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
 
     def log_message(self, *_: object) -> None:
         pass
@@ -109,6 +111,7 @@ class _Handler(BaseHTTPRequestHandler):
             if fault is not None and fault.flip:
                 body = body[:-1] + bytes([body[-1] ^ 1])
             self.world.objects[name] = body
+            self.world.headers[name] = {key: value for key, value in self.headers.items() if "-meta-" in key}
         self._answer(200, b"", {"ETag": f'"{fault.etag if fault and fault.etag else md5(body).hexdigest()}"'})
 
     def _get(self, name: str, query: dict, body: bytes, fault: Fault | None) -> None:
@@ -120,6 +123,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(404, _error("NoSuchKey"))
             return
         headers = {"ETag": f'"{md5(data).hexdigest()}"', "Last-Modified": formatdate(usegmt=True)}
+        headers |= self.world.headers.get(name, {})
         status, wanted = 200, re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("range") or "")
         if wanted and int(wanted[1]) >= len(data):
             self._answer(416, _error("InvalidRange"))
@@ -171,7 +175,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         for key, value in (headers or {}).items():
             self.send_header(key, value)
-        if status != 204:
+        if status != 204 and not self.close_connection:  # an object's "Connection: close" stands for no length
             self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         if self.command != "HEAD":

@@ -25,7 +25,7 @@ def make(top: Path, *, large_bytes: int = 5_000_000) -> Path:
 
 
 def kept(top: Path, *, by_bucket: bool = False) -> dict[bytes, dict]:
-    """What is the same in a copy. A bucket has neither directories nor hard links."""
+    """What is the same in a copy. A bucket keeps neither hard links nor the times of all directories."""
     found = {}
     for name, fields in stored.describe(top).items():
         is_dir = stat.S_ISDIR(fields["mode"])

@@ -2,7 +2,6 @@
 
 import bz2
 import gzip
-import io
 import lzma
 import os
 import random
@@ -13,48 +12,11 @@ import pytest
 import trio
 import zstandard
 
+from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
-from shoalfs.client.transfer import local, places
-from shoalfs.client.transfer.report import Options, Report
+from shoalfs.client.transfer import local
 from shoalfs.client.transfer.selection import Selection
-from shoalfs.client.transfer.sync import sync
-
-
-@pytest.fixture(autouse=True)
-def own_files_only(monkeypatch):
-    """syncfs would wait for what other tests have written."""
-    monkeypatch.setattr(local, "syncfs", lambda descriptor: None)
-
-
-async def run(source, target, **given):
-    report, options = Report(), Options(**given)
-    async with places.opened([str(source)], places.Access(), str(target), places.Access(), options) as trees:
-        await sync(*trees, options, report)
-    return report
-
-
-def packed(*members):
-    """Of (name, bytes) and (name, type, link)."""
-    with io.BytesIO() as file:
-        with tarfile.open(fileobj=file, mode="w") as archive:
-            for name, *rest in members:
-                info = tarfile.TarInfo(name)
-                info.mode = 0o4755
-                info.size, info.type, info.linkname = (0, *rest) if rest[1:] else (len(rest[0]), tarfile.REGTYPE, "")
-                archive.addfile(info, io.BytesIO(rest[0]))
-        return file.getvalue()
-
-
-def fill(top, *names):
-    for name in names:
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_text(name)
-    return top
-
-
-def files(top):
-    return {str(path.relative_to(top)) for path in top.rglob("*") if path.is_file()}
 
 
 def test_archive_of_gnu_tar_gives_an_equal_tree_and_is_not_copied_twice(tmp_path):
@@ -123,7 +85,9 @@ async def test_random_damage_of_headers_raises_only_os_errors(tmp_path):
 
 async def test_delete_spares_what_is_not_selected_and_a_dry_run_counts_the_same(tmp_path):
     source = fill(tmp_path / "source", "d/a.jpg", "d/a.txt", "tmp/b.jpg", "kind.jpg")
-    target = fill(tmp_path / "target", "gone/c.jpg", "gone/c.txt", "x.jpg/tmp/d", "kind.jpg/e/f", ".shoal-sync-1")
+    target = fill(
+        tmp_path / "target", "gone/c.jpg", "gone/c.txt", "x.jpg/tmp/d", "kind.jpg/e/f", ".shoal-sync-" + "1" * 16
+    )
     options, before = {"selection": Selection(["*.jpg"], ["tmp"]), "deletes": True}, kept(target)
     dry = await run(source, target, is_dry=True, **options)
     assert kept(target) == before
@@ -162,3 +126,68 @@ async def test_file_that_changes_while_it_is_read_fails(tmp_path, monkeypatch):
 async def test_rate_limit_spreads_the_bytes_over_time(tmp_path, autojump_clock):
     await run(fill(tmp_path / "source", "a" * 100, "b" * 100), tmp_path / "target", bytes_per_s=2)
     assert trio.current_time() == 100
+
+
+@pytest.mark.parametrize(("size_bytes", "at"), [(1, 0), (9_000_000, 0), (9_000_000, 5_000_000), (9_000_000, -1)])
+async def test_archive_with_same_size_and_time_gives_its_bytes(tmp_path, size_bytes, at):
+    data, tar, target = bytearray(random.Random(1).randbytes(size_bytes)), tmp_path / "tar", tmp_path / "target"
+    for _ in range(2):
+        data[at] ^= 1
+        tar.write_bytes(packed(("label", bytes(data))))
+        assert [(await run(tar, target, is_dry=dry)).counts["copied"] for dry in (True, False, False)] == [1, 1, 0]
+        assert (target / "label").read_bytes() == data
+
+
+@pytest.mark.parametrize("seconds", [0, 1, 315_532_800, 1_577_833_200])
+async def test_trees_with_fixed_times_are_compared_by_bytes(tmp_path, seconds):
+    for version in "12":
+        (label := fill(tmp_path / version, "a") / "a").write_text(version)
+        os.utime(label, (0, seconds))
+    assert [(await run(tmp_path / version, tmp_path / "target")).counts["copied"] for version in "122"] == [1, 1, 0]
+
+
+async def test_change_that_keeps_the_mtime_is_compared_once(tmp_path, monkeypatch):
+    source, target = fill(tmp_path / "source", "a", "b"), tmp_path / "target"
+    await run(source, target)
+    for name in "ab":
+        while (source / name).stat().st_ctime_ns <= (copy := (target / name).stat()).st_ctime_ns:
+            (source / name).write_text("b")
+            os.utime(source / name, ns=(0, copy.st_mtime_ns))
+    assert (await run(source, target)).counts["copied"] == 1
+    assert kept(target) == kept(source)
+    monkeypatch.delattr(local, "read_all")
+    assert (await run(source, target)).counts["unchanged"] == 2
+
+
+async def test_name_that_resembles_a_temporary_one_is_copied(tmp_path):
+    await run(fill(tmp_path / "source", ".shoal-sync-notes"), fill(tmp_path / "target", ".shoal-sync-log"))
+    assert files(tmp_path / "target") == {".shoal-sync-notes", ".shoal-sync-log"}
+
+
+@pytest.mark.parametrize("source", ["home", "tar"])
+def test_private_source_closes_a_new_target_only(tmp_path, source):
+    fill(tmp_path / "home", "a").chmod(0o700)
+    fill(tmp_path / "shared", "b").chmod(0o777)
+    subprocess.run(["tar", "-cf", "tar", "-C", "home", "."], cwd=tmp_path, check=True)
+    assert not trio.run(run, tmp_path / source, tmp_path / "new").warnings
+    assert "other users may enter" in trio.run(run, tmp_path / source, tmp_path / "shared").warnings[0]
+    assert [(tmp_path / name).stat().st_mode for name in ("new", "shared")] == [0o40700, 0o40777]
+
+
+async def test_symlinks_to_other_data_are_reported_or_followed(tmp_path):
+    source = fill(tmp_path, "blobs/a.jpg", "source/d/own") / "source"
+    for name, to in {"model": "../blobs/a.jpg", "train": tmp_path / "blobs", "e": "d", "d/in": "../e/own"}.items():
+        (source / name).symlink_to(to)
+    for selection, expected in (
+        (Selection(), "model and 1 more: symlinks lead to what was not copied"),
+        (Selection((), ["own", "model", "train"]), "d/in: symlinks lead to what was not copied"),
+        (Selection(["own"]), "model and 1 more: --include does not search"),
+    ):
+        [warning] = (await run(source, tmp_path / "links", selection=selection)).warnings
+        assert warning.startswith(expected)
+    for name, to in {"dangling": "nowhere", "loop": ".", "copy": "../target"}.items():
+        (source / name).symlink_to(to)
+    report = await run(source, target := tmp_path / "target", follows=True)
+    assert (sorted(dict(report.failures)), report.warnings) == (["copy", "dangling", "loop"], [])
+    assert files(target) == {"model", "train/a.jpg", "d/own", "d/in", "e/own", "e/in"}
+    assert ((target / "model").read_text(), (target / "model").is_symlink()) == ("blobs/a.jpg", False)
