@@ -15,27 +15,24 @@ static int open_at(int directory, const char *path, int flags)
     return fd < 0 && errno == EPERM ? openat(directory, path, flags | O_RDONLY | O_CLOEXEC) : fd;
 }
 
-struct disk *disk_open(const char *index_file, const char *segments_directory, const void *cluster_id)
+struct disk *disk_open(const char *segments_directory, const void *cluster_id)
 {
     struct disk *disk = calloc(1, sizeof *disk);
     pthread_condattr_t monotonic;
 
     if (!disk)
         return NULL;
-    if ((disk->index_fd = open_at(AT_FDCWD, index_file, 0)) < 0 ||
-        (disk->segments_fd = open_at(AT_FDCWD, segments_directory, O_PATH)) < 0) {
+    if ((disk->segments_fd = open_at(AT_FDCWD, segments_directory, O_PATH)) < 0) {
         int error = errno;
 
-        if (disk->index_fd >= 0)
-            close(disk->index_fd);
         free(disk);
         errno = error;
         return NULL;
     }
-    posix_fadvise(disk->index_fd, 0, 0, POSIX_FADV_RANDOM);
     memcpy(disk->cluster_id, cluster_id, CLUSTER_ID_BYTES);
     disk->references = 1;
-    pthread_mutex_init(&disk->mutex, NULL);
+    mutex_init(&disk->rows.mutex);
+    mutex_init(&disk->mutex);
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
     pthread_cond_init(&disk->has_room, &monotonic);
@@ -44,18 +41,16 @@ struct disk *disk_open(const char *index_file, const char *segments_directory, c
 
 static void unlock_and_close_if(struct disk *disk, bool is_last)
 {
-    pthread_mutex_unlock(&disk->mutex);
-    if (is_last) {
-        close(disk->index_fd);
+    mutex_unlock(&disk->mutex);
+    if (is_last)
         close(disk->segments_fd);
-    }
 }
 
 void disk_close(struct disk *disk)
 {
     bool was_open;
 
-    pthread_mutex_lock(&disk->mutex);
+    mutex_lock(&disk->mutex);
     was_open = !disk->is_closed;
     disk->is_closed = true;
     disk->target = 0;
@@ -63,13 +58,23 @@ void disk_close(struct disk *disk)
     unlock_and_close_if(disk, was_open && !disk->visits);
 }
 
-/* A disk that was not closed hangs, and close(2) could hang with it: its descriptors stay open, as Python's do. */
+struct disk *disk_retain(struct disk *disk)
+{
+    assert(disk->references > 0);
+    disk->references++;
+    return disk;
+}
+
+/* A disk that was not closed hangs, and close(2) could hang with it: its descriptor stays open, as Python's do. */
 void disk_release(struct disk *disk)
 {
+    assert(disk->references > 0);
     if (--disk->references)
         return;
+    assert(!disk->visits && !disk->read_rows);
+    rows_destroy(&disk->rows);
     pthread_cond_destroy(&disk->has_room);
-    pthread_mutex_destroy(&disk->mutex);
+    mutex_destroy(&disk->mutex);
     free(disk);
 }
 
@@ -93,9 +98,9 @@ int disk_enter(struct disk *disk)
 
     if (disk_longest_ns(disk) >= DISK_STALL_MS * NS_PER_MS)
         return -1;
-    pthread_mutex_lock(&disk->mutex);
+    mutex_lock(&disk->mutex);
     while (!disk->is_closed && disk->visits == DISK_VISITS_MAX &&
-           !pthread_cond_timedwait(&disk->has_room, &disk->mutex, &until))
+           !mutex_wait_until(&disk->mutex, &disk->has_room, &until))
         continue;
     if (!disk->is_closed && disk->visits < DISK_VISITS_MAX) {
         for (place = 0; disk->progress_ns[place];)
@@ -103,18 +108,19 @@ int disk_enter(struct disk *disk)
         disk->progress_ns[place] = now_ns();
         disk->visits++;
     }
-    pthread_mutex_unlock(&disk->mutex);
+    mutex_unlock(&disk->mutex);
     return place;
 }
 
 void disk_leave(struct disk *disk, int place, unsigned gets)
 {
-    pthread_mutex_lock(&disk->mutex);
+    mutex_lock(&disk->mutex);
+    assert(disk->visits > 0 && disk->progress_ns[place]);
     disk->progress_ns[place] = 0;
     disk->visits--;
     disk->report.gets += gets;
-    pthread_cond_signal(&disk->has_room);
     unlock_and_close_if(disk, disk->is_closed && !disk->visits);
+    pthread_cond_signal(&disk->has_room);
 }
 
 int disk_open_segment(const struct disk *disk, uint32_t segment)
@@ -134,26 +140,26 @@ int disk_open_segment(const struct disk *disk, uint32_t segment)
 
 void disk_note_read(struct disk *disk, int64_t took_ns, bool failed)
 {
-    pthread_mutex_lock(&disk->mutex);
+    mutex_lock(&disk->mutex);
     timing_add(&disk->report.reads, took_ns, failed, 0);
-    pthread_mutex_unlock(&disk->mutex);
+    mutex_unlock(&disk->mutex);
 }
 
 void disk_note_suspect(struct disk *disk, struct range range)
 {
-    pthread_mutex_lock(&disk->mutex);
+    mutex_lock(&disk->mutex);
     if (disk->report.suspect_count < SUSPECTS_MAX)
         disk->report.suspects[disk->report.suspect_count++] = range;
-    pthread_mutex_unlock(&disk->mutex);
+    mutex_unlock(&disk->mutex);
 }
 
 struct disk_report disk_take_report(struct disk *disk)
 {
     struct disk_report report;
 
-    pthread_mutex_lock(&disk->mutex);
+    mutex_lock(&disk->mutex);
     report = disk->report;
     disk->report = (struct disk_report){0};
-    pthread_mutex_unlock(&disk->mutex);
+    mutex_unlock(&disk->mutex);
     return report;
 }

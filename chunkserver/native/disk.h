@@ -1,6 +1,6 @@
 /*
- * A target on a disk, as the threads see it: two descriptors, and who is using them. Its mutex is never held during a
- * system call that may wait for the disk.
+ * A target on a disk, as the threads see it: its directory of segments, cached rows, and who is using them. Its mutex
+ * is never held during a system call that may wait for the disk.
  *
  * A thread touches the disk only during a visit, and at most DISK_VISITS_MAX do so at a time. That bounds the threads
  * that are lost if it hangs. Python's watch sees how long the oldest visit has made no progress, and decides when the
@@ -8,9 +8,7 @@
  */
 #pragma once
 
-#include <pthread.h>
-#include <stdatomic.h>
-
+#include "rows.h"
 #include "timing.h"
 #include "transport/native/constants.h"
 
@@ -32,13 +30,15 @@ struct disk_report {
 };
 
 struct disk {
-    int index_fd, segments_fd;
+    int segments_fd;
+    void *read_rows; /* a function of Python, or NULL; needs the interpreter's lock */
+    struct rows rows;
     unsigned char cluster_id[CLUSTER_ID_BYTES];
     atomic_int references;
     _Atomic uint64_t target; /* its number; 0: requests are left to Python */
     _Atomic int64_t progress_ns[DISK_VISITS_MAX]; /* of each visit; 0: the place is free */
     _Atomic uint32_t recent_reads[RECENT_READS]; /* hashes of ranges of large chunks */
-    pthread_mutex_t mutex;
+    struct mutex mutex;
     pthread_cond_t has_room;
     int visits;
     bool is_closed;
@@ -46,9 +46,10 @@ struct disk {
 };
 
 /* With one reference. May wait for the disk. NULL, with errno. */
-struct disk *disk_open(const char *index_file, const char *segments_directory, const void *cluster_id);
-/* Admits no more visits. The descriptors are closed now, or at the end of the last visit. May wait for the disk. */
+struct disk *disk_open(const char *segments_directory, const void *cluster_id);
+/* Admits no more visits. The descriptor is closed now, or at the end of the last visit. May wait for the disk. */
 void disk_close(struct disk *disk);
+struct disk *disk_retain(struct disk *disk);
 void disk_release(struct disk *disk);
 
 /* Begins a visit, and returns its place in ``progress_ns``. -1: the disk is closed, stalls, or has no room for

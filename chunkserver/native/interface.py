@@ -1,6 +1,7 @@
 """The functions of the extension (module.c), and :func:`extension`, which loads it."""
 
 import logging
+from collections.abc import Callable
 from functools import cache
 from typing import Final, NamedTuple, NewType, Protocol, cast
 
@@ -28,8 +29,14 @@ class Report(NamedTuple):
 
 
 class Extension(Protocol):
-    def open_disk(self, index_file: bytes, segments_directory: bytes, cluster_id: bytes, /) -> DiskHandle:
-        """May wait for the disk. Raises OSError."""
+    def open_disk(
+        self, read_rows: Callable[[bytes, int], bytes | None], segments_directory: bytes, cluster_id: bytes, /
+    ) -> DiskHandle:
+        """Native threads call ``read_rows`` as `Index.packed_rows`; None declines the request. May wait for the disk.
+        Raises OSError."""
+
+    def drop_rows(self, disk: DiskHandle, keys: bytes, /) -> None:
+        """The rows of these joined keys have left the index."""
 
     def close_disk(self, disk: DiskHandle, /) -> None:
         """May wait for the disk."""

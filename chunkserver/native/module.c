@@ -40,25 +40,56 @@ static PyObject *from_timing(const struct timing *timing)
 
 /* --- disks --- */
 
+static void forget_index(struct disk *disk)
+{
+    PyObject *read_rows = disk->read_rows;
+
+    disk->read_rows = NULL;
+    Py_XDECREF(read_rows);
+}
+
 static void drop_disk(PyObject *capsule)
 {
-    disk_release(PyCapsule_GetPointer(capsule, "disk"));
+    struct disk *disk = PyCapsule_GetPointer(capsule, "disk");
+
+    forget_index(disk);
+    disk_release(disk);
 }
 
 static PyObject *open_disk(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
-    const char *index_file, *segments, *cluster_id;
+    const char *segments, *cluster_id;
+    PyObject *read_rows;
     struct disk *disk;
     Py_ssize_t size;
 
-    if (!PyArg_ParseTuple(arguments, "yyy#", &index_file, &segments, &cluster_id, &size))
+    if (!PyArg_ParseTuple(arguments, "Oyy#", &read_rows, &segments, &cluster_id, &size))
         return NULL;
     if (size != CLUSTER_ID_BYTES)
         return PyErr_Format(PyExc_ValueError, "a cluster id of %zd bytes", size);
     Py_BEGIN_ALLOW_THREADS
-    disk = disk_open(index_file, segments, cluster_id);
+    disk = disk_open(segments, cluster_id);
     Py_END_ALLOW_THREADS
-    return disk ? PyCapsule_New(disk, "disk", drop_disk) : PyErr_SetFromErrno(PyExc_OSError);
+    if (!disk)
+        return PyErr_SetFromErrno(PyExc_OSError);
+    disk->read_rows = Py_NewRef(read_rows);
+    return PyCapsule_New(disk, "disk", drop_disk);
+}
+
+static PyObject *drop_rows(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    struct disk *disk;
+    const char *keys;
+    Py_ssize_t size;
+    uint64_t key;
+
+    if (!PyArg_ParseTuple(arguments, "O&y#", as_disk, &disk, &keys, &size))
+        return NULL;
+    for (size_t at = 0; at + sizeof key <= (size_t)size; at += sizeof key) {
+        memcpy(&key, keys + at, sizeof key);
+        rows_drop(&disk->rows, key);
+    }
+    Py_RETURN_NONE;
 }
 
 static PyObject *close_disk(PyObject *Py_UNUSED(module), PyObject *capsule)
@@ -67,6 +98,7 @@ static PyObject *close_disk(PyObject *Py_UNUSED(module), PyObject *capsule)
 
     if (!as_disk(capsule, &disk))
         return NULL;
+    forget_index(disk);
     Py_BEGIN_ALLOW_THREADS
     disk_close(disk);
     Py_END_ALLOW_THREADS
@@ -88,7 +120,7 @@ static PyObject *longest_s(PyObject *Py_UNUSED(module), PyObject *capsule)
 {
     struct disk *disk;
 
-    return as_disk(capsule, &disk) ? PyFloat_FromDouble(disk_longest_ns(disk) / 1e9) : NULL;
+    return as_disk(capsule, &disk) ? PyFloat_FromDouble((double)disk_longest_ns(disk) / 1e9) : NULL;
 }
 
 static PyObject *disk_report(PyObject *Py_UNUSED(module), PyObject *capsule)
@@ -119,7 +151,7 @@ static void drop_connection(PyObject *capsule)
     close_stream(connection);
     Py_XDECREF((PyObject *)PyCapsule_GetContext(capsule));
     permits_free(connection->permits);
-    pthread_mutex_destroy(&connection->mutex);
+    mutex_destroy(&connection->mutex);
     free(connection);
 }
 
@@ -137,7 +169,7 @@ static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
         free(connection);
         return PyErr_NoMemory();
     }
-    pthread_mutex_init(&connection->mutex, NULL);
+    mutex_init(&connection->mutex);
     if (!(connection->stream = stream_adopt(fd, session, true))) {
         PyErr_SetFromErrno(PyExc_OSError);
         Py_DECREF(capsule);
@@ -158,11 +190,11 @@ static PyObject *set_access(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (!PyArg_ParseTuple(arguments, "O&py#s#y#", as_connection, &connection, &is_unlimited, &key, &key_bytes, &name,
                           &name_bytes, &serials, &serials_bytes))
         return NULL;
-    pthread_mutex_lock(&connection->mutex);
+    mutex_lock(&connection->mutex);
     connection->is_unlimited = is_unlimited;
     permits_free(connection->permits);
     connection->permits = permits_new(key, key_bytes, name, name_bytes, serials, serials_bytes);
-    pthread_mutex_unlock(&connection->mutex);
+    mutex_unlock(&connection->mutex);
     Py_RETURN_NONE;
 }
 
@@ -251,10 +283,10 @@ static bool report_on(const struct served *served, PyObject *capsule, int64_t sl
     struct connection_report report;
     PyObject *item;
 
-    pthread_mutex_lock(&connection->mutex);
+    mutex_lock(&connection->mutex);
     report = connection->report;
     connection->report = (struct connection_report){0};
-    pthread_mutex_unlock(&connection->mutex);
+    mutex_unlock(&connection->mutex);
     if (report.error) {
         close_stream(connection);
         PySet_Discard(served->connections, capsule);
@@ -291,13 +323,21 @@ static PyObject *reports(PyObject *Py_UNUSED(module), PyObject *arguments)
 #define METHOD(name, flags) {#name, name, flags, NULL}
 
 static PyMethodDef methods[] = {
-    METHOD(open_disk, METH_VARARGS),  METHOD(close_disk, METH_O),
-    METHOD(set_target, METH_VARARGS), METHOD(longest_s, METH_O),
-    METHOD(disk_report, METH_O),      METHOD(adopt, METH_VARARGS),
-    METHOD(set_access, METH_VARARGS), METHOD(interrupt, METH_O),
-    METHOD(start, METH_NOARGS),       METHOD(stop, METH_O),
-    METHOD(set_disks, METH_VARARGS),  METHOD(serve, METH_VARARGS),
-    METHOD(reports, METH_VARARGS),    {0},
+    METHOD(open_disk, METH_VARARGS),
+    METHOD(close_disk, METH_O),
+    METHOD(drop_rows, METH_VARARGS),
+    METHOD(set_target, METH_VARARGS),
+    METHOD(longest_s, METH_O),
+    METHOD(disk_report, METH_O),
+    METHOD(adopt, METH_VARARGS),
+    METHOD(set_access, METH_VARARGS),
+    METHOD(interrupt, METH_O),
+    METHOD(start, METH_NOARGS),
+    METHOD(stop, METH_O),
+    METHOD(set_disks, METH_VARARGS),
+    METHOD(serve, METH_VARARGS),
+    METHOD(reports, METH_VARARGS),
+    {0},
 };
 
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_chunk_reads", .m_size = -1,

@@ -6,9 +6,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define HASH_BYTES 16
-#define SEQUENCE_MASK ((UINT64_C(1) << 48) - 1)
-
 struct __attribute__((packed)) head { /* big-endian; a permit has its hash in place of ``chunk`` */
     uint64_t number;
     uint32_t count;
@@ -25,7 +22,7 @@ struct permits {
 static bool set_key(struct permits *permits, const void *key, size_t key_bytes)
 {
     EVP_MAC *blake2b = EVP_MAC_fetch(NULL, "BLAKE2BMAC", NULL);
-    OSSL_PARAM size[] = {OSSL_PARAM_size_t("size", &(size_t){HASH_BYTES}), OSSL_PARAM_END};
+    OSSL_PARAM size[] = {OSSL_PARAM_size_t("size", &(size_t){PERMIT_HASH_BYTES}), OSSL_PARAM_END};
 
     permits->keyed = blake2b ? EVP_MAC_CTX_new(blake2b) : NULL;
     EVP_MAC_free(blake2b);
@@ -35,7 +32,7 @@ static bool set_key(struct permits *permits, const void *key, size_t key_bytes)
 static bool is_signed(const struct permits *permits, const struct head *head, const unsigned char *shown)
 {
     EVP_MAC_CTX *mac = EVP_MAC_CTX_dup(permits->keyed);
-    unsigned char hash[HASH_BYTES];
+    unsigned char hash[PERMIT_HASH_BYTES];
     size_t size;
     bool is_made = mac && EVP_MAC_update(mac, (const void *)head, sizeof *head) &&
                    EVP_MAC_update(mac, permits->bytes, permits->name_bytes) &&
@@ -83,7 +80,7 @@ static bool has_serial(const struct permits *permits, uint64_t serial)
 
 bool permits_allow(const struct permits *permits, const unsigned char *permit, uint64_t chunk)
 {
-    uint64_t sequence = chunk & SEQUENCE_MASK, first;
+    uint64_t sequence = chunk & CHUNK_SEQUENCE_MAX, first;
     struct head head;
     bool covers;
 
@@ -94,5 +91,5 @@ bool permits_allow(const struct permits *permits, const unsigned char *permit, u
     first = be64toh(head.number);
     covers =
         head.count ? sequence >= first && sequence - first < be32toh(head.count) : has_serial(permits, head.number);
-    return covers && is_signed(permits, &head, permit + PERMIT_BYTES - HASH_BYTES);
+    return covers && is_signed(permits, &head, permit + PERMIT_BYTES - PERMIT_HASH_BYTES);
 }

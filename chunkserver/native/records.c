@@ -9,17 +9,9 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#include "transport/native/constants.h"
+#include "lookup.h"
 
-#define MAGIC "SHOALCHK"
-#define FORMAT 1
-
-enum {
-    LIVE = 1,
-    DEAD = 2
-};
-
-/* chunkserver/store/record.py. Little-endian, as is each machine on which index_find() finds a row. */
+/* chunkserver/store/record.py. Little-endian. */
 struct __attribute__((packed)) header {
     char magic[8];
     uint16_t format;
@@ -39,7 +31,6 @@ _Static_assert((GET_MANY_BYTES_MAX / BLOCK_BYTES + GET_MANY_CHUNKS_MAX) * BLOCK_
 struct visit {
     struct disk *disk;
     int place;
-    struct index_view index;
     int fd; /* of ``segment``; -1: none is open */
     uint32_t segment;
     unsigned char *head;
@@ -48,8 +39,7 @@ struct visit {
 
 static bool begin(struct visit *visit, struct disk *disk, struct record_buffers *buffers)
 {
-    *visit = (struct visit){
-        .disk = disk, .place = disk_enter(disk), .index.fd = disk->index_fd, .fd = -1, .head = buffers->head};
+    *visit = (struct visit){.disk = disk, .place = disk_enter(disk), .fd = -1, .head = buffers->head};
     return visit->place >= 0;
 }
 
@@ -86,14 +76,23 @@ static size_t head_bytes(const struct row *row)
     return roundup(sizeof(struct header) + checksum_hashes_bytes(row->chunk_bytes), RECORD_ALIGN_BYTES);
 }
 
-static enum code look_up(struct visit *visit, uint64_t chunk, struct row *row)
+static enum code take_row(const struct lookup *lookup, struct row *row)
 {
-    enum lookup result = index_find(&visit->index, chunk, row);
-
-    note_progress(visit);
-    if (result == ABSENT)
+    if (lookup->result == ABSENT)
         return CHUNK_MISSING;
-    return result == FOUND && row->chunk_bytes && row->chunk_bytes <= CHUNK_BYTES_MAX ? OK : DECLINED;
+    if (lookup->result != FOUND || BYTE_ORDER != LITTLE_ENDIAN)
+        return DECLINED;
+    *row = lookup->row;
+    return row->chunk_bytes && row->chunk_bytes <= CHUNK_BYTES_MAX ? OK : DECLINED;
+}
+
+static enum code look_up(struct visit *visit, uint64_t chunk, struct row *row, bool uses_cache)
+{
+    struct lookup lookup = {.chunk = chunk};
+
+    lookup_rows(visit->disk, &lookup, 1, uses_cache);
+    note_progress(visit);
+    return take_row(&lookup, row);
 }
 
 /* Fills all parts, and changes ``parts``. Python judges what other errors than EIO say about a disk (store/faults.py).
@@ -109,7 +108,7 @@ static enum code read_fully(struct visit *visit, struct iovec *parts, int count,
         if (got <= 0)
             return !got || is_broken ? CHUNK_CORRUPT : DECLINED;
         for (position += got; count && (size_t)got >= parts->iov_len; parts++, count--)
-            got -= parts->iov_len;
+            got -= (ssize_t)parts->iov_len;
         if (count)
             *parts = (struct iovec){(char *)parts->iov_base + got, parts->iov_len - got};
     }
@@ -154,7 +153,7 @@ static bool is_header_of(const struct header *header, const struct blocks *read,
 {
     const struct row *row = &read->row;
 
-    return !memcmp(header->magic, MAGIC, sizeof header->magic) && header->format == FORMAT &&
+    return !memcmp(header->magic, RECORD_MAGIC, sizeof header->magic) && header->format == RECORD_FORMAT &&
            header->checksum == checksum_of(header, offsetof(struct header, checksum)) &&
            !memcmp(header->cluster_id, disk->cluster_id, CLUSTER_ID_BYTES) && header->chunk == read->range.chunk &&
            header->segment == row->segment && header->position == row->position &&
@@ -174,9 +173,9 @@ static enum code read_verified(struct visit *visit, struct blocks *read)
     memcpy(read->hashes, visit->head + sizeof header, hashes_bytes);
     if (!is_header_of(&header, read, visit->disk))
         return CHUNK_CORRUPT;
-    if (header.state == DEAD)
+    if (header.state == RECORD_DEAD)
         return CHUNK_MISSING;
-    if (header.state != LIVE || !checksum_hashes_fit(read->hashes, hashes_bytes, read->row.chunk_hash) ||
+    if (header.state != RECORD_LIVE || !checksum_hashes_fit(read->hashes, hashes_bytes, read->row.chunk_hash) ||
         !checksum_blocks_fit(read->data, read->size, read->hashes + read->start / BLOCK_BYTES * BLOCK_HASH_BYTES))
         return CHUNK_CORRUPT;
     read->ino = header.ino;
@@ -197,8 +196,7 @@ static enum code read_record(struct visit *visit, struct blocks *read)
     close_segment(visit);
     if (!(code = read_verified(visit, read)))
         return OK;
-    visit->index.has_snapshot = false;
-    if ((now = look_up(visit, read->range.chunk, &row)) || memcmp(&row, &read->row, sizeof row))
+    if ((now = look_up(visit, read->range.chunk, &row, false)) || memcmp(&row, &read->row, sizeof row))
         return now ? now : DECLINED;
     if (code != CHUNK_MISSING)
         disk_note_suspect(visit->disk, read->range);
@@ -208,7 +206,7 @@ static enum code read_record(struct visit *visit, struct blocks *read)
 static enum code get(struct visit *visit, struct blocks *read)
 {
     const struct range *range = &read->range;
-    enum code code = look_up(visit, range->chunk, &read->row);
+    enum code code = look_up(visit, range->chunk, &read->row, true);
 
     if (code)
         return code;
@@ -269,14 +267,19 @@ static void announce(struct visit *visit, struct blocks *const *sorted, size_t c
 
 bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, struct record_buffers *buffers)
 {
+    struct lookup lookups[GET_MANY_CHUNKS_MAX];
     struct blocks *sorted[GET_MANY_CHUNKS_MAX];
     size_t found = 0, data_bytes = 0, hashes_bytes = 0;
     struct visit visit;
 
     if (!begin(&visit, disk, buffers))
         return false;
+    for (size_t at = 0; at < count; at++)
+        lookups[at].chunk = reads[at].range.chunk;
+    lookup_rows(disk, lookups, count, true);
+    note_progress(&visit);
     for (struct blocks *read = reads; read < reads + count; read++) {
-        read->code = look_up(&visit, read->range.chunk, &read->row);
+        read->code = take_row(&lookups[read - reads], &read->row);
         if (!read->code && read->row.chunk_bytes > MIN(GET_MANY_CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX - data_bytes))
             read->code = BAD_MESSAGE;
         if (read->code)

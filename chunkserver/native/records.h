@@ -1,11 +1,11 @@
 /*
  * Reads records, with the checks of chunkserver/store/reader.py: each byte is verified against the chunk's hash in the
- * index. Nothing is kept from one request to the next, so deletions, moves and seals have nothing to invalidate.
+ * index. No segment stays open between requests.
  */
 #pragma once
 
 #include "disk.h"
-#include "index_file.h"
+#include "transport/native/checksum.h"
 #include "transport/native/constants.h"
 
 #define HUGE_PAGE_BYTES (2u << 20)
@@ -14,12 +14,12 @@
 /* The wire codes of base/errors.py. */
 enum code {
     OK = 0,
-    DEADLINE_EXCEEDED = 1002,
-    PROTOCOL_VIOLATION = 1003,
-    BAD_MESSAGE = 1008,
-    CHUNK_MISSING = 3001,
-    CHUNK_CORRUPT = 3002,
-    DECLINED = 3007,
+    DEADLINE_EXCEEDED = CODE_DEADLINE_EXCEEDED,
+    PROTOCOL_VIOLATION = CODE_PROTOCOL_VIOLATION,
+    BAD_MESSAGE = CODE_BAD_MESSAGE,
+    CHUNK_MISSING = CODE_CHUNK_MISSING,
+    CHUNK_CORRUPT = CODE_CHUNK_CORRUPT,
+    DECLINED = CODE_DECLINED,
 };
 
 /* One read. The caller sets ``range``; the fields after ``code`` hold if that is OK. */

@@ -16,7 +16,7 @@
 
 struct server {
     int epoll_fd, stop_fd, ended_fd;
-    pthread_mutex_t mutex; /* for the rest */
+    struct mutex mutex; /* for the rest */
     size_t threads, idle_threads, disk_count;
     struct disk *disks[DISKS_MAX];
 };
@@ -35,10 +35,10 @@ static bool is_allowed(struct connection *connection, const struct request *requ
 {
     bool allowed = true;
 
-    pthread_mutex_lock(&connection->mutex);
+    mutex_lock(&connection->mutex);
     for (size_t at = 0; !connection->is_unlimited && allowed && at < request->count; at++)
         allowed = permits_allow(connection->permits, request->permits[at], request->reads[at].range.chunk);
-    pthread_mutex_unlock(&connection->mutex);
+    mutex_unlock(&connection->mutex);
     return allowed;
 }
 
@@ -46,11 +46,11 @@ static struct disk *take_disk(struct server *server, uint64_t target)
 {
     struct disk *disk = NULL;
 
-    pthread_mutex_lock(&server->mutex);
+    mutex_lock(&server->mutex);
     for (size_t at = 0; target && !disk && at < server->disk_count; at++)
         if (server->disks[at]->target == target)
-            (disk = server->disks[at])->references++;
-    pthread_mutex_unlock(&server->mutex);
+            disk = disk_retain(server->disks[at]);
+    mutex_unlock(&server->mutex);
     return disk;
 }
 
@@ -87,7 +87,7 @@ static void make_answer(struct worker *worker, struct connection *connection)
         answer_error(&worker->answer, request->frame.request_id, code);
     else
         answer_reply(&worker->answer, request);
-    pthread_mutex_lock(&connection->mutex);
+    mutex_lock(&connection->mutex);
     if (code == DECLINED) {
         report->declined++;
     } else if (decoded) {
@@ -98,7 +98,7 @@ static void make_answer(struct worker *worker, struct connection *connection)
         timing_add(request->frame.method == METHOD_GET ? &report->get : &report->get_many, now_ns() - began_ns, code,
                    worker->answer.frame.payload_bytes);
     }
-    pthread_mutex_unlock(&connection->mutex);
+    mutex_unlock(&connection->mutex);
 }
 
 /* Returns the deadline. */
@@ -138,7 +138,7 @@ static void hand_on(struct server *server, struct connection *connection, int op
     struct pollfd watched = stream_watch(connection->stream);
     struct epoll_event event = {EPOLLONESHOT | (watched.events == POLLIN ? EPOLLIN : EPOLLOUT), {.ptr = connection}};
 
-    pthread_mutex_lock(&connection->mutex);
+    mutex_lock(&connection->mutex);
     connection->on_peer_since_ms = 0;
     connection->is_busy = false;
     if (!error && epoll_ctl(server->epoll_fd, operation, watched.fd, &event))
@@ -146,7 +146,7 @@ static void hand_on(struct server *server, struct connection *connection, int op
     if (error)
         epoll_ctl(server->epoll_fd, EPOLL_CTL_DEL, watched.fd, NULL);
     connection->report.error = error;
-    pthread_mutex_unlock(&connection->mutex);
+    mutex_unlock(&connection->mutex);
     if (error)
         eventfd_write(server->ended_fd, 1);
 }
@@ -162,24 +162,39 @@ static void serve(struct worker *worker, struct connection *connection)
 
 static void *work(void *argument);
 
-/* Starts a thread if none is idle, and the limit allows it. With the mutex. If that fails, the others do the work. */
-static void ensure_idle_thread(struct server *server)
+static bool start_thread(struct server *server)
 {
-    struct worker *worker;
+    struct worker *worker = mmap(NULL, sizeof *worker, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     pthread_t thread;
 
-    if (server->idle_threads || server->threads >= SPARE_THREADS + server->disk_count * DISK_VISITS_MAX)
-        return;
-    if ((worker = mmap(NULL, sizeof *worker, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)) == MAP_FAILED)
-        return;
+    assert_not_held(&server->mutex);
+    if (worker == MAP_FAILED)
+        return false;
     worker->server = server;
     if (thread_start(&thread, 0, work, worker)) {
         munmap(worker, sizeof *worker);
-    } else {
-        pthread_detach(thread);
-        server->threads++;
-        server->idle_threads++;
+        return false;
     }
+    pthread_detach(thread);
+    return true;
+}
+
+/* Starts a thread if none is idle, and the limit allows it. If that fails, the others do the work. */
+static void ensure_idle_thread(struct server *server)
+{
+    bool is_needed;
+
+    mutex_lock(&server->mutex);
+    is_needed = !server->idle_threads && server->threads < SPARE_THREADS + server->disk_count * DISK_VISITS_MAX;
+    server->threads += is_needed;
+    server->idle_threads += is_needed;
+    mutex_unlock(&server->mutex);
+    if (!is_needed || start_thread(server))
+        return;
+    mutex_lock(&server->mutex);
+    server->threads--;
+    server->idle_threads--;
+    mutex_unlock(&server->mutex);
 }
 
 /* NULL: the thread has to end, and must not touch the server any more. */
@@ -190,18 +205,19 @@ static struct connection *wait_for_work(struct server *server)
     for (int timeout_ms = IDLE_MS;;) {
         int ready = epoll_wait(server->epoll_fd, &event, 1, timeout_ms);
 
-        pthread_mutex_lock(&server->mutex);
+        mutex_lock(&server->mutex);
         if (ready > 0 || server->idle_threads > 1)
             break;
-        pthread_mutex_unlock(&server->mutex);
+        mutex_unlock(&server->mutex);
         timeout_ms = -1;
     }
+    assert(server->idle_threads && server->idle_threads <= server->threads);
     server->idle_threads--;
+    if (!event.data.ptr)
+        server->threads--;
+    mutex_unlock(&server->mutex);
     if (event.data.ptr)
         ensure_idle_thread(server);
-    else
-        server->threads--;
-    pthread_mutex_unlock(&server->mutex);
     return event.data.ptr;
 }
 
@@ -213,9 +229,9 @@ static void *work(void *argument)
     pthread_setname_np(pthread_self(), "shoal-get");
     for (struct connection *connection; (connection = wait_for_work(server));) {
         serve(worker, connection);
-        pthread_mutex_lock(&server->mutex);
+        mutex_lock(&server->mutex);
         server->idle_threads++;
-        pthread_mutex_unlock(&server->mutex);
+        mutex_unlock(&server->mutex);
     }
     munmap(worker, sizeof *worker);
     return NULL;
@@ -230,7 +246,7 @@ static void destroy(struct server *server)
     for (size_t at = 0; at < sizeof fds / sizeof *fds; at++)
         if (fds[at] >= 0)
             close(fds[at]);
-    pthread_mutex_destroy(&server->mutex);
+    mutex_destroy(&server->mutex);
     free(server);
     errno = error;
 }
@@ -241,7 +257,7 @@ struct server *server_new(int *ended_fd)
 
     if (!server)
         return NULL;
-    pthread_mutex_init(&server->mutex, NULL);
+    mutex_init(&server->mutex);
     server->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     server->stop_fd = eventfd(0, EFD_CLOEXEC);
     *ended_fd = server->ended_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
@@ -256,9 +272,9 @@ static bool has_threads(struct server *server)
 {
     size_t threads;
 
-    pthread_mutex_lock(&server->mutex);
+    mutex_lock(&server->mutex);
     threads = server->threads;
-    pthread_mutex_unlock(&server->mutex);
+    mutex_unlock(&server->mutex);
     return threads;
 }
 
@@ -275,19 +291,23 @@ bool server_stop(struct server *server)
 
 void server_set_disks(struct server *server, struct disk *const *disks, size_t count)
 {
-    pthread_mutex_lock(&server->mutex);
-    while (server->disk_count)
-        disk_release(server->disks[--server->disk_count]);
-    for (; server->disk_count < count; server->disk_count++)
-        (server->disks[server->disk_count] = disks[server->disk_count])->references++;
-    pthread_mutex_unlock(&server->mutex);
+    struct disk *old[DISKS_MAX];
+    size_t old_count = server->disk_count; /* only this thread changes them */
+
+    for (size_t at = 0; at < old_count; at++)
+        old[at] = server->disks[at];
+    mutex_lock(&server->mutex);
+    for (size_t at = 0; at < count; at++)
+        server->disks[at] = disk_retain(disks[at]);
+    server->disk_count = count;
+    mutex_unlock(&server->mutex);
+    for (size_t at = 0; at < old_count; at++)
+        disk_release(old[at]);
 }
 
 void server_add(struct server *server, struct connection *connection)
 {
-    pthread_mutex_lock(&server->mutex);
     ensure_idle_thread(server);
-    pthread_mutex_unlock(&server->mutex);
     hand_on(server, connection, EPOLL_CTL_ADD, has_threads(server) ? 0 : EAGAIN);
 }
 
@@ -295,8 +315,8 @@ bool server_is_exhausted(struct server *server)
 {
     bool is_exhausted;
 
-    pthread_mutex_lock(&server->mutex);
+    mutex_lock(&server->mutex);
     is_exhausted = !server->idle_threads;
-    pthread_mutex_unlock(&server->mutex);
+    mutex_unlock(&server->mutex);
     return is_exhausted;
 }

@@ -1,5 +1,5 @@
 /*
- * The threads of one chunkserver, and the connections that they serve. They never take the interpreter's lock.
+ * The threads of one chunkserver, and the connections that they serve.
  *
  * Idle threads wait on one epoll for all connections. The thread that a connection wakes has it alone, until it has
  * answered one request. When the last idle thread takes work it starts another, up to a limit, and threads that stay
@@ -28,7 +28,7 @@ struct connection {
     struct stream *stream;
     atomic_bool is_busy;
     _Atomic int64_t on_peer_since_ms; /* a thread sends or receives; else 0 */
-    pthread_mutex_t mutex; /* for the rest */
+    struct mutex mutex; /* for the rest */
     bool is_unlimited;
     struct permits *permits;
     struct connection_report report;

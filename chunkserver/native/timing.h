@@ -7,15 +7,14 @@
 #include <stdint.h>
 #include <time.h>
 
-#define TIMING_BOUNDS 12
+#include "transport/native/constants.h"
+
 #define NS_PER_MS INT64_C(1000000)
 
-static const int64_t timing_bounds_us[TIMING_BOUNDS] = {
-    100, 250, 1000, 2500, 10000, 25000, 100000, 250000, 1000000, 2500000, 10000000, 30000000,
-};
+static const double timing_bounds_s[] = TIMING_BOUNDS_S;
 
 struct timing {
-    unsigned long long counts[TIMING_BOUNDS + 1], total_ns, errors, sent_bytes;
+    unsigned long long counts[TIMING_BOUNDS_S_COUNT + 1], total_ns, errors, sent_bytes;
 };
 
 static inline int64_t now_ns(void)
@@ -35,7 +34,7 @@ static inline void timing_add(struct timing *timing, int64_t took_ns, bool faile
 {
     int at = 0;
 
-    while (at < TIMING_BOUNDS && took_ns > timing_bounds_us[at] * 1000)
+    while (at < TIMING_BOUNDS_S_COUNT && (double)took_ns > timing_bounds_s[at] * 1e9)
         at++;
     timing->counts[at]++;
     timing->total_ns += took_ns;

@@ -125,7 +125,7 @@ class ChunkStore:
         self._appender: Final = Appender(cluster_id, self._index, self._segments, self._saved, clock_ns, self._withdraw)
         self._mover: Final = Mover(disk, cluster_id, self._index, self._segments, self._saved, self._mark_dead)
         self._dead: Final = DeadRecords(disk, cluster_id, self._index, self._segments, self._mover.lock)
-        self.native: Final = open_native(self._directory, cluster_id, watch) if is_real else None
+        self.native: Final = open_native(self._directory, self._index, cluster_id, watch) if is_real else None
 
     @property
     def path(self) -> str:

@@ -29,6 +29,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, islice
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
@@ -329,6 +330,7 @@ class Index:
         self._watch = watch
         self._turns = _Turns()
         self._known = _Known(INDEX_ROWS_KNOWN_MAX)
+        self.on_drop: Callable[[bytes], None] | None = None  # gets the joined keys of the rows that a commit removed
         with self._look():
             os.makedirs(path, mode=0o700, exist_ok=True)
             self._env = _open_environment(path)
@@ -357,7 +359,7 @@ class Index:
 
     def abandon(self) -> None:
         """Close it as a crash would."""
-        with self._look():
+        with self._look(), self._turns.gate, self._turns.room:  # a native thread may still be reading
             self._env.close()
             if self._checkpoint is not None:
                 self._checkpoint.close()
@@ -391,6 +393,17 @@ class Index:
             with self._read(), self._env.begin(self._chunks) as txn:
                 found += txn.cursor().getmulti([*map(pack_key, chunks[start : start + ROWS_PER_CALL])])
         return [unpack(key + value) for key, value in found]
+
+    def packed_rows(self, keys: bytes, neighbours: int) -> bytes:
+        """The rows of those of the joined ``keys`` that are in the index, in their order, and up to ``neighbours``
+        rows that follow the last of them. Each is as :func:`pack` makes it."""
+        size = _CHUNK_KEY.size
+        with self._read(), self._env.begin(self._chunks) as txn:
+            cursor = txn.cursor()
+            found = cursor.getmulti([keys[at : at + size] for at in range(0, len(keys), size)])
+            if found and neighbours and cursor.set_key(found[-1][0]):
+                found += islice(cursor.iternext(), 1, 1 + neighbours)
+        return b"".join(chain.from_iterable(found))
 
     def has_any(self, chunks: Sequence[ChunkId]) -> bool:
         with self._read(), self._env.begin(self._chunks) as txn:
@@ -460,6 +473,8 @@ class Index:
         self.live_bytes += changes.live_bytes_delta
         if changes.dropped:
             self._known.forget(changes.dropped)
+            if self.on_drop is not None:
+                self.on_drop(b"".join(map(pack_key, changes.dropped)))
 
     def add(self, addition: Addition) -> dict[int, Row]:
         """Enter chunks, in one commit. Of those that were in the index already, returns the rows there, by their places

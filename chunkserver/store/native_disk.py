@@ -10,7 +10,7 @@ from typing import Final
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.native.interface import Extension, add_timing, extension
-from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE
+from shoalfs.chunkserver.store.index import Index, IndexDamaged
 from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.chunkserver.store.target_dir import TargetDirectory
 
@@ -21,13 +21,16 @@ _RANGE: Final = struct.Struct("=QQQ")
 class NativeDisk:
     """Opening and closing wait for the disk, and nothing else does. Raises OSError."""
 
-    def __init__(self, native: Extension, directory: TargetDirectory, cluster_id: bytes, watch: Watch) -> None:
+    def __init__(
+        self, native: Extension, directory: TargetDirectory, index: Index, cluster_id: bytes, watch: Watch
+    ) -> None:
         self._native = native
         self._watch = watch
         self._is_withdrawn = False
         with watch.call("open"):
-            index_file = os.fsencode(f"{directory.index_path}/{INDEX_FILE}")
-            self.handle: Final = native.open_disk(index_file, os.fsencode(directory.segments_path), cluster_id)
+            read_rows = partial(_read_rows, index)
+            self.handle: Final = native.open_disk(read_rows, os.fsencode(directory.segments_path), cluster_id)
+        index.on_drop = partial(native.drop_rows, self.handle)
         watch.native_longest_s = partial(native.longest_s, self.handle)
 
     def serve_as(self, target: int) -> None:
@@ -53,10 +56,17 @@ class NativeDisk:
         return list(_RANGE.iter_unpack(failed))
 
 
-def open_native(directory: TargetDirectory, cluster_id: bytes, watch: Watch) -> NativeDisk | None:
+def _read_rows(index: Index, keys: bytes, neighbours: int) -> bytes | None:
+    try:
+        return index.packed_rows(keys, neighbours)
+    except IndexDamaged:
+        return None  # the client asks Python, which meets the same error and reports it
+
+
+def open_native(directory: TargetDirectory, index: Index, cluster_id: bytes, watch: Watch) -> NativeDisk | None:
     """None: Python serves all reads of this store."""
     try:
-        return None if (native := extension()) is None else NativeDisk(native, directory, cluster_id, watch)
+        return None if (native := extension()) is None else NativeDisk(native, directory, index, cluster_id, watch)
     except OSError as error:
         _log.warning("%s: Python serves its reads, on one core, until the next start: %s", directory.path, error)
         return None

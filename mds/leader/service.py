@@ -38,7 +38,6 @@ from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
-from shoalfs.mds.native.loader import extension
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.query.stored_replies import (
@@ -309,7 +308,7 @@ class MdsService:
         self.counters["questions"] += 1
         if not request.names_only:
             return self._coherence.listed(request, reads.readdir(txn, request)), b""
-        listing, names = reads.read_names(txn, request, extension)
+        listing, names = reads.read_names(txn, request)
         return self._coherence.listed(request, listing), names
 
     def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:

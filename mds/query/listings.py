@@ -1,8 +1,7 @@
 """The pages of a directory's listing, with attributes or without. Pure.
 
 Rows are read, checked and decoded a column at a time, by ``map`` over functions in C: that is several times as fast as
-a loop over the entries. Only damaged rows are looked at one by one. Where the native extension is, it packs pages
-without attributes, unless they have such a row.
+a loop over the entries. Only damaged rows are looked at one by one.
 """
 
 from bisect import bisect_right
@@ -20,7 +19,6 @@ from shoalfs.base.limits import LISTING_BYTES_MAX, READDIR_ENTRIES_MAX, READDIR_
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.native.interface import Extension
 from shoalfs.mds.query.stored_replies import StoredEntry, StoredListing
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn
@@ -55,10 +53,8 @@ def size_bytes(listing: StoredListing) -> int:
     return sum([len(entry.name) + len(entry.inode) + _ENTRY_BYTES for entry in listing.entries])
 
 
-def names_only(txn: BulkTxn, request: m.ReadDir, native: Extension | None) -> tuple[StoredListing, bytes]:
+def names_only(txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes]:
     """Raises DamagedRecord."""
-    if native is not None and (packed := _packed(native, txn, request)) is not None:
-        return packed
     page = _by_cookie(txn, request, READDIR_NAMES_MAX)
     count = _fitting(list(map(len, page.names)))
     names = msgspec.msgpack.encode(tuple(zip(page.cookies[:count], page.names, page.inos, strict=False)))
@@ -73,17 +69,6 @@ def _by_cookie(txn: BulkTxn, request: m.ReadDir, count_max: int) -> _Page:
     rows = records.LISTING.decode_all(found, values[:count])
     names, inos, kinds = (list(map(attrgetter(field), rows)) for field in ("name", "ino", "kind"))
     return _Page(keys.second_fields(found[:count]), names, inos, kinds, len(found) <= count)
-
-
-def _packed(native: Extension, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes] | None:
-    """None: a row is damaged, or the store is no file."""
-    if (commit := txn.file_and_commit()) is None:
-        return None
-    first, count = keys.listing(request.ino, request.cookie + 1), max(1, min(request.count, READDIR_NAMES_MAX))
-    if (found := native.pack_names(commit, first, request.with_kinds, count, LISTING_BYTES_MAX)) is None:
-        return None
-    names, kinds, last, eof = found
-    return StoredListing((), eof, kinds=kinds if request.with_kinds else b"", last_cookie=last), names
 
 
 def _kinds(txn: BulkTxn, directory: InodeId, page: _Page) -> bytes:

@@ -27,7 +27,6 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.native.interface import Extension
 from shoalfs.mds.query import listings, scans
 from shoalfs.mds.query import usage as usages
 from shoalfs.mds.query.stored_replies import (
@@ -158,10 +157,10 @@ def readdir_many(
         yield one, listing
 
 
-def read_names(txn: BulkTxn, request: m.ReadDir, native: Extension | None = None) -> tuple[StoredListing, bytes]:
+def read_names(txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes]:
     """Without attributes. Raises as :func:`readdir`."""
     _listable(txn, request)
-    return listings.names_only(txn, request, native)
+    return listings.names_only(txn, request)
 
 
 def _listable(txn: ReadTxn, request: m.ReadDir) -> m.Inode:

@@ -31,7 +31,7 @@ must not keep a transaction open for long, because it pins pages as a checkpoint
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice, repeat, takewhile
 from typing import Any, Final
@@ -43,6 +43,7 @@ from shoalfs.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
 from shoalfs.mds.store.long_values import PIECE_BYTES
+from shoalfs.mds.store.read_around import read_around
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import Txn
@@ -63,9 +64,9 @@ class LmdbTxn:
 
     decoded: Final = None
 
-    def __init__(self, txn: "lmdb.Transaction[bytes] | RecordingTxn", view: "LmdbView | None" = None) -> None:
+    def __init__(self, txn: "lmdb.Transaction[bytes] | RecordingTxn", env: lmdb.Environment | None = None) -> None:
         self._txn = txn
-        self._view = view
+        self._env = env
 
     def get(self, key: bytes) -> bytes | None:
         try:
@@ -133,8 +134,10 @@ class LmdbTxn:
             raise _failed("read from", error) from error
         return found, unseal_all(found, stored) or [value for _, value in islice(self.range(first, end), len(found))]
 
-    def file_and_commit(self) -> tuple[bytes, int] | None:
-        return None if self._view is None else self._view.file_and_commit()
+    def read_ahead(self, keys: Sequence[bytes]) -> None:
+        if self._env is not None:
+            with suppress(lmdb.Error):  # the read itself reports what matters
+                read_around(self._env, keys)
 
     def put(self, key: bytes, value: bytes) -> None:
         assert 0 < len(key) <= _KEY_BYTES_MAX, key
@@ -186,10 +189,7 @@ class LmdbView:
             self._txn = self._env.begin(buffers=False)
         except lmdb.Error as error:
             raise _failed("read from", error) from error
-        return LmdbTxn(self._txn, self)
-
-    def file_and_commit(self) -> tuple[bytes, int]:
-        return os.fsencode(os.path.join(self._env.path(), DATA_FILE)), self._txn.id()
+        return LmdbTxn(self._txn, self._env)
 
     def __exit__(self, *_: object) -> None:
         self._txn.abort()

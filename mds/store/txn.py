@@ -39,8 +39,8 @@ class BulkTxn(ReadTxn, Protocol):
     def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
         """The keys and the values of the first ``count`` pairs of :meth:`range`. Raises DamagedRecord."""
 
-    def file_and_commit(self) -> tuple[bytes, int] | None:
-        """The LMDB file that has this view, and the number of its commit, for native code. None: there is none."""
+    def read_ahead(self, keys: Sequence[bytes]) -> None:
+        """A hint: these rows will be read next."""
 
 
 class Txn(ReadTxn, Protocol):

@@ -61,9 +61,8 @@ MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
 READ_ENGINE = Extension("fs/engine", "_read_engine")
 PAYLOADS = Extension("transport/carriers", "_payloads")
-LISTINGS = Extension("mds/native", "_listings")
 VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
-EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS, LISTINGS)
+EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS)
 
 
 def for_this_machine() -> tuple[Extension, ...]:

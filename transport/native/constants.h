@@ -56,6 +56,9 @@
 /* chunkserver/client/node_cache.py */
 #define TOUCH_S 600
 
+/* chunkserver/store/index.py */
+#define PACKED_ROW_BYTES 48
+
 /* chunkserver/store/record.py */
 #define RECORD_MAGIC "SHOALCHK"
 #define RECORD_FORMAT 1

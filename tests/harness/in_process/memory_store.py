@@ -43,8 +43,8 @@ class MemoryTxn:
         rows = dict(islice(self.range(first, end), count))
         return list(rows), list(rows.values())
 
-    def file_and_commit(self):
-        return None
+    def read_ahead(self, keys):
+        pass
 
     def put(self, key: bytes, value: bytes) -> None:
         self._undo.setdefault(key, self._rows.get(key))

@@ -2,16 +2,17 @@
 
 import os
 import random
-import shutil
 from collections import Counter
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 import msgspec
 import pytest
 import trio
+import xxhash
 
-from chunkserver_support import CLUSTER, content
+from chunkserver_support import content
 from harness.in_process.gated_server import gated_server, receive, until
 from harness.in_process.verbs import be_patient
 from harness.native.engine_rig import ConnectedRig
@@ -30,7 +31,7 @@ from shoalfs.chunkserver import native_reads
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, SYNC, GetChunk, GetChunks, SyncChunks
 from shoalfs.chunkserver.native import interface
 from shoalfs.chunkserver.store import record
-from shoalfs.chunkserver.store.index import Row
+from shoalfs.chunkserver.store.index import IndexDamaged, Row, pack
 from shoalfs.fs.engine import _read_engine
 from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
 from shoalfs.transport.wire.frame import Kind, encode_head
@@ -107,7 +108,7 @@ async def test_largest_chunk_is_read_in_parts(tmp_path):
         assert await server.ask(GET, GetChunk(1, 7, 0, 8 * MIB + 1)) is Declined
 
 
-async def test_reads_need_no_python_and_are_counted(tmp_path):
+async def test_reads_need_no_event_loop_and_are_counted(tmp_path):
     async with gated_server(tmp_path) as server:
         chunks = {chunk: server.put(chunk, 100) for chunk in range(0, 20_000, 400)}
         add_rows(server.store, range(1, 20_000, 2))
@@ -353,26 +354,57 @@ async def test_a_bad_frame_ends_its_connection(tmp_path):
         await until(lambda: server.count("frames_bad") == len(frames) and not server.service.accepted)
 
 
-async def test_fuzzed_index(tmp_path):
-    rng, seen, native = random.Random(3), Counter(), interface.extension()
+async def test_rows_are_cached_with_their_neighbours_until_they_are_dropped(tmp_path, monkeypatch):
     async with gated_server(tmp_path) as server:
-        data, sock = server.put(700, 300), await server.socket()
-        add_rows(server.store, range(1, 1_000, 4))
-        index = shutil.copy(f"{server.store._directory.index_path}/data.mdb", tmp_path)
-        disk = native.open_disk(os.fsencode(index), os.fsencode(tmp_path / "1/segments"), CLUSTER)
-        server.stack.callback(native.close_disk, disk)
-        native.set_target(disk, 1)
-        native.set_disks(server.service.adopter._server, [disk])
-        page_bytes = server.store._index._env.stat()["psize"]
-        pages = range(0, os.stat(index).st_size, page_bytes)
-        for _ in range(ROUNDS // 2):  # pages have their offsets at the start, and their nodes at the end
-            places = [rng.choice(pages) + rng.randrange(-250, 150) // rng.choice([1, 6]) % page_bytes for _ in range(8)]
-            flips = [(place, rng.randrange(1, 256)) for place in places]
-            for one in flips:
-                flip(index, *one)
+        chunks, sock = {chunk: server.put(chunk, 1) for chunk in range(1, 20)}, await server.socket()
+        index, calls = server.store._index, []
+        read = index.packed_rows
+        monkeypatch.setattr(index, "packed_rows", lambda *args: calls.append(args) or read(*args))
+        for chunk, data in [*chunks.items()] * 2:
+            assert exchange(sock, GetChunk(1, chunk, 0, 1))[2] == data
+        assert len(calls) == 1
+        with index.write() as changes:
+            changes.drop(7, changes.get(7))  # the record stays, as in quarantine
+        assert exchange(sock, FIRST_BYTE)[0].status == ChunkMissing.code
+
+
+async def test_row_that_is_dropped_during_its_lookup_is_not_cached(tmp_path, monkeypatch):
+    def overtaken(*args):
+        rows = read(*args)
+        with index.write() as changes:
+            changes.drop(7, row)
+        return rows
+
+    async with gated_server(tmp_path) as server:
+        server.put(7, 1)
+        index, sock = server.store._index, await server.socket()
+        read, row = index.packed_rows, index.get(7)
+        monkeypatch.setattr(index, "packed_rows", overtaken)
+        assert [exchange(sock, FIRST_BYTE)[0].status for _ in range(2)] == [0, ChunkMissing.code]
+
+
+async def test_full_bucket_of_the_cache_evicts_rows(tmp_path):
+    candidates = (chunk for chunk in range(1, 1 << 24) if not xxhash.xxh3_64_intdigest(chunk.to_bytes(8)) >> 50)
+    async with gated_server(tmp_path) as server:
+        chunks, sock = {chunk: server.put(chunk, 9) for chunk in islice(candidates, 70)}, await server.socket()
+        for _ in range(3):
+            assert exchange(sock, GetChunks(1, tuple(chunks)), GET_MANY)[2] == b"".join(chunks.values())
+
+
+async def test_fuzzed_index(tmp_path, monkeypatch):
+    def damaged(*_):
+        if rng.random() < 0.1:
+            raise IndexDamaged("MDB_CORRUPTED")
+        return mutated(rng, right) * rng.choice([1, 1, 1, 999])
+
+    rng, seen = random.Random(3), Counter()
+    async with gated_server(tmp_path) as server:
+        data, sock, index = server.put(700, 300), await server.socket(), server.store._index
+        right = pack(700, index.get(700))
+        monkeypatch.setattr(index, "packed_rows", damaged)
+        for _ in range(ROUNDS // 2):
+            index.on_drop(right[:8])
             header, _, payload = exchange(sock, GetChunk(1, 700, 0, 300))
             assert header.status or payload == data
             seen[header.status] += 1
-            for one in flips:
-                flip(index, *one)
         assert seen.keys() >= {0, ChunkMissing.code, Declined.code}

@@ -1,4 +1,4 @@
-"""Runs the tests of the chunkserver's native threads, of payloads and of listings under sanitizers."""
+"""Runs the tests of the chunkserver's native threads and of payloads under sanitizers."""
 
 import os
 import subprocess
@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from shoalfs.transport.native.compile import CHUNKSERVER, LISTINGS, PAYLOADS
+from shoalfs.transport.native.compile import CHUNKSERVER, PAYLOADS
 
 PYTEST_WITH_LIBRARY = """
 import sys, pytest, shoalfs.chunkserver.native as native, shoalfs.transport.carriers as carriers
-import shoalfs.mds.native as mds
-for package in (native, carriers, mds):
+for package in (native, carriers):
     package.__path__.insert(0, sys.argv[1])
 code = pytest.main(sys.argv[2:])
-assert all(one.__file__.startswith(sys.argv[1]) for one in (native._chunk_reads, carriers._payloads, mds._listings))
+assert all(one.__file__.startswith(sys.argv[1]) for one in (native._chunk_reads, carriers._payloads))
 sys.exit(code)
 """
 
@@ -24,7 +23,7 @@ sys.exit(code)
 @pytest.mark.parametrize(("sanitizers", "runtime"), [("address,undefined", "libasan.so"), ("thread", "libtsan.so")])
 def test_native_reads_under_sanitizers(tmp_path_factory, sanitizers, runtime):
     place = tmp_path_factory.mktemp("san")
-    for extension in (CHUNKSERVER, LISTINGS, PAYLOADS):
+    for extension in (CHUNKSERVER, PAYLOADS):
         extension.compile(place, ("-Werror", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all", "-O1"))
     preload = subprocess.check_output(["gcc", f"-print-file-name={runtime}"], text=True).strip()
     assert os.path.isabs(preload), f"NOT TESTED: no {runtime} beside this gcc"
@@ -38,7 +37,6 @@ def test_native_reads_under_sanitizers(tmp_path_factory, sanitizers, runtime):
         Path(__file__).parents[2] / "transport/carriers/test_tls_records.py",
         Path(__file__).parents[2] / "transport/carriers/test_tls_handshake.py",
         Path(__file__).parents[2] / "transport/carriers/test_payloads.py",
-        Path(__file__).parents[2] / "mds/query/test_listings.py",
     ]
     tests += ["-qx", "--capture=sys", f"--basetemp={place}/t"]
     # The ThreadSanitizer of gcc 12 needs addresses that newer kernels choose only without randomisation.

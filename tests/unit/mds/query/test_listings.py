@@ -1,10 +1,9 @@
-"""Listings without attributes, with the native extension and without."""
+"""Listings without attributes, and reading ahead."""
 
-import mmap
+import ctypes
 import os
 import random
 import stat
-import tempfile
 from contextlib import closing
 
 import msgspec
@@ -16,12 +15,10 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import LISTED_KINDS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.read_ahead import ReadAhead
-from shoalfs.mds.native.loader import extension
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import listings, reads
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.store import keys, read_around, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.row_checksum import seal, unseal
 from shoalfs.mds.store.txn import readable_rows
 
 
@@ -46,24 +43,17 @@ def overwrite(md, key, stored):
         txn.put(key, stored)
 
 
-@pytest.fixture(params=[None, extension], ids=["python", "native"])
-def native(request):
-    return request.param
-
-
-def as_received(md, native, request):
+def as_received(md, request):
     with md.store.read() as txn:
-        page, names = (
-            reads.read_names(txn, request, native) if request.names_only else (reads.readdir(txn, request), b"")
-        )
+        page, names = reads.read_names(txn, request) if request.names_only else (reads.readdir(txn, request), b"")
     return msgspec.msgpack.decode(msgspec.msgpack.encode(page), type=m.Listing), names
 
 
-def all_names(md, native, count):
+def all_names(md, count):
     found, eof = [], False
     while not eof:
         request = m.ReadDir(ROOT, ROOT_INODE, found[-1][0] if found else 0, count, names_only=True, with_kinds=True)
-        page, payload = as_received(md, native, request)
+        page, payload = as_received(md, request)
         names = msgspec.msgpack.decode(payload)
         assert len(names) <= count
         assert page.last_cookie == (names[-1][0] if names else 0)
@@ -75,8 +65,8 @@ def all_names(md, native, count):
 
 @pytest.mark.parametrize("count", [1, 7, 29, 30, 1000])
 @pytest.mark.parametrize("bytes_max", [600, 1 << 19])
-def test_listing_without_attributes_has_the_same_entries(md, native, monkeypatch, count, bytes_max):
-    assert all_names(md, native, count) == []
+def test_listing_without_attributes_has_the_same_entries(md, monkeypatch, count, bytes_max):
+    assert all_names(md, count) == []
     for number in range(31):
         if number == 12:
             upgrade(md)
@@ -84,13 +74,13 @@ def test_listing_without_attributes_has_the_same_entries(md, native, monkeypatch
     md.do(m.Rmdir(ROOT, ROOT_INODE, b"0"))
     expected = [
         (one.cookie, one.name, one.inode.ino, one.inode.mode >> 12)
-        for one in as_received(md, None, m.ReadDir(ROOT, ROOT_INODE, 0, 100))[0].entries
+        for one in as_received(md, m.ReadDir(ROOT, ROOT_INODE, 0, 100))[0].entries
     ]
     monkeypatch.setattr(listings, "LISTING_BYTES_MAX", bytes_max)
-    assert all_names(md, native, count) == expected
+    assert all_names(md, count) == expected
 
 
-def test_types_are_recorded_only_after_the_upgrade_and_follow_renames(md, native):
+def test_types_are_recorded_only_after_the_upgrade_and_follow_renames(md):
     def stored():
         with md.store.read() as txn:
             return [msgspec.msgpack.decode(row)[2:] for _, row in txn.range(*keys.under(b"E", ROOT_INODE))]
@@ -102,11 +92,11 @@ def test_types_are_recorded_only_after_the_upgrade_and_follow_renames(md, native
     md.do(m.Rename(ROOT, ROOT_INODE, b"a", ROOT_INODE, b"b", m.RenameFlags.EXCHANGE))
     assert stored() == [[stat.S_IFDIR], [stat.S_IFREG]]
     overwrite(md, keys.dentry(ROOT_INODE, b"a"), b"not read")
-    assert [(name, kind) for _, name, _, kind in all_names(md, native, 10)] == [(b"a", 4), (b"b", 8)]
+    assert [(name, kind) for _, name, _, kind in all_names(md, 10)] == [(b"a", 4), (b"b", 8)]
 
 
 @pytest.mark.parametrize("harm", ["checksum", "encoding", "lost"])
-def test_name_with_damaged_entry_is_listed_with_unknown_kind(md, native, harm):
+def test_name_with_damaged_entry_is_listed_with_unknown_kind(md, harm):
     for name in (b"c", b"b", b"a"):
         md.create(name)
     key = keys.dentry(ROOT_INODE, b"b")
@@ -114,105 +104,25 @@ def test_name_with_damaged_entry_is_listed_with_unknown_kind(md, native, harm):
         txn.delete(key) if harm == "lost" else txn.put(key, b"\xc1")
     if harm == "checksum":
         overwrite(md, key, bytes(12))
-    assert [(name, kind) for _, name, _, kind in all_names(md, native, 10)] == [(b"c", 8), (b"b", 0), (b"a", 8)]
-
-
-@pytest.mark.parametrize(("count", "with_kinds"), [(1, True), (9, True), (9, False)])
-def test_intact_rows_are_packed_natively(md, count, with_kinds):
-    md.create(b"n" * 255)
-    md.mkdir(b"d")
-    request = m.ReadDir(ROOT, ROOT_INODE, 0, count, names_only=True, with_kinds=with_kinds)
-    with md.store.read() as txn:
-        assert listings._packed(extension, txn, request)
-    assert as_received(md, extension, request) == as_received(md, None, request)
-
-
-def test_mutated_rows_give_what_python_gives(md):
-    def outcome(native, request):
-        try:
-            return as_received(md, native, request)
-        except DamagedRecord as error:
-            return str(error)
-
-    for number in range(6):
-        if number == 3:
-            upgrade(md)
-        md.create(b"%d" % (9 - number) * (1 + 50 * number))
-    with md.store._env.begin() as txn:
-        rows, rng = dict(iter(txn.cursor())), random.Random(1)
-    for key in rng.choices([key for key in rows if key[:1] in b"DE"], k=1500):
-        intact = rows[key]
-        value = bytearray(unseal(key, intact))
-        at = rng.randrange(len(value))
-        value[at : at + rng.choice([0, 1, 1, 999])] = rng.randbytes(rng.choice([0, 1, 1, 600]))
-        stored = seal(key, bytes(value)) if rng.random() < 0.7 else (intact[:8] + value)[: rng.randrange(40)]
-        overwrite(md, key, stored)
-        request = m.ReadDir(ROOT, ROOT_INODE, rng.randrange(3, 9), 5, names_only=True, with_kinds=rng.random() < 0.7)
-        assert outcome(extension, request) == outcome(None, request), stored
-        overwrite(md, key, intact)
-
-
-def thinned_directory(md, rng):
-    """Three levels of pages, whose first keys have been removed."""
-    names = [b"%d" % rng.getrandbits(40) + b"n" * rng.randrange(240) for _ in range(600)]
-    for name in names:
-        md.create(name)
-    for name in rng.sample(names, 250):
-        md.do(m.Unlink(ROOT, ROOT_INODE, name))
-
-
-def test_pages_begin_anywhere_in_a_deep_tree(md):
-    thinned_directory(md, rng := random.Random(1))
-    for cookie in range(610):
-        request = m.ReadDir(ROOT, ROOT_INODE, cookie, rng.choice([1, 40, 999]), names_only=True, with_kinds=True)
-        with md.store.read() as txn:
-            assert listings._packed(extension, txn, request)
-        assert as_received(md, extension, request) == as_received(md, None, request)
+    assert [(name, kind) for _, name, _, kind in all_names(md, 10)] == [(b"c", 8), (b"b", 0), (b"a", 8)]
 
 
 def test_view_does_not_see_later_commits(md):
     with md.store.read() as txn:
         md.create(b"later")
-        assert reads.read_names(txn, m.ReadDir(ROOT, ROOT_INODE, 0, 9), extension)[0].last_cookie == 0
-
-
-def test_damaged_pages_give_no_wrong_name(md):
-    thinned_directory(md, rng := random.Random(1))
-    right, refused = {entry[:3] for entry in all_names(md, None, 999)}, 0
-    md.store._env.copy(place := tempfile.mkdtemp(dir=md.store._env.path()), compact=True)
-    with open(f"{place}/data.mdb", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
-        for _ in range(1000):
-            at = rng.randrange(0, len(pages), mmap.PAGESIZE) + rng.randrange(rng.choice([64, mmap.PAGESIZE]))
-            pages[at] ^= (bits := rng.randrange(1, 256))
-            found = extension.pack_names((os.fsencode(file.name), 1), keys.listing(ROOT_INODE, 0), True, 999, 99_999)
-            assert found is None or set(map(tuple, msgspec.msgpack.decode(found[0]))) <= right
-            extension.own_pages((os.fsencode(file.name), 1), b"".join(keys.inodes(range(300))))
-            refused += found is None
-            pages[at] ^= bits
-    assert 100 < refused < 900
-
-
-def test_key_that_damage_sorts_too_early_does_not_end_the_listing(md, tmp_path):
-    for number in range(8):
-        md.create(b"%d" % number)
-    key = keys.listing(ROOT_INODE, all_names(md, None, 9)[-1][0])
-    damaged = tmp_path / "damaged"
-    damaged.write_bytes((tmp_path / "data.mdb").read_bytes().replace(key, b"E" + bytes(8) + key[9:]))
-    with md.store.read() as txn:
-        commit = os.fsencode(damaged), txn.file_and_commit()[1]
-    assert extension.pack_names(commit, keys.listing(ROOT_INODE, 0), False, 99, 9999) is None
+        assert reads.read_names(txn, m.ReadDir(ROOT, ROOT_INODE, 0, 9))[0].last_cookie == 0
 
 
 @pytest.mark.parametrize("other", [bytes(8), b"\x7f" * 8], ids=["earlier", "later"])
-def test_damaged_key_amid_a_range_is_not_its_end(md, native, tmp_path, other):
+def test_damaged_key_amid_a_range_is_not_its_end(md, tmp_path, other):
     for number in range(8):
         md.create(b"%d" % number)
-    key = keys.listing(ROOT_INODE, all_names(md, None, 9)[4][0])
+    key = keys.listing(ROOT_INODE, all_names(md, 9)[4][0])
     with open(tmp_path / "data.mdb", "r+b") as file:
         os.pwrite(file.fileno(), file.read().replace(key, b"E" + other + key[9:]), 0)
     for names_only in (False, True):
         with pytest.raises(DamagedRecord):
-            as_received(md, native, m.ReadDir(ROOT, ROOT_INODE, 0, 99, names_only=names_only))
+            as_received(md, m.ReadDir(ROOT, ROOT_INODE, 0, 99, names_only=names_only))
     with md.store.read() as txn, pytest.raises(DamagedRecord):
         list(txn.range(*keys.under(b"E", ROOT_INODE), reverse=not any(other)))  # so that the key seems past the end
     with md.store.read() as txn, pytest.raises(DamagedRecord, match="out of order"):
@@ -233,8 +143,12 @@ def test_long_inline_data_is_read_ahead_in_few_runs(md, tmp_path, monkeypatch):
     with md.store.write() as txn:
         for ino, data in contents.items():
             txn.put(keys.inline(ino), data)
-    monkeypatch.setattr(os, "posix_fadvise", lambda fd, at, size, _: advised.append(os.pread(fd, size, at)))
+    monkeypatch.setattr(read_around, "_madvise", lambda at, size, _: advised.append(range(at, at + size)))
     with md.store.read() as txn:
         ReadAhead().begin(txn, [*contents, 999])
     assert len(advised) < 20
-    assert all(data[:99] in b"".join(advised) for data in contents.values() if len(data) > mmap.PAGESIZE // 2)
+    with md.store._env.begin(buffers=True) as txn:
+        for ino in range(100, 190):
+            value = txn.get(keys.inline(ino))
+            assert ctypes.string_at(address := read_around._address(value), len(value)) == value
+            assert any(address in run for run in advised)

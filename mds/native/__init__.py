@@ -1,1 +1,0 @@
-"""The native extension of the metadata service, which packs the names of listings."""
