@@ -217,7 +217,8 @@ def _rdma(machine: Machine, config: Config) -> Iterator[Line]:
             "pyverbs",
             trouble,
             "apt install rdma-core ibverbs-providers python3-pyverbs; in a virtual environment, link "
-            "/usr/lib/python3/dist-packages/pyverbs into its site-packages",
+            "/usr/lib/python3/dist-packages/pyverbs into its site-packages; for another Python than the "
+            "distribution's, build pyverbs from the source of rdma-core",
         )
         return
     yield Line(Mark.OK, "pyverbs", "loaded")

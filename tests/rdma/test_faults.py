@@ -7,6 +7,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -447,3 +448,40 @@ async def test_device_that_takes_less_inline_is_used(nursery, monkeypatch, inlin
             assert (await network.call(server.address, ECHO, Number(size), b"x" * size)).payload == b"x" * size
     expected = [size for size in (220, 96, 64, 0) if size > inline_bytes_max]
     assert [size for size in asked if size > inline_bytes_max] == expected, "refused once, and not asked for again"
+
+
+async def test_receive_that_completes_during_the_close_is_posted_again(monkeypatch):
+    """As on mlx5: it shows only with the device's event, and vanishes with the pair."""
+    ours, theirs = await linked()
+    pair, posted, late = theirs._path._pair, [], []
+    rogue_message(ours)
+    with trio.fail_after(60):
+        while not late:
+            late += pair._queue.poll(1)[1]
+            await trio.sleep(0.01)
+    visible, wait, post = [], pair._device.last_receives.wait, pair._receives.post
+
+    def report(*arguments):
+        visible.extend(late)
+        return wait(*arguments)
+
+    monkeypatch.setattr(pair._device.last_receives, "wait", report)
+    monkeypatch.setattr(pair._receives, "post", lambda number: (posted.append(number), post(number)))
+    pair._queue = SimpleNamespace(poll=lambda _: (1, [visible.pop()]) if visible else (0, []))
+    pair._closing.insert(0, SimpleNamespace(close=visible.clear))
+    pair.close()
+    ours.close()
+    assert posted == [late[0].wr_id]
+
+
+async def test_device_without_reliable_connections_is_named(place, monkeypatch):
+    from pyverbs.pyverbs_error import PyverbsRDMAError
+
+    def refuse(*_):
+        raise PyverbsRDMAError("Failed to create QP", errno.EOPNOTSUPP)
+
+    monkeypatch.setattr("shoalfs.transport.rdma.device.QP", refuse)
+    server = await place.start()
+    async with place.network() as network:
+        with pytest.raises(PeerUnreachable, match="rxe0 has no reliable connections"):
+            await network.call(server.address, ECHO, Number(1))

@@ -1,8 +1,12 @@
 """An opened RDMA device: its queue pairs, and the receive queues that accepted connections share. Uses pyverbs."""
 
+import ctypes
 import errno
+import logging
+from functools import partial
 from typing import Any, Final
 
+from pyverbs.base import PyverbsCM
 from pyverbs.device import Context
 from pyverbs.mr import MR
 from pyverbs.pd import PD
@@ -12,10 +16,13 @@ from pyverbs.srq import SRQ, SrqAttr, SrqInitAttr
 from pyverbs.wr import SGE, RecvWR
 
 from shoalfs.base.limits import RDMA_CREDITS, RDMA_MESSAGE_BYTES
+from shoalfs.transport.rdma.last_receives import LastReceives
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, Block, Pool
-from shoalfs.transport.rdma.native_channel import ReceiveTable
+from shoalfs.transport.rdma.native_channel import ReceiveTable, extension
 from shoalfs.transport.rdma.port_table import NoVerbs
 from shoalfs.transport.rdma.ports import verbs
+
+log: Final = logging.getLogger("shoal.transport.rdma")
 
 # How many bytes of a message are copied into its work request, so that the device does not have to fetch them. The
 # largest number that the device takes is used: Mellanox takes 220 and more, Broadcom 96, Intel 101, some Chelsio 64. A
@@ -24,14 +31,30 @@ _INLINE_BYTES: Final = (220, 96, 64, 0)
 # A device limits the receives of one queue, so further connections get another one.
 _CONNECTIONS_PER_QUEUE: Final = 128
 
+# QP.qp is public from release 61 on. Releases 39 to 60 declare it for Cython only (qp.pxd), all alike: as the first of
+# ten pointers and two ints that follow the base class.
+_DECLARED_BYTES: Final = 10 * ctypes.sizeof(ctypes.c_void_p) + 2 * ctypes.sizeof(ctypes.c_int)
+_HAS_ACCESSOR: Final = hasattr(QP, "qp")
+_IS_AS_DECLARED: Final = QP.__base__ is PyverbsCM and QP.__basicsize__ == PyverbsCM.__basicsize__ + _DECLARED_BYTES
+
+
+def native_address(pair: QP) -> int | None:
+    """Where the pair's `struct ibv_qp` is. None: this pyverbs does not tell."""
+    if _HAS_ACCESSOR:
+        return int(pair.qp)
+    return ctypes.c_void_p.from_address(id(pair) + PyverbsCM.__basicsize__).value if _IS_AS_DECLARED else None
+
 
 class Device:
     """One opened device."""
 
     def __init__(self, name: str) -> None:
+        if not _HAS_ACCESSOR and not _IS_AS_DECLARED:
+            log.warning("Python reads over %s, on one core: this pyverbs is unknown: install release 39 or newer", name)
         self._inline_bytes: tuple[int, ...] = _INLINE_BYTES
         self.context = Context(name=name)
         self.domain = PD(self.context)
+        self.last_receives = LastReceives()
         self._registered: dict[int, Any] = {}  # by the number of the block; for local access only
         self._receives: list[SharedReceives] = []
 
@@ -53,12 +76,14 @@ class Device:
         self.context.close()
 
     def queue_pair(self, domain: Any, attributes: QPInitAttr, initial: QPAttr) -> Any:
-        """Make a queue pair. ``attributes.max_inline_data`` is then what it takes. Raises PyverbsError."""
+        """Make a queue pair. ``attributes.max_inline_data`` is then what it takes. Raises NoVerbs, PyverbsError."""
         for inline_bytes in self._inline_bytes:
             attributes.max_inline_data = inline_bytes
             try:
                 pair = QP(domain, attributes, initial)
             except PyverbsRDMAError as error:
+                if error.error_code == errno.EOPNOTSUPP:
+                    raise NoVerbs(f"{self.context.name} has no reliable connections (RC), like AWS EFA") from error
                 if error.error_code != errno.EINVAL:
                     raise
                 refusal = error
@@ -66,6 +91,12 @@ class Device:
                 self._inline_bytes = (inline_bytes,)
                 return pair
         raise refusal
+
+    def await_last_receive(self, pair: QP) -> None:
+        """For an accepted pair in the error state. Raises OSError."""
+        native, address = extension(), native_address(pair)
+        if native and address and not self.last_receives.wait(pair.qp_num, partial(native.next_event, address)):
+            log.debug("%s has not reported the last receive of queue pair %d", self.context.name, pair.qp_num)
 
     def register(self, block: Block) -> Any:
         """The block's registration in the common domain, made once and kept for the block's next user."""

@@ -48,11 +48,14 @@ class Handover(NamedTuple):
 
 
 class Extension(Protocol):
-    def channel(
-        self, pair: object, number: int, events_fd: int, handover: bytes, destroy: Callable[[], None], /
-    ) -> object | None:
-        """A channel for this QP of pyverbs; None if the library's structure is not found in it. If a stream adopts the
-        channel, ``destroy`` is called when the last reference to the channel goes."""
+    """``pair`` is the address of a `struct ibv_qp`."""
+
+    def channel(self, pair: int, number: int, handover: bytes, destroy: Callable[[], None], /) -> object:
+        """If a stream adopts the channel, ``destroy`` is called when the last reference to the channel goes."""
+
+    def next_event(self, pair: int, timeout_ms: int, /) -> int | None:
+        """Take an asynchronous event of the pair's device. Returns the number of the queue pair for which it says
+        LAST_WQE_REACHED, 0 for another event, None for none. Raises OSError."""
 
     def is_adopted(self, channel: object, /) -> bool: ...
 

@@ -6,7 +6,7 @@ Only this module, device.py and ports.py use pyverbs, which is loaded only where
 A dialled pair has a protection domain of its own, in which its bulk slots are registered for the peer: the remote keys
 work over this queue pair only, and end with it. An accepted pair exposes no memory.
 
-What may wait in C is not called. Completion events come through a descriptor that trio waits for.
+Only closing waits in C, briefly (last_receives.py). Completion events come through a descriptor that trio waits for.
 
 The code relies on these facts about pyverbs, seen in release 44 and good up to 64:
 
@@ -48,7 +48,7 @@ from shoalfs.base.limits import (
     RDMA_MESSAGE_BYTES,
     RDMA_SIGNAL_EVERY,
 )
-from shoalfs.transport.rdma.device import Device
+from shoalfs.transport.rdma.device import Device, native_address
 from shoalfs.transport.rdma.link import Event, What
 from shoalfs.transport.rdma.memory import BULK_BYTES, IN_AT, OUT_AT, RECEIVE_AT, SEND_AT, SEND_SLOTS, Pool
 from shoalfs.transport.rdma.messages import RDMA_VERSION, Endpoint, Offer
@@ -182,6 +182,8 @@ class VerbsPair:
         self.peer_gone = False
         self.port = port
         self._fabric = fabric
+        self._device = device
+        self._is_connected = False
         self._pool = verbs_of_process.pool
         self._requests = verbs_of_process.requests
         self._beside: Link | None = None
@@ -304,6 +306,7 @@ class VerbsPair:
             attributes.rnr_retry = _RNR_RETRIES
             attributes.ah_attr = address_of(peer, self.port, self._fabric)
             self._pair.to_rts(attributes)
+        self._is_connected = True
 
     @property
     def device(self) -> str:
@@ -413,9 +416,9 @@ class VerbsPair:
     def offer_channel(self, flow: tuple[int, int]) -> Offered | None:
         if self._pool.is_half_taken:
             raise Overloaded(f"{self.name}: the rest of the registered memory is for ordinary connections")
-        native, at = extension(), self._block.address
+        native, pair, at = extension(), native_address(self._pair), self._block.address
         address, key = self._peer_landing
-        if native is None or self._early or self._held or self._failure or min(address, key) < 0:
+        if native is None or not pair or self._early or self._held or self._failure or min(address, key) < 0:
             return None
         state = Handover(
             self.pulls,
@@ -431,8 +434,8 @@ class VerbsPair:
             self._completed,
             *flow,
         )
-        channel = native.channel(self._pair, self._pair.qp_num, self._channel_fd, state.packed(), self._end)
-        return None if channel is None else Offered(channel, self._native_traffic, self._leave)
+        channel = native.channel(pair, self._pair.qp_num, state.packed(), self._end)
+        return Offered(channel, self._native_traffic, self._leave)
 
     def close(self) -> None:
         self._end()
@@ -482,8 +485,11 @@ class VerbsPair:
         if self.pulls:
             try:
                 self._pair.modify(QPAttr(qp_state=verbs.IBV_QPS_ERR), verbs.IBV_QP_STATE)
-            except PyverbsError as error:
+                if self._is_connected:
+                    self._device.await_last_receive(self._pair)
+            except (PyverbsError, OSError) as error:
                 log.debug("%s: closing: %s", self.name, error)
+            self._device.last_receives.forget(self._pair.qp_num)
             self._return_receives()
         self._destroy()
 
@@ -499,7 +505,7 @@ class VerbsPair:
         for thing in self._closing:
             thing.close()
             if thing is self._pair and self.pulls:
-                self._return_receives()  # those that came until it was closed
+                self._return_receives()  # of a device that has not reported its last one
         self._closing.clear()
         if self.pulls:
             self._receives.leave()

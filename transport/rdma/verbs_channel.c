@@ -1,5 +1,6 @@
 #include "transport/rdma/verbs_channel.h"
 
+#include <assert.h>
 #include <endian.h>
 #include <limits.h>
 #include <poll.h>
@@ -44,6 +45,7 @@ static void fail(struct verbs_channel *verbs, int error)
 
 static uint64_t take_slot(struct verbs_channel *verbs)
 {
+    assert(verbs->slots_used < RDMA_BULK_SLOTS);
     verbs->slots_used++;
     return verbs->slot_next++ % RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES;
 }
@@ -51,7 +53,8 @@ static uint64_t take_slot(struct verbs_channel *verbs)
 /* Moves up to ``size`` bytes off the front of ``from``. Returns how many. */
 static size_t take(struct iovec *from, void *to, size_t size)
 {
-    if ((size = MIN(size, from->iov_len))) {
+    size = MIN(size, from->iov_len);
+    if (size) {
         memcpy(to, from->iov_base, size);
         *from = (struct iovec){(char *)from->iov_base + size, from->iov_len - size};
     }
@@ -68,7 +71,8 @@ static struct ibv_sge *receive_buffer(const struct verbs_channel *verbs, uint64_
 /* A shared queue gets its buffers back even after a failure: they serve other connections. */
 static void post_again(struct verbs_channel *verbs, uint64_t number)
 {
-    struct ibv_recv_wr request = {.wr_id = number, .sg_list = receive_buffer(verbs, number), .num_sge = 1}, *bad;
+    struct ibv_recv_wr request = {.wr_id = number, .sg_list = receive_buffer(verbs, number), .num_sge = 1};
+    struct ibv_recv_wr *bad;
     struct ibv_qp *pair = verbs->pair;
 
     if (pair->srq ? ibv_post_srq_recv(pair->srq, &request, &bad) : !verbs->error && ibv_post_recv(pair, &request, &bad))
@@ -96,11 +100,9 @@ static struct iovec *post(struct verbs_channel *verbs, struct iovec *parts, size
         sizeof header + size - bulk_bytes,
         state->local_key,
     };
-    struct ibv_send_wr send = {.wr_id = SEND_ID | state->sends,
-                               .sg_list = &message,
-                               .num_sge = 1,
-                               .opcode = IBV_WR_SEND},
-                       *bad;
+    struct ibv_send_wr send = {
+        .wr_id = SEND_ID | state->sends, .sg_list = &message, .num_sge = 1, .opcode = IBV_WR_SEND};
+    struct ibv_send_wr *bad;
     struct ibv_send_wr write = {
         .wr_id = send.wr_id,
         .next = &send,
@@ -114,11 +116,15 @@ static struct iovec *post(struct verbs_channel *verbs, struct iovec *parts, size
     memcpy(at_address(message.addr), &header, sizeof header);
     for (size_t at = 0; at < size; parts += at < size)
         at += take(parts, to + at, size - at);
-    send.send_flags = (++state->sends % RDMA_SIGNAL_EVERY ? 0 : IBV_SEND_SIGNALED) |
+    state->sends++;
+    send.send_flags = (state->sends % RDMA_SIGNAL_EVERY ? 0 : IBV_SEND_SIGNALED) |
                       (message.length <= state->inline_bytes_max ? IBV_SEND_INLINE : 0);
+    assert(state->credits > 0);
+    assert(verbs->slots_used >= verbs->slots_owed);
     state->credits--;
     verbs->slots_used -= verbs->slots_owed;
-    state->credits_owed = verbs->slots_owed = 0;
+    state->credits_owed = 0;
+    verbs->slots_owed = 0;
     tally(verbs, MESSAGES_SENT, size > 0);
     tally(verbs, BULK_SENT_BYTES, bulk_bytes);
     if (ibv_post_send(verbs->pair, is_bulk ? &write : &send, &bad))
@@ -275,6 +281,7 @@ static void drop_first_arrival(struct verbs_channel *verbs)
 {
     const struct arrival *first = &verbs->arrivals[verbs->first_arrival++ % RDMA_CREDITS];
 
+    assert(verbs->arrival_count > 0);
     verbs->arrival_count--;
     verbs->slots_owed += first->bulk.iov_base != NULL;
     post_again(verbs, first->number);
@@ -315,10 +322,13 @@ static int watch(struct channel *channel)
     bool must_kick = progress_or_arm(verbs) || verbs->arrival_count || verbs->has_ended || verbs->error;
     struct epoll_event event = {.events = EPOLLIN};
 
-    if (verbs->epoll_fd < 0 && ((verbs->epoll_fd = epoll_create1(EPOLL_CLOEXEC)) < 0 ||
-                                epoll_ctl(verbs->epoll_fd, EPOLL_CTL_ADD, verbs->pair->recv_cq->channel->fd, &event) ||
-                                epoll_ctl(verbs->epoll_fd, EPOLL_CTL_ADD, channel->socket_fd, &event)))
-        return -1;
+    if (verbs->epoll_fd < 0) {
+        verbs->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
+        if (verbs->epoll_fd < 0 ||
+            epoll_ctl(verbs->epoll_fd, EPOLL_CTL_ADD, verbs->pair->recv_cq->channel->fd, &event) ||
+            epoll_ctl(verbs->epoll_fd, EPOLL_CTL_ADD, channel->socket_fd, &event))
+            return -1;
+    }
     /* What was polled already causes no event. The socket is always writable, and so can cause one. */
     event.events |= must_kick ? EPOLLOUT : 0;
     if (must_kick != verbs->is_kicked && epoll_ctl(verbs->epoll_fd, EPOLL_CTL_MOD, channel->socket_fd, &event))

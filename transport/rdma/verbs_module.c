@@ -4,41 +4,17 @@
  */
 #include <Python.h>
 #include <fcntl.h>
+#include <poll.h>
 
 #include "transport/rdma/verbs_channel.h"
 
-/* Copies from an address that may be none: the kernel refuses that, where this code would crash. */
-static bool peek(const void *address, void *copy, ssize_t size)
+/* A converter for "O&", of an address. */
+static int as_pair(PyObject *address, struct ibv_qp **pair)
 {
-    bool is_copied;
-    int ends[2];
-
-    if (!address || pipe2(ends, O_CLOEXEC | O_NONBLOCK))
-        return false;
-    is_copied = write(ends[1], address, size) == size && read(ends[0], copy, size) == size;
-    close(ends[0]);
-    close(ends[1]);
-    return is_copied;
-}
-
-/* pyverbs has no accessor for it, and the layout of its objects is private. That of the library's structures is public,
- * so each word of the object is tried: the right one leads to this number, and over three pointers to this descriptor.
- */
-static struct ibv_qp *find_pair(PyObject *object, uint32_t number, int events_fd)
-{
-    for (size_t at = sizeof *object; at + sizeof(void *) <= (size_t)Py_TYPE(object)->tp_basicsize;
-         at += sizeof(void *)) {
-        struct ibv_comp_channel events;
-        struct ibv_qp *address, pair;
-        struct ibv_cq queue;
-
-        memcpy(&address, (char *)object + at, sizeof address);
-        if (peek(address, &pair, sizeof pair) && pair.qp_num == number && pair.qp_type == IBV_QPT_RC &&
-            pair.send_cq == pair.recv_cq && peek(pair.recv_cq, &queue, sizeof queue) &&
-            peek(queue.channel, &events, sizeof events) && events.fd == events_fd && events.context == pair.context)
-            return address;
-    }
-    return NULL;
+    *pair = PyLong_AsVoidPtr(address);
+    if (!*pair && !PyErr_Occurred())
+        PyErr_SetString(PyExc_ValueError, "the queue pair is closed");
+    return *pair != NULL;
 }
 
 static void drop(PyObject *capsule)
@@ -60,24 +36,25 @@ static void drop(PyObject *capsule)
 
 static PyObject *channel(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
-    PyObject *object, *destroy, *capsule;
+    PyObject *destroy, *capsule;
     struct verbs_channel *verbs;
     struct handover state;
     struct ibv_qp *pair;
     const char *packed;
     unsigned number;
     Py_ssize_t size;
-    int events_fd;
 
-    if (!PyArg_ParseTuple(arguments, "OIiy#O", &object, &number, &events_fd, &packed, &size, &destroy))
+    if (!PyArg_ParseTuple(arguments, "O&Iy#O", as_pair, &pair, &number, &packed, &size, &destroy))
         return NULL;
-    if (size != sizeof state || !(pair = find_pair(object, number, events_fd)))
-        Py_RETURN_NONE;
+    assert(size == sizeof state);
+    assert(pair->qp_num == number);
+    assert(pair->send_cq == pair->recv_cq);
+    memcpy(&state, packed, sizeof state);
     if (!(verbs = malloc(sizeof *verbs)) || !(capsule = PyCapsule_New(verbs, CHANNEL_CAPSULE, drop))) {
         free(verbs);
         return PyErr_NoMemory();
     }
-    verbs_channel_begin(verbs, pair, memcpy(&state, packed, sizeof state));
+    verbs_channel_begin(verbs, pair, &state);
     PyCapsule_SetContext(capsule, Py_NewRef(destroy));
     return capsule;
 }
@@ -89,8 +66,37 @@ static PyObject *is_adopted(PyObject *Py_UNUSED(module), PyObject *capsule)
     return channel ? PyBool_FromLong(channel->socket_fd >= 0) : NULL;
 }
 
+static PyObject *next_event(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    struct ibv_async_event event;
+    PyThreadState *unlocked;
+    struct ibv_qp *pair;
+    uint32_t number = 0;
+    int timeout_ms, fd;
+
+    if (!PyArg_ParseTuple(arguments, "O&i", as_pair, &pair, &timeout_ms))
+        return NULL;
+    fd = pair->context->async_fd;
+    if (fcntl(fd, F_SETFL, O_NONBLOCK))
+        return PyErr_SetFromErrno(PyExc_OSError);
+    unlocked = PyEval_SaveThread();
+    poll(&(struct pollfd){.fd = fd, .events = POLLIN}, 1, timeout_ms); /* the next call tells the outcome */
+    PyEval_RestoreThread(unlocked);
+    if (ibv_get_async_event(pair->context, &event))
+        return errno == EAGAIN ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
+    if (event.event_type == IBV_EVENT_QP_LAST_WQE_REACHED)
+        number = event.element.qp->qp_num;
+    ibv_ack_async_event(&event);
+    return PyLong_FromUnsignedLong(number);
+}
+
 static PyMethodDef methods[] = {
-    {"channel", channel, METH_VARARGS, NULL}, {"is_adopted", is_adopted, METH_O, NULL}, {0}};
+    {"channel", channel, METH_VARARGS, NULL},
+    {"is_adopted", is_adopted, METH_O, NULL},
+    {"next_event", next_event, METH_VARARGS, NULL},
+    {0},
+};
+
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_verbs_channel", .m_size = -1,
                                         .m_methods = methods};
 
