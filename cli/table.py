@@ -7,8 +7,10 @@ from importlib import import_module
 from typing import Any, Final
 
 import typer
+from typer.core import TyperCommand
 from typer.models import CommandInfo
 
+from shoalfs.cli.help import Command, Group
 from shoalfs.cli.output import add_json_flag
 
 SECTIONS: Final = {
@@ -100,8 +102,18 @@ class Commands(Mapping[str, Any]):
         return len(self._builders)
 
 
-def all_commands() -> Commands:
-    return Commands({name: partial(_imported, name, *row) for name, row in _ROWS.items()})
+class Sections(Group):
+    """The group of all commands."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        builders = {name: partial(_imported, name, *row) for name, row in _ROWS.items()}
+        self.commands = Commands(builders)  # type: ignore[assignment]
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        for title, rows in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name, summary) for name, (_, summary) in rows.items()])
 
 
 def _imported(name: str, place: str, summary: str) -> Any:
@@ -110,12 +122,20 @@ def _imported(name: str, place: str, summary: str) -> Any:
     defined = getattr(imported, attribute)
     if not isinstance(defined, typer.Typer):
         return _command(CommandInfo(name, cls=getattr(imported, "CommandParser", None), callback=defined))
+    return _group(name, defined, help=summary)
+
+
+def _group(name: str, defined: typer.Typer, **settings: Any) -> Any:
     bare, parent = copy(defined), _new_app()
-    bare.registered_commands = []
-    parent.add_typer(bare, name=name, help=summary)
+    bare.registered_commands, bare.registered_groups = [], []
+    parent.add_typer(bare, name=name, cls=Group, **settings)
     group = _only_command(parent)
     own = {_name_of(one): partial(_command, one) for one in defined.registered_commands}
-    group.commands = Commands(own | {inner: partial(group.commands.get, inner) for inner in group.commands})
+    for inner in defined.registered_groups:
+        assert inner.name is not None
+        assert inner.typer_instance is not None
+        own[inner.name] = partial(_group, inner.name, inner.typer_instance)
+    group.commands = Commands(own)
     return group
 
 
@@ -125,7 +145,9 @@ def _name_of(defined: CommandInfo) -> str:
 
 
 def _command(defined: CommandInfo) -> Any:
-    parent = _new_app()
+    parent, defined = _new_app(), copy(defined)
+    if defined.cls in (None, TyperCommand):
+        defined.cls = Command
     parent.registered_commands.append(defined)
     return _only_command(parent)
 

@@ -46,13 +46,13 @@ from shoalfs.cli.commands import (
 from shoalfs.cli.commands.quotas import du, quota, scratch
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers import tier
-from shoalfs.cli.help import SECTIONS
 from shoalfs.cli.profile import mount as profile
 from shoalfs.cli.readable import duration, size
 from shoalfs.cli.reports import config_check, origins, rates
 from shoalfs.cli.reports.connections import Server
 from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
+from shoalfs.cli.table import SECTIONS
 from shoalfs.client.checkpoints import Published
 from shoalfs.client.datasets.catalog import Listed
 from shoalfs.client.transfer.report import Report

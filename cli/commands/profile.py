@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final
 
 import trio
 import typer
-from typer.core import TyperCommand
 
 from shoalfs.cli.commands.info import locate_path
+from shoalfs.cli.help import Command
 from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.profile import job
@@ -23,7 +23,7 @@ from shoalfs.process.progress import say
 _JOB: Final = "shoal.profile.job"
 
 
-class CommandParser(TyperCommand):
+class CommandParser(Command):
     """Keeps the words after ``--`` apart, which the parser would take for MNT."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

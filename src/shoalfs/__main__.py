@@ -17,8 +17,7 @@ import typer
 
 from shoalfs.base import errors
 from shoalfs.base.printable import printable
-from shoalfs.cli.help import Sections
-from shoalfs.cli.ready_values import pass_ready_values
+from shoalfs.cli.table import Sections
 from shoalfs.process import umask
 from shoalfs.process.daemon import Readiness, set_up_logging
 from shoalfs.process.log_format import FORMAT_ENV, LEVEL_ENV, write_failure
@@ -38,7 +37,6 @@ _NEXT: Final[dict[type[errors.ShoalError], str]] = {
 }
 """Remedies for errors whose message has none."""
 
-pass_ready_values()
 app = typer.Typer(
     name="shoal",
     cls=Sections,
