@@ -89,7 +89,7 @@ class PromptOps:
             return request
         if self._timed is not None:
             self._timed(opcode, perf_counter() - began_s)
-        return self._shim.reply_and_peek(request[1], reply, 0, 0)
+        return self._shim.reply_and_peek(request[1], reply, request[2] if opcode == Opcode.RMDIR else 0, 0)
 
     def _unlinks(self, first: RawRequest, until_s: float) -> RawRequest | None:
         """As :meth:`_one`, with those that follow in the same directory."""

@@ -13,8 +13,9 @@ Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
 """An entry as the kernel receives it: the name, the inode as programs here see it, the cookie, and whether the kernel
 may keep the name and the attributes while leases last."""
 
-OpenedFile: TypeAlias = tuple[int, int, int, int, int]
-"""Of a loaded file: its data version, seconds and nanoseconds of its access time, its extents, and ``in_cache``."""
+OpenedFile: TypeAlias = tuple[int | None, int, int, int, int]
+"""Of a loaded file: its data version if the kernel's pages are current, seconds and nanoseconds of its access time, its
+extents, and ``in_cache``."""
 
 References: TypeAlias = tuple[int, int, int, int, int, int]
 """A file, how often it was named to the kernel, its size, seconds and nanoseconds of its mtime, its data version."""
@@ -152,8 +153,7 @@ class Unloading(Protocol):
         """Unload every file. Returns the inodes whose attributes the kernel may have cached while they were loaded."""
 
     def opened_file(self, node: int, /) -> OpenedFile | None:
-        """The fields of `OpenedFile` in fs/native/interface.py, if the file is loaded and the kernel's pages of it are
-        current."""
+        """None if the file is not loaded."""
 
     def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
         """If the file is loaded."""
@@ -296,7 +296,8 @@ class Shim(Tables, Active, Reads, Protocol):
     def reply_and_peek(self, unique: int, body: bytes, node: int, unlinked_ns: int, /) -> RawRequest | None:
         """Within take(): answer a request. Returns the next one if it comes at once, is for take() too, and cannot
         concern a new file, while leases last. It may be answered in the same way; otherwise it is received as usual.
-        ``unlinked_ns``, unless 0: the attributes of the directory ``node`` have one file less from that time on."""
+        ``node``, unless 0: the request has changed this directory, whose attributes the kernel discards first.
+        ``unlinked_ns``, unless 0: the extension's copy of them has one file less from that time on."""
 
     def take_trace(self, for_s: float, /) -> tuple[bytes, int]:
         """The requests that were answered since the last call, and for how many each stands (core/trace.h). Tracing

@@ -135,7 +135,8 @@ class AccessTimes:
         for ino in map(InodeId, native.just_opened()):
             if (loaded := native.opened_file(ino)) is not None:
                 data_version, atime_s, atime_ns, extents, in_cache = loaded
-                self._pages.valid_at(ino, data_version)
+                if data_version is not None:
+                    self._pages.valid_at(ino, data_version)
                 is_noted = self._read(ino, atime_s * _SECOND_NS + atime_ns, extents, bool(in_cache))
             else:
                 is_noted = (inode := self._cache.inode(ino)) is not None and self.read(inode)

@@ -111,7 +111,7 @@ void loaded_opened(struct loaded *file)
     size_t count = 0;
 
     first_opens += !file->keep;
-    file->keep = true;
+    file->keep |= opens_are_refused();
     directory->streak = before && before->attr.ino == directory->last_opened ? directory->streak + 1 : 0;
     directory->last_opened = file->attr.ino;
     if (directory->streak > AHEAD_FILES_MAX / 2 && directory->streak % (AHEAD_FILES_MAX / 4))
@@ -173,10 +173,10 @@ static PyObject *opened_file(PyObject *Py_UNUSED(self), PyObject *args)
 
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
-    if (!(file = loaded_find(node)) || !file->keep)
+    if (!(file = loaded_find(node)))
         Py_RETURN_NONE;
-    return Py_BuildValue("KLIii", (unsigned long long)file->data_version, (long long)file->attr.atime,
-                         file->attr.atimensec, file->extents_count, file->in_cache);
+    return Py_BuildValue("NLIii", file->keep ? PyLong_FromUnsignedLongLong(file->data_version) : Py_NewRef(Py_None),
+                         (long long)file->attr.atime, file->attr.atimensec, file->extents_count, file->in_cache);
 }
 
 static PyObject *set_loaded_atime(PyObject *Py_UNUSED(self), PyObject *args)

@@ -21,7 +21,7 @@
 struct open_entry {
     uint64_t node; /* 0: free */
     uint32_t opens;
-    bool keep; /* the kernel's cached pages are current; true after the first open here */
+    bool keep; /* the kernel's cached pages are current; see note_use() */
     bool is_transient; /* of a loaded file (loaded.h): it ends with the last RELEASE */
     uint32_t opened_in; /* the round in which it was opened last (just_opened()); 0: never */
     const char *data; /* all bytes of the file; NULL: they are not here */
@@ -76,7 +76,6 @@ static bool open_entry(struct open_entry *entry, const struct fuse_in_header *he
                     sizeof opened)) { /* otherwise the caller no longer waits for the reply */
         entry->opens++;
         opens.held++;
-        entry->keep = true; /* from now on the kernel's pages have only these contents */
         opens.opened++;
         if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round &&
             opens.just_opened_count < JUST_OPENED_MAX) {
@@ -109,6 +108,25 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
     return is_answered;
 }
 
+/* An opener without FOPEN_KEEP_CACHE drops the pages only when it next runs. It has, once a handle is used. */
+static void note_use(struct open_entry *entry)
+{
+    struct loaded *file = loaded_find(entry->node);
+
+    entry->keep = true;
+    if (file)
+        file->keep = true;
+}
+
+bool note_read(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
+{
+    struct open_entry *entry = node_table_find(&table, header->nodeid);
+
+    if (entry && entry->opens)
+        note_use(entry);
+    return false;
+}
+
 /* FLUSH and RELEASE. Nothing was written or locked through a handle of a file that is still offered. */
 bool close_here(const struct fuse_in_header *header, const void *body, size_t size)
 {
@@ -120,6 +138,7 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
     memcpy(&handle, body, sizeof handle); /* the first field of both requests */
     if (!(handle & OPENED_HERE) || !entry->opens)
         return false;
+    note_use(entry);
     if (header->opcode == FUSE_RELEASE) {
         if (opens_are_kept() && !drop_kept_open(handle))
             return false; /* a predecessor has released it, so it is not counted here */

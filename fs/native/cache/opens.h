@@ -18,6 +18,7 @@
 /* Return false if Python has to answer the request. */
 bool open_here(const struct fuse_in_header *header, const void *body, size_t size);
 bool close_here(const struct fuse_in_header *header, const void *body, size_t size); /* FLUSH and RELEASE */
+bool note_read(const struct fuse_in_header *header, const void *body, size_t size); /* never answers */
 bool read_here(const struct fuse_in_header *header, const void *body, size_t size);
 
 /*

@@ -8,14 +8,15 @@
 #include <Python.h>
 
 #include <linux/fuse.h>
+#include <stdbool.h>
 
-#define ASKERS_MAX 4096 /* threads; with one more all are removed, as if none had sent a request */
+#define ASKERS_MAX 16384 /* threads */
 
 /* Call for every synchronous request (requests.h). */
 void asker_heard(const struct fuse_in_header *header);
 
-/* Call before a reply from which the kernel may build this inode. */
-void asker_gets(const struct fuse_in_header *header, uint64_t node);
+/* Call before a reply from which the kernel may build this inode. False: it is not tracked, and must not be cached. */
+bool asker_gets(const struct fuse_in_header *header, uint64_t node);
 
 /* Call when the session ends. */
 void askers_end(void);

@@ -316,6 +316,8 @@ static PyObject *reply_and_peek(PyObject *Py_UNUSED(self), PyObject *args)
     if (unlinked_ns)
         names_count_unlinked(node, unlinked_ns);
     tables_unlock();
+    if (node)
+        notify_attributes(node);
     send_reply(unique, 0, body, (size_t)length);
     next = serve_next(unique, NEXT_REQUEST_S, &size);
     Py_END_ALLOW_THREADS

@@ -35,9 +35,9 @@ void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds)
 
 void set_entry_validity(const struct fuse_in_header *header, struct fuse_entry_out *answer, double left_s)
 {
-    asker_gets(header, answer->nodeid);
     split_seconds(Py_MIN(leases.entry_s, left_s), &answer->entry_valid, &answer->entry_valid_nsec);
-    split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
+    if (!answer->nodeid || asker_gets(header, answer->nodeid))
+        split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
 }
 
 void set_attr_validity(struct fuse_attr_out *answer, double left_s)

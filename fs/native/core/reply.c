@@ -41,6 +41,13 @@ int send_reply(uint64_t unique, int error, const void *body, size_t size)
     return send_all(unique, error, &(struct iovec){(void *)body, size}, size ? 1 : 0);
 }
 
+void notify_attributes(uint64_t node)
+{
+    struct fuse_notify_inval_inode_out body = {.ino = node, .off = -1};
+
+    send_all(0, -FUSE_NOTIFY_INVAL_INODE, &(struct iovec){&body, sizeof body}, 1);
+}
+
 int send_parts(uint64_t unique, const struct iovec *body, size_t count)
 {
     return send_all(unique, 0, body, count);

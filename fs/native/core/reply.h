@@ -13,6 +13,9 @@ void reply_over(int fd);
 /* Reply to a request; each gets one reply. Returns 0 or an errno; ENOENT: the kernel does not wait for it any more. */
 int send_reply(uint64_t unique, int error, const void *body, size_t size);
 
+/* Makes the kernel discard the inode's attributes, also those in replies that it has yet to install. */
+void notify_attributes(uint64_t node);
+
 /* As send_reply() without an error, of a body in at most REPLY_PARTS_MAX parts. */
 int send_parts(uint64_t unique, const struct iovec *body, size_t count);
 

@@ -6,6 +6,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include "core/askers.h"
 #include "core/reply.h"
 
 #define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
@@ -22,7 +23,8 @@ bool describe_made(const struct fuse_in_header *header, const void *Py_UNUSED(bo
 
     if (left_s <= 0)
         return false;
-    if (!file->size) /* otherwise the kernel requests them each time, because the file is being written */
+    /* While the file is being written, the kernel requests them each time. */
+    if ((header->opcode != FUSE_SETATTR || asker_gets(header, file->node)) && !file->size)
         set_attr_validity(&answer, left_s);
     made_file_describe(file, &answer.attr);
     file->reported = true;

@@ -10,6 +10,7 @@
 #include "create/made_handover.h"
 #include "cache/names.h"
 #include "cache/node_attributes.h"
+#include "core/receivers.h"
 #include "core/reply.h"
 #include "core/serve.h"
 
@@ -84,15 +85,16 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     set_entry_validity(header, &answer.entry, left_s);
     answer.open.fh = file->handle;
     answer.open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
-    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* the caller no longer waits for the reply */
-        made_files_remove(&made_files, file);
-        name->file = NULL;
-        granted_forget(grant, name);
-        return true;
-    }
     makes.next++;
     granted_count_made(grant, file->made_ns);
     names_forget(header->nodeid, bytes, length);
+    notify_attributes(header->nodeid);
+    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* the connection has ended */
+        made_files_remove(&made_files, file);
+        name->file = NULL;
+        granted_forget(grant, name);
+        grant->described = false;
+    }
     return true;
 }
 
@@ -164,6 +166,7 @@ static PyObject *make_no_more(PyObject *Py_UNUSED(self), PyObject *args)
     grant = granted_find(node);
     if (grant)
         granted_end(grant);
+    receivers_flush();
     Py_RETURN_NONE;
 }
 
@@ -183,6 +186,8 @@ static PyObject *describe_granted(PyObject *Py_UNUSED(self), PyObject *args)
         grant->described = attributes != NULL;
         if (attributes)
             memcpy(&grant->attr, attributes, sizeof grant->attr);
+        else
+            receivers_flush();
     }
     Py_RETURN_NONE;
 }

@@ -16,6 +16,7 @@ import time
 
 from harness.native.shim_driver_makes import check_makes
 from harness.native.shim_driver_names import (
+    Asker,
     check_bare,
     check_bursts,
     check_names,
@@ -46,6 +47,7 @@ from harness.native.shim_session import (
     UPPER_HALF,
     Buf,
     Session,
+    attributes,
     begun,
     load,
     open_body,
@@ -72,7 +74,7 @@ def check_askers(shim, session: Session) -> None:
     session.ask(GETXATTR, 4000, bytes(8) + b"user.a\0")
     assert shim.has_asked(42, later)
     later = shim.listen_to(42)
-    for thread in range(100, 5000):
+    for thread in range(100, 20_000):
         shim.listen_to(thread)
     session.ask(LOOKUP, 4000, b"name\0")
     assert not shim.has_asked(42, later), "too many: it is forgotten, which is taken for silence"
@@ -80,6 +82,24 @@ def check_askers(shim, session: Session) -> None:
     later = shim.listen_to(42)
     session.ask(LOOKUP, 4000, b"name\0")
     assert shim.has_asked(42, later)
+
+
+def check_replies_in_flight(shim, session: Session) -> None:
+    """None is forgotten, and the kernel must not cache one that is not tracked."""
+    asker = Asker(shim, session)
+    shim.keep_names(0.0, 0.5)
+    shim.offer_name(1, b"nine", attributes(9))
+
+    def cached_s(thread: int) -> float:
+        session.thread = thread
+        return asker.lookup(1, b"nine")[1]
+
+    rivals = range(5, 5 + 9 * 16_384, 16_384)  # they compete for eight records
+    assert [cached_s(thread) for thread in (0, *rivals)] == [0.0, *[0.5] * 8, 0.0]
+    assert sorted(thread for thread, _, _ in struct.iter_unpack("=QdQ", shim.entries_sent(60.0))) == [*rivals[:8]]
+    session.thread = rivals[0]
+    asker.stat(9)
+    assert cached_s(rivals[8]) == 0.5, "a reply was installed, which frees its record"
 
 
 def check_serving(shim, session: Session) -> None:
@@ -326,6 +346,8 @@ def main(path: str) -> None:
     session = begun(shim, library, take)
     check_trace(shim, session)
     check_idling(shim, session)
+    shim.detach()
+    check_replies_in_flight(shim, begun(shim, library, take))
     shim.detach()
     check_bursts(shim, begun(shim, library, take))
     shim.detach()

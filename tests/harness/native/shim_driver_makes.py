@@ -109,6 +109,7 @@ class Maker:
             return None
         error, answer = done
         assert not error
+        assert self.session.invalidated == [DIRECTORY]
         node, generation, *_ = ENTRY.unpack_from(answer)
         told = answer[ENTRY.size :][: ATTR.size]
         handle, flags = struct.unpack_from("=QI", answer, ENTRY.size + ATTR.size)
@@ -288,6 +289,7 @@ def _check_attributes(maker: Maker) -> None:
     fields = told(SETATTR, set_body(mode=0o100600, atime=(5, 6), mtime=(-7, 8), uid=OWNER, gid=100))
     assert (fields[1], fields[3], fields[6], fields[9:13]) == (4, 5, 6, (0o100600, 1, OWNER, 100))
     assert (fields[4], fields[7]) == ((1 << 64) - 7, 8)
+    assert struct.unpack("=QdQ", maker.shim.entries_sent(60.0))[::2] == (1 << 63 | 42, node)
     assert fields[5] > 1_700_000_000
     assert told(GETATTR, bytes(16)) == fields
     assert told(SETATTR, set_body(mode=0o100640))[9] == 0o100640

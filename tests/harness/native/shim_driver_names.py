@@ -297,7 +297,7 @@ def check_bursts(shim, session: Session) -> None:
     session.send(GETATTR, 4, bytes(16))
     session.send(UNLINK, 6, b"b\0")
     assert shim.reply_and_peek(100, b"", 7, 8_000_000_009) == (UNLINK, 6, 7, 1000, 100, 42, b"b\0")
-    assert session.answer() == (100, 0, b"")
+    assert (session.answer(), session.invalidated) == ((100, 0, b""), [7])
     assert ATTR.unpack(session.answer()[2][16:])[:9] == (7, 106, 1, 2, 8, 8, 5, 9, 9), "one file less, and new times"
     assert shim.serve(64) == 1
     assert shim.reply_and_peek(6, b"body", 0, 0) is None

@@ -72,15 +72,18 @@ def check_opens(shim, session: Session) -> None:
         session.ask(opcode, 1000, close_body(second))
         assert passed_on(), "it is Python's now"
     shim.offer(8, False)
-    assert [opened(session, n, 8)[1] for n in (1006, 1008)] == [0, KEEP_CACHE], "the first open drops what was there"
+    assert [opened(session, n, 8)[1] for n in (1006, 1008)] == [0, 0], "the first opener may not have run yet"
+    session.ask(FLUSH, 1004, close_body(second + 1), 8)
+    session.answer()
+    assert opened(session, 1008, 8)[1] == KEEP_CACHE
     assert shim.just_opened() == [8]
     session.ask(OPEN, 1010, open_body(os.O_NOATIME), 8)
     assert session.answer()[:2] == (1010, 0)
     assert shim.just_opened() == [], "it leaves no trace"
-    assert shim.withdraw_all() == [(8, 3)]
+    assert shim.withdraw_all() == [(8, 4)]
     assert shim.withdraw_all() == []
     assert not shim.offer(0, True)
-    assert shim.opened() == 5
+    assert shim.opened() == 6
 
 
 def check_reads(shim, session: Session) -> None:

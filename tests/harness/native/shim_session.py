@@ -18,6 +18,7 @@ KILLPRIV_V2 = 1 << 28
 UPPER_HALF = 1 << 30
 ALLOW_MMAP = 1 << 36
 KEEP_CACHE = 2
+NOTIFY_INVAL_INODE = 2
 NATIVE = 1 << 63
 FOREVER_S = 1e12
 NAMES_MAX = 1 << 18
@@ -49,8 +50,8 @@ def load(path: str):
     return module, ctypes.CDLL(path, mode=os.RTLD_NOLOAD | os.RTLD_GLOBAL)
 
 
-def request(opcode: int, unique: int, body: bytes, node: int) -> bytes:
-    return HEADER.pack(HEADER.size + len(body), opcode, unique, node, 1000, 100, 42, 0, 0) + body
+def request(opcode: int, unique: int, body: bytes, node: int, thread: int = 42) -> bytes:
+    return HEADER.pack(HEADER.size + len(body), opcode, unique, node, 1000, 100, thread, 0, 0) + body
 
 
 def open_body(flags: int = os.O_RDONLY) -> bytes:
@@ -67,6 +68,8 @@ class Session:
     def __init__(self, library: ctypes.CDLL) -> None:
         self.kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.kernel.settimeout(5)
+        self.thread = 42
+        self.invalidated: list[int] = []  # the attributes of these inodes, before the last answer
         self._library = library
         # The libfuse that it is linked with: looked for from there, every library that it needs is.
         library.fuse_session_new.restype = ctypes.c_void_p
@@ -85,7 +88,7 @@ class Session:
         self._library.fuse_session_process_buf(self._session, ctypes.byref(buf))
 
     def ask(self, opcode: int, unique: int, body: bytes = b"", node: int = 7) -> None:
-        self.process(request(opcode, unique, body, node))
+        self.process(request(opcode, unique, body, node, self.thread))
 
     def send(self, opcode: int, unique: int, body: bytes = b"", node: int = 7) -> None:
         """To be received."""
@@ -98,7 +101,11 @@ class Session:
         self._library.fuse_session_process_buf(self._session, ctypes.byref(buf))
 
     def answer(self) -> tuple[int, int, bytes]:
-        raw = self.kernel.recv(1 << 18)
+        self.invalidated = []
+        while REPLY.unpack_from(raw := self.kernel.recv(1 << 18))[1:] == (NOTIFY_INVAL_INODE, 0):
+            node, offset, _ = struct.unpack_from("=Qqq", raw, REPLY.size)
+            assert offset == -1
+            self.invalidated.append(node)
         length, error, unique = REPLY.unpack_from(raw)
         assert length == len(raw), (length, len(raw))
         return unique, -error, raw[REPLY.size :]
