@@ -135,16 +135,11 @@ class _Run:
                     self._patterns.see_source(entry)
                     if entry.is_temporary or selection.excludes(entry):
                         continue
-                    if not entry.problem and selection.takes(entry):
-                        self._selected += 1
-                        try:
-                            await self._plan(entry)
-                        except OSError as error:
-                            entry.fail(error)
-                    elif entry.is_dir and not entry.problem:
-                        self._ledger.postpone("skipped directory", entry)
-                    elif entry.is_symlink and not entry.problem:
-                        self._ledger.postpone("symlink", entry)
+                    try:
+                        if not entry.problem:
+                            await (self._plan if selection.takes(entry) else self._skip)(entry)
+                    except OSError as error:
+                        entry.fail(error)
                     if entry.problem:
                         self._note("copied", [entry])
                 if self._source.is_stream or len(self._files) + len(self._directories) >= PAGE_ENTRIES:
@@ -153,7 +148,17 @@ class _Run:
         if not self._listed and (self._options.deletes or not isinstance(self._source, Filesystem)):
             raise OSError(errno.ENOENT, "the source is empty, so nothing was changed: check its path")
 
+    async def _skip(self, entry: Entry) -> None:
+        """No --include matches it. A directory still gets its attributes if something in it is copied."""
+        if entry.is_symlink:
+            self._ledger.postpone("symlink", entry)
+        elif entry.is_dir and self._ledger.find(entry.path)[1]:
+            await self._plan_directory(entry.path, entry)
+        elif entry.is_dir and entry.is_described:
+            self._ledger.postpone("skipped directory", entry)
+
     async def _plan(self, entry: Entry) -> None:
+        self._selected += 1
         if not (entry.is_file or entry.is_dir or entry.is_symlink):
             raise OSError(errno.EOPNOTSUPP, "devices, fifos and sockets are not copied: exclude it")
         if self._filesystem is None and entry.is_hardlink:

@@ -81,6 +81,8 @@ def test_objects_of_other_programs_are_copied_once_and_keys_that_lead_outside_ar
 
 def test_data_set_from_a_bucket_follows_its_objects(store, cluster, there):
     client, options = store
+    for key, metadata in {"a": {"hdi_isfolder": "true"}, "a/.shoal-directory": {"mode": "40755"}}.items():
+        client.put_object(Bucket=BUCKET, Key=f"frozen/{key}", Metadata=metadata)
     for tag, label in (("v1", b"cat"), ("v2", b"dog")):
         client.put_object(Bucket=BUCKET, Key="frozen/a/label", Body=label)
         if tag == "v1":

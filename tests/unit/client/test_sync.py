@@ -191,3 +191,10 @@ async def test_symlinks_to_other_data_are_reported_or_followed(tmp_path):
     assert (sorted(dict(report.failures)), report.warnings) == (["copy", "dangling", "loop"], [])
     assert files(target) == {"model", "train/a.jpg", "d/own", "d/in", "e/own", "e/in"}
     assert ((target / "model").read_text(), (target / "model").is_symlink()) == ("blobs/a.jpg", False)
+
+
+def test_include_keeps_mode_of_directory_that_is_listed_last(tmp_path):
+    (fill(tmp_path, "home/a.jpg") / "home").chmod(0o700)
+    subprocess.run(["tar", "-cf", "tar", "--no-recursion", "home/a.jpg", "home"], cwd=tmp_path, check=True)
+    trio.run(lambda: run(tmp_path / "tar", tmp_path / "target", selection=Selection(["*.jpg"])))
+    assert (tmp_path / "target/home").stat().st_mode == 0o40700

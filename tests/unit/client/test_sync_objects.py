@@ -129,3 +129,10 @@ async def test_object_that_obstore_refuses_names_the_cause(server, sync, tmp_pat
     server.objects, server.headers = {"p/a": b"a", "p/b": b"b"}, {"p/a": headers}
     assert cause in dict((await sync(URL, tmp_path / "target")).failures)["a"]
     assert files(tmp_path / "target") == {"b"}
+
+
+async def test_include_prefers_the_record_to_a_foreign_marker(server, sync, tmp_path):
+    server.objects = {"p/home/": b"", "p/home/.shoal-directory": b"", "p/home/a.jpg": b"a"}
+    server.headers["p/home/.shoal-directory"] = {"x-amz-meta-mode": "40700"}
+    await sync(URL, tmp_path, selection=Selection(["*.jpg"]))
+    assert (tmp_path / "home").stat().st_mode == 0o40700
