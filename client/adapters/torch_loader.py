@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from shoalfs.base.private_names import require
 from shoalfs.client.adapters.clients import missing
 from shoalfs.client.adapters.epoch import Batch, Position, Share, announced
 from shoalfs.client.adapters.frozen_batches import groups_for
@@ -219,8 +220,12 @@ class EpochLoader(DataLoader):
         return self._order
 
     def __iter__(self) -> Iterator[Any]:
+        require(f"torch {torch.__version__}", DataLoader, "_index_sampler")
         self._order.start()
-        return _Batches(self._order, super().__iter__())
+        batches = super().__iter__()
+        if self.num_workers:
+            require(f"torch {torch.__version__}", batches, "_rcvd_idx")
+        return _Batches(self._order, batches)
 
     def set_epoch(self, epoch: int) -> None:
         """The next iteration is this epoch. If a state was loaded that is in this epoch, it continues from there."""

@@ -34,6 +34,7 @@ from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
+from shoalfs.fs.fuse.libraries import check_libraries
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
@@ -168,6 +169,7 @@ async def run(
 
     Cancelled: dirty bytes are committed first, for at most a minute.
     """
+    check_libraries()
     name = f"{socket.gethostname()}:{os.getpid()}"
     held = None if inheritance is None else takeover.succeed(inheritance)
     shim = loader.shim

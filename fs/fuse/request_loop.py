@@ -13,7 +13,7 @@ never get here. While trio is idle, the extension waits for the kernel and for t
 an answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then
 the reader waits in the same way, without returning to the event loop.
 
-:func:`install` uses private names of pyfuse3, and checks that they exist; therefore pyproject.toml pins the exact
+:func:`install` uses private names of pyfuse3, which libraries.py checks; therefore pyproject.toml pins the exact
 version. One rule: a worker for which ``wait`` returns True must receive exactly one request next.
 """
 
@@ -276,7 +276,6 @@ class RequestWaiter:
 def install(fd: int, shim: Shim | None) -> RequestWaiter:
     """Replace the function with which pyfuse3 waits. Call this inside trio, after ``pyfuse3.init``, with the session's
     descriptor; then ``pyfuse3.main(max_tasks=1)``, because further workers are started here."""
-    assert hasattr(pyfuse3, "_wait_fuse_readable"), "this pyfuse3 is not the pinned release"
     work = vars(pyfuse3)["_session_loop"]
     source: Source = Descriptor(fd)
     if shim is not None:
@@ -284,5 +283,5 @@ def install(fd: int, shim: Shim | None) -> RequestWaiter:
         trio.lowlevel.add_instrument(compiled)
     waiter = RequestWaiter(source, lambda nursery: nursery.start_soon(work, nursery, 1, 0))
     trio.lowlevel.add_instrument(_HandOver(waiter))
-    pyfuse3._wait_fuse_readable = waiter.wait
+    vars(pyfuse3)["_wait_fuse_readable"] = waiter.wait
     return waiter

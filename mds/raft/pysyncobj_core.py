@@ -19,8 +19,10 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
+from shoalfs.base.errors import UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import APPEND_BYTES_MAX
+from shoalfs.base.private_names import require
 from shoalfs.mds.raft.journal import Journal
 
 _KNOWN_VERSION: Final = "0.3.17"
@@ -147,7 +149,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
     """pysyncobj, confined to the consensus algorithm. Methods named _SyncObj__x replace its private ones."""
 
     def __init__(self, guard: Guard, times: RaftTimes, journal: Journal, applied_index: int) -> None:
-        _assert_known(library.SyncObj)
+        _check_library()
         self._guard = guard
         self._outlet = _Outlet(guard)
         self._nodes: dict[NodeId, Any] = {}
@@ -167,7 +169,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
             fullDumpFile=None,
         )
         super().__init__(Node(guard.node), [], conf, transport=self._outlet)
-        _assert_fields(self)
+        require("pysyncobj", self, *(f"_SyncObj__{name}" for name in _PRIVATE_FIELDS))
         self._SyncObj__raftLastApplied = applied_index
         self._SyncObj__serializer = None  # dumps are never made; an attempt to make one fails
 
@@ -280,14 +282,11 @@ class Core(library.SyncObj):  # type: ignore[misc]
         raise AssertionError("unreachable: unpickles")
 
 
-def _assert_known(cls: Any) -> None:
-    assert VERSION == _KNOWN_VERSION, f"pysyncobj {VERSION} is not {_KNOWN_VERSION}"
-    missing = [name for name in _PRIVATE_METHODS if not hasattr(cls, f"_SyncObj__{name}")]
-    assert not missing, f"pysyncobj lacks {missing}"
-    for name in ("monotonicTime", "createJournal", "createPoller", "_RAFT_STATE"):
-        assert hasattr(library, name), name
-
-
-def _assert_fields(core: Any) -> None:
-    missing = [name for name in _PRIVATE_FIELDS if f"_SyncObj__{name}" not in vars(core)]
-    assert not missing, f"pysyncobj lacks {missing}"
+def _check_library() -> None:
+    """Raises UserError."""
+    if VERSION != _KNOWN_VERSION:
+        raise UserError(f"pysyncobj {VERSION} is not supported: pip install pysyncobj=={_KNOWN_VERSION}")
+    require("pysyncobj", library, "monotonicTime", "createJournal", "createPoller", "_RAFT_STATE")
+    require("pysyncobj", library.SyncObj, *(f"_SyncObj__{name}" for name in _PRIVATE_METHODS))
+    require("pysyncobj", library.SyncObj, "_isLeader", "_checkCommandsToApply")
+    require("pysyncobj", Transport, "_onMessageReceived", "_onNodeConnected")

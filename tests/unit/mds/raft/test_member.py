@@ -7,7 +7,7 @@ import msgspec
 import pysyncobj.pickle
 import pytest
 
-from shoalfs.base.errors import BadMessage, Overloaded
+from shoalfs.base.errors import BadMessage, Overloaded, UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.raft import member as guard_module
@@ -539,12 +539,12 @@ def test_pysyncobj_never_pickles(group, monkeypatch):
 
 def test_another_pysyncobj_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(raft_module, "VERSION", "0.3.18")
-    with pytest.raises(AssertionError, match=r"pysyncobj 0\.3\.18"):
+    with pytest.raises(UserError, match=r"pysyncobj 0\.3\.18"):
         Group(tmp_path, 1)
 
 
 def test_a_missing_private_name_is_noticed(tmp_path, monkeypatch):
     monkeypatch.delattr(raft_module.library.SyncObj, "_SyncObj__applyLogEntries")
     monkeypatch.setattr(raft_module, "_PRIVATE_METHODS", (*raft_module._PRIVATE_METHODS, "notThere"))
-    with pytest.raises(AssertionError, match="notThere"):
+    with pytest.raises(UserError, match="notThere"):
         Group(tmp_path, 1)
