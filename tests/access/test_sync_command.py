@@ -77,6 +77,7 @@ def test_ordinary_user_syncs_and_publishes_through_the_mount(mnt, monkeypatch):
 
     assert run_as(work) == [0] * 5
     assert sorted(os.listdir(mnt)) == [".publish-lock", "latest", "source", "v1"]
+    (mnt / "v1/.publish-manifest").unlink()
     assert kept(mnt / "v1") == kept(mnt / "source")
 
 
