@@ -19,7 +19,7 @@ import trio
 import typer
 
 from shoalfs.base.errors import PosixError, ShoalError, UserError
-from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.ids import ChunkId, InodeId, TargetId, chunk_pg
 from shoalfs.base.limits import (
     CHUNK_LIST_MAX,
     FILE_SIZE_BYTES_MAX,
@@ -198,23 +198,35 @@ class _Targets:
     """The chunkservers' targets. One that does not respond is reported once and not asked again."""
 
     def __init__(self, operator: Operator, map_: ClusterMap, report: Report) -> None:
+        self._operator = operator
+        self._lost: set[TargetId] = set()
+        self._report = report
+        self._use(map_)
+
+    def _use(self, map_: ClusterMap) -> None:
         self.groups = holders(map_)
         self.leaving = leaving(map_)
         self.fragmented = fragmented(map_)
-        self._network = operator.network
-        self._by_id = {target.id: target for target in map_.targets}
-        self._lost: set[TargetId] = set()
-        self._report = report
+        self._by_id = {target.id: target for target in map_.targets if target.state is not TargetState.OUT}
+        self._epoch = map_.epoch
+
+    async def refresh(self) -> None:
+        """Fetch the map again if it has changed. Groups move while a check runs."""
+        leader = self._operator.leader
+        if (await leader.call(GET_MAP, GetMap(wants_groups=False))).body.epoch != self._epoch:
+            self._use((await leader.call(GET_MAP, GetMap())).body)
 
     async def ask(self, target: TargetId, method: Method[Q, A], request: Q) -> A | None:
-        """The reply, or None if the target does not respond."""
-        if target in self._lost:
+        """The reply, or None if the target does not respond or has left the cluster."""
+        if target in self._lost or target not in self._by_id:
             return None
-        address = self._by_id[target].address
+        network, address = self._operator.network, self._by_id[target].address
         try:
-            return (await self._network.call(address, method, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)).body
+            return (await network.call(address, method, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)).body
         except ShoalError as error:
-            if target not in self._lost:
+            with suppress(ShoalError):  # the target is reported then
+                await self.refresh()
+            if target not in self._lost and target in self._by_id:
                 self._lost.add(target)
                 self._report.add([unreachable(self._by_id[target], str(error))])
             return None
@@ -276,20 +288,40 @@ async def _check_page(
 ) -> None:
     """Check one page of inodes: the findings of the namespace, and every replica of its chunks."""
     expected, conflicts = judging.expected_chunks(page.extents)
-    by_target, homeless = judging.replicas(expected, targets.groups)
     report.add([*judging.of_namespace(page.findings), *conflicts])
+    for tries_left in reversed(range(_TIMES_MAX)):
+        groups = targets.groups
+        findings, asked = await _check_chunks(operator, targets, expected, deep=deep)
+        if findings:
+            await targets.refresh()
+        # The chunks of a group that has moved meanwhile were looked for in the wrong place.
+        expected = {
+            chunk: wanted
+            for chunk, wanted in expected.items()
+            if tries_left and groups.get(chunk_pg(chunk)) != targets.groups.get(chunk_pg(chunk))
+        }
+        report.add(judging.for_each_file([found for found in findings if found.chunk not in expected], page.extents))
+        report.replicas += sum(replica.chunk not in expected for replica in asked)
+        if not expected:
+            break
+    report.inodes += page.inodes
+    report.extents += len(page.extents)
+
+
+async def _check_chunks(
+    operator: Operator, targets: _Targets, expected: dict[ChunkId, judging.ExpectedChunk], *, deep: bool
+) -> tuple[list[Finding], list[Replica]]:
+    """The findings by one version of the map, and the replicas whose targets replied."""
+    groups, outgoing, fragments = targets.groups, targets.leaving, targets.fragmented
+    by_target, homeless = judging.replicas(expected, groups)
     answers: dict[Replica, VerifiedChunk] = {}
     async with trio.open_nursery() as nursery:
         for target, chunks in by_target.items():
             nursery.start_soon(partial(_verify, targets, target, chunks, answers, deep=deep))
-    suspects = judging.suspects(expected, answers, targets.fragmented)
+    suspects = judging.suspects(expected, answers, fragments)
     classes = await _classify(operator, suspects)
     linked = [chunk for chunk, known in zip(suspects, classes, strict=True) if known == ChunkClass.LINKED]
-    judged = judging.judge(expected, targets.groups, answers, linked, targets.leaving, targets.fragmented)
-    report.add(judging.for_each_file([*homeless, *judged], page.extents))
-    report.inodes += page.inodes
-    report.extents += len(page.extents)
-    report.replicas += len(answers)
+    return [*homeless, *judging.judge(expected, groups, answers, linked, outgoing, fragments)], [*answers]
 
 
 async def _verify(

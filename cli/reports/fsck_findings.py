@@ -215,7 +215,7 @@ def judge(
 
     A replica without a reply is on a target that could not be asked: it is neither good nor bad. A chunk is lost only
     if every replica was asked and none is good, or, with fragments, if too few are good or were not asked. A missing or
-    bad replica on a target in ``leaving`` is no finding of its own.
+    bad replica on a target in ``leaving`` is no finding of its own, nor is one that has yet to move from there.
     """
     findings = []
     for chunk in linked:
@@ -231,12 +231,24 @@ def judge(
             )
             findings.append(Finding(Kind.LOST_CHUNK, text, wanted.ino, chunk))
             continue
+        outgoing = (leaving or {}).get(chunk_pg(chunk), ())
+        missing = [t for t, found in faults.items() if found is Kind.MISSING_REPLICA and t not in outgoing]
+        sources = [r.target for r in asked if r.target in outgoing and r.target not in faults]
+        awaited = _awaited(missing, sources, group)
         for target, found in faults.items():
-            if leaving and target in leaving.get(chunk_pg(chunk), ()):
+            if target in outgoing or target in awaited:
                 continue
             text = f"chunk {chunk:016x} is {_short(found)} on target {target}"
             findings.append(Finding(found, text, wanted.ino, chunk, target))
     return findings
+
+
+def _awaited(missing: list[TargetId], sources: list[TargetId], group: Fragments | None) -> list[TargetId]:
+    """Those members without a chunk for which an outgoing member among ``sources`` still has it. The map does not say
+    which members are new, so if more copies are missing than are moving, none counts as moving."""
+    if group is None:
+        return missing if len(missing) <= len(sources) else []
+    return [target for target in missing if group.places[target] in map(group.places.get, sources)]
 
 
 def for_each_file(findings: Sequence[Finding], extents: Iterable[tuple[InodeId, mds.Extent]]) -> list[Finding]:

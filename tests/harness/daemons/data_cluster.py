@@ -157,8 +157,8 @@ class DataCluster:
         return time.monotonic() - began
 
     def wait_fsck_clean(self) -> None:
-        """Missing copies are being made again, and a new leader learns of them page by page. Text and exit code are
-        of one run: rebalancing may begin before the next, which finds copies missing on the new member."""
+        """Missing copies are being made again, and a new leader learns of them page by page. Once it is clean it
+        stays so, also if rebalancing begins."""
 
         def is_clean() -> bool:
             done = shoal("fsck", "--deep", "--config", self.config("mount"), netns=self.hosts.client.netns)
@@ -166,6 +166,7 @@ class DataCluster:
             return done.returncode == 0
 
         wait_until(is_clean, "fsck is clean", 60.0)
+        self.command("fsck", "--deep")
 
     def used_bytes(self) -> int:
         """Of all targets together."""

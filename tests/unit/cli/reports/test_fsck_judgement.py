@@ -103,7 +103,8 @@ def test_leaving_target_may_lack_a_chunk_or_have_the_only_copy():
         return kinds(fsck_findings.judge(SAID, groups, answers, [A], leaving))
 
     assert found(GOOD, MISSING) == []
-    assert found(MISSING, GOOD) == [Kind.MISSING_REPLICA]
+    assert found(MISSING, GOOD) == []
+    assert found(CORRUPT, GOOD) == [Kind.DAMAGED_REPLICA]
     assert found(MISSING, MISSING) == [Kind.LOST_CHUNK]
 
 
@@ -219,3 +220,13 @@ def test_lost_chunk_names_each_file_that_shares_it_once():
     extents = [(5, extent(A)), (6, extent(B)), (7, extent(A)), (7, extent(A))]
     assert [found.ino for found in fsck_findings.for_each_file(judged(MISSING, CORRUPT), extents)] == [5, 7]
     assert kinds(fsck_findings.for_each_file(judged(MISSING, GOOD), extents)) == [Kind.MISSING_REPLICA]
+
+
+def test_move_excuses_only_what_the_leaving_target_has():
+    def reported(expected, answers, grouped=None):
+        return [found.target for found in fsck_findings.judge(expected, FOUR, answers, [A], {1: {5}}, grouped)]
+
+    assert reported(TWO_OF_FOUR, fragments(t2=MISSING, t3=MISSING), GROUPED) == [3]
+    for source in (None, CORRUPT):
+        assert reported(TWO_OF_FOUR, fragments(t2=MISSING, t5=source), GROUPED) == [2]
+    assert reported(SAID, {Replica(target, A): MISSING if target < 3 else GOOD for target in FOUR[1]}) == [1, 2]
