@@ -71,7 +71,7 @@ def test_reader_never_loads_half_a_checkpoint(machines, tmp_path):
             print(what, file=job.stdin, flush=True)
             return Progress(*map(int, job.stdout.readline().split()))
 
-        for fault in ("kill", "power", "quota", "kill"):
+        for fault in ("kill", "power", "kill", "quota", "kill", "kill"):
             cluster.command("quota", "set", "/run", "--size", CHECKPOINT_BYTES * 7 // 2)
             goal = ask("start").saved + 2
             wait_until(lambda goal=goal: ask().saved >= goal, f"the job resumes before the {fault}", WAIT_S)

@@ -11,8 +11,9 @@ from harness.posix import exerciser
 from harness.posix.exerciser import SIZE_BYTES_MAX, Exerciser
 
 
-def test_one_file_is_what_a_buffer_would_be(mnt: Path):
-    Exerciser(str(mnt / "file"), 1).run(700)
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_one_file_is_what_a_buffer_would_be(mnt: Path, seed: int):
+    Exerciser(str(mnt / "file"), seed).run(700)
 
 
 @pytest.mark.parametrize(("size_bytes", "operations"), [(SIZE_BYTES_MAX, 300), (60_000, 300)])
@@ -22,7 +23,7 @@ def test_one_file_on_two_mounts_is_what_a_buffer_would_be(mnt: Path, there: Path
 
 def test_files_of_several_processes_are_not_mixed_up(mnt: Path):
     children = [
-        subprocess.Popen([sys.executable, exerciser.__file__, str(mnt / f"file{seed}"), "120", str(seed)])
+        subprocess.Popen([sys.executable, exerciser.__file__, str(mnt / f"file{seed}"), "400", str(seed)])
         for seed in range(10, 14)
     ]
     assert [child.wait() for child in children] == [0] * len(children)

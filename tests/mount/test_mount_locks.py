@@ -319,7 +319,7 @@ def test_a_counter_under_a_lock_loses_nothing(mnt: Path, there: Path, size: int)
     (mnt / "count").write_bytes(b"0".zfill(8) + bytes(size - 8))
     script = """
 import fcntl, sys
-for _ in range(15):
+for _ in range(60):
     with open(sys.argv[1], "r+b", buffering=0) as file:
         for _ in range(2):
             fcntl.lockf(file, fcntl.LOCK_EX)
@@ -334,7 +334,7 @@ for _ in range(15):
         for directory in (mnt, there, mnt, there)
     ]
     assert [process.wait() for process in processes] == [0] * 4
-    assert int((there / "count").read_bytes()[:8]) == 4 * 30
+    assert int((there / "count").read_bytes()[:8]) == 4 * 120
 
 
 @pytest.mark.parametrize("journal", ["delete", "persist"])
@@ -347,7 +347,7 @@ def test_sqlite_from_two_mounts_at_once(mnt: Path, there: Path, journal: str):
 import sqlite3, sys
 db = sqlite3.connect(sys.argv[1], timeout=60)
 db.execute(f"pragma journal_mode = {sys.argv[3]}")
-for n in range(12):
+for n in range(40):
     with db:
         db.execute("insert into t select ?, count(*) from t", (sys.argv[2],))
 db.close()
@@ -360,7 +360,7 @@ db.close()
     for directory in (mnt, there):
         db = sqlite3.connect(directory / "db")
         assert db.execute("pragma integrity_check").fetchone() == ("ok",)
-        assert sorted(row[0] for row in db.execute("select n from t")) == list(range(36))
+        assert sorted(row[0] for row in db.execute("select n from t")) == list(range(120))
         db.close()
 
 

@@ -316,7 +316,7 @@ def test_many_programs_make_many_files(mnt: Path, there: Path):
     program = """
 import os, sys
 me = sys.argv[1]
-for n in range(60):
+for n in range(150):
     with open(f'{me}-{n}', 'wb') as file: file.write(me.encode() * n)
     if n % 10 == 0: os.rename(f'{me}-{n}', f'{me}-renamed-{n}')
     if n % 10 == 1: os.unlink(f'{me}-{n}')
@@ -336,19 +336,19 @@ for n in range(60):
     assert looked
     assert [process.wait(60) for process in running] == [0] * 4
     for base in (directory, there / "d"):
-        assert sum(name.startswith("p") for name in os.listdir(base)) == 4 * 54
+        assert sum(name.startswith("p") for name in os.listdir(base)) == 4 * 135
         for number in range(4):
-            assert (base / f"p{number}-59").read_bytes() == b"p%d" % number * 59
-            assert (base / f"p{number}-renamed-50").read_bytes() == b"p%d" % number * 50
+            assert (base / f"p{number}-149").read_bytes() == b"p%d" % number * 149
+            assert (base / f"p{number}-renamed-140").read_bytes() == b"p%d" % number * 140
 
 
 def test_tar_rsync_and_cp_make_what_they_copy(mnt: Path, tmp_path: Path):
     """With owners, modes and times, of files and of what was there before."""
     source = tmp_path / "source"
     source.mkdir()
-    for number in range(50):
+    for number in range(150):
         path = source / f"f{number:03}"
-        path.write_bytes(os.urandom(number * 293))
+        path.write_bytes(os.urandom(number * 97))
         path.chmod(0o600 + number % 64)
         os.chown(path, number % 3, number % 5)
         os.utime(path, ns=(10**18 + number, 10**18 - number * 10**9 + 7))
@@ -362,7 +362,7 @@ def test_tar_rsync_and_cp_make_what_they_copy(mnt: Path, tmp_path: Path):
         subprocess.run(["cp", "-aT", source, mnt / "cp"], check=True, timeout=60)
         for name in ("tar", "rsync", "cp"):
             assert_same(mnt / name, source, times=False)
-            for number in range(50):
+            for number in range(150):
                 copied, given = (mnt / name / f"f{number:03}").stat(), (source / f"f{number:03}").stat()
                 exact = name != "tar"  # it keeps seconds
                 assert copied.st_mtime_ns // (1 if exact else 10**9) == given.st_mtime_ns // (1 if exact else 10**9)

@@ -96,7 +96,7 @@ def test_rsync_copies_and_finds_nothing_left_to_do(mnt: Path, tree: Path):
 def test_git(mnt: Path):
     repository = mnt / "repository"
     run("git", "init", "-q", "-b", "main", repository, cwd=mnt, env=GIT)
-    for number in range(40):
+    for number in range(120):
         path = repository / f"d{number % 7}" / f"file{number}.txt"
         path.parent.mkdir(exist_ok=True)
         path.write_text(f"line {number}\n" * (number + 1))
@@ -170,7 +170,7 @@ INSERTER = """
 import sqlite3, sys
 path, who = sys.argv[1], int(sys.argv[2])
 connection = sqlite3.connect(path, timeout=60)
-for number in range(12):
+for number in range(40):
     with connection:
         connection.execute("insert into entries values (?, ?, ?)", (who, number, "x" * 500))
 connection.close()
@@ -186,7 +186,7 @@ def test_sqlite_with_several_processes(mnt: Path, journal: str):
     database.commit()
     writers = [subprocess.Popen([sys.executable, "-c", INSERTER, path, str(who)]) for who in range(3)]
     assert [writer.wait() for writer in writers] == [0] * 3
-    assert database.execute("select count(*), count(distinct who) from entries").fetchone() == (36, 3)
+    assert database.execute("select count(*), count(distinct who) from entries").fetchone() == (120, 3)
     assert database.execute("pragma integrity_check").fetchone() == ("ok",)
     database.execute("delete from entries where number % 2")
     database.commit()

@@ -202,7 +202,7 @@ while number < rounds or not won:
 def test_two_mounts_hammer_one_directory_without_standing_still(mnt: Path, there: Path):
     """Both change and look up the same names at once: the push of one meets the locks that the other's kernel holds."""
     started = [
-        subprocess.Popen([sys.executable, "-c", HAMMER, root, str(who), "25"])
+        subprocess.Popen([sys.executable, "-c", HAMMER, root, str(who), "60"])
         for who, root in enumerate((mnt, there, mnt, there))
     ]
     assert [process.wait() for process in started] == [0] * 4

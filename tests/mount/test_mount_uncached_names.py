@@ -77,13 +77,13 @@ def test_repeated_lookups_are_native(cluster: Cluster, mnt: Path):
     assert looked_up_natively(cluster, "uncached1") >= 50 * 21 * 3  # the directory of the test, "d", and the name
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(4))
 def test_no_mount_sees_an_old_state(two: list[Path], seed: int):
     """Both change the same names in turn. After each change both have to see it, whatever they were told before."""
     chance = Random(seed)
     (two[0] / "sub").mkdir()
     names = ["a", "b", "c", "sub/a", "sub/b"]
-    for step in range(150):
+    for step in range(250):
         here = chance.choice(two)
         path, other = here / chance.choice(names), here / chance.choice(names)
         what = chance.choice(("write", "replace", "append", "rename", "chmod", "link", "remove", "remove"))
@@ -134,7 +134,7 @@ def test_replaced_name_never_goes_back(two: list[Path]):
     """Whoever has heard that a change is done sees it, or a later one."""
     here, there = two
     (here / "current").touch()
-    rounds, looks = 120, 0
+    rounds, looks = 400, 0
     with subprocess.Popen(
         [sys.executable, "-c", REPLACER, here, str(rounds)], stdout=subprocess.PIPE, text=True
     ) as one:
@@ -152,7 +152,7 @@ def test_replaced_name_never_goes_back(two: list[Path]):
 
 def test_every_file_of_a_tree_is_found_as_soon_as_it_is_made(two: list[Path]):
     """The lease of each directory comes in the middle of its first create."""
-    paths = [two[0] / f"d{number // 3}" / f"f{number}" for number in range(90)]
+    paths = [two[0] / f"d{number // 3}" / f"f{number}" for number in range(240)]
     for path in paths:
         path.parent.mkdir(exist_ok=True)
         path.write_text(path.name)

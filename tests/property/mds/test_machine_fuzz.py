@@ -84,8 +84,8 @@ def test_no_request_ends_the_node_or_breaks_the_namespace(commands):
         raw = msgspec.Raw(msgspec.msgpack.encode(body))
         md.entry([(session if within else 0, m.Command(3, seq, int(op), raw))])
     # No bounded command can check an operator's claim that a whole tree is marked; fsck does.
-    claims_marked = any(op is Op.MARK_REALM and body[2] for op, body, _ in commands)
-    assert [one for one in md.findings() if not (claims_marked and one.kind == "wrong-realm")] == []
+    claimed = tuple(f"its directory in {body[0]}" for op, body, _ in commands if op is Op.MARK_REALM and body[2])
+    assert [one for one in md.findings() if not (one.kind == "wrong-realm" and one.text.endswith(claimed))] == []
 
 
 _READS = [
