@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import trio
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.thread_state import ENDED, ThreadState
 
 
 class NoKernel:
@@ -16,20 +17,26 @@ class NoKernel:
     def forget_attributes(self, ino: InodeId) -> bool:
         return True
 
-    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
-        pass
-
     def forget_pages(self, ino: InodeId) -> None:
         pass
 
-    async def forgotten_pages(self, ino: InodeId) -> None:
+    async def wait_for_pages(self, ino: InodeId) -> None:
         await trio.lowlevel.checkpoint()
 
     def is_forgetting(self, ino: InodeId) -> bool:
         return False
 
-    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
+    async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
         await trio.lowlevel.checkpoint()
+
+    async def extend(self, ino: InodeId, size_bytes: int) -> None:
+        pass
+
+    def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
+        pass
+
+    def thread_state(self, thread: int) -> ThreadState:
+        return ENDED
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         pass

@@ -240,6 +240,7 @@ spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 2592000  # 30 days
+      hostPID: true  # lookups are cached only for threads that the mount can see
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       nodeSelector: {kubernetes.io/os: linux}

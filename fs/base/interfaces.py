@@ -17,6 +17,7 @@ from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
+from shoalfs.fs.base.thread_state import ThreadState
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Target
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
@@ -165,21 +166,26 @@ class Kernel(Protocol):
     def forget_attributes(self, ino: InodeId) -> bool:
         """Make the kernel request the attributes again, the size included. False: it does not have the inode."""
 
-    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
-        """The kernel did not have these inodes. Invalidate those that it builds from replies that it has already."""
-
     def forget_pages(self, ino: InodeId) -> None:
         """Invalidate pages and attributes soon."""
 
-    async def forgotten_pages(self, ino: InodeId) -> None:
-        """Invalidate pages and attributes, and wait for it. Not in a request that holds pages."""
+    async def wait_for_pages(self, ino: InodeId) -> None:
+        """Wait until the invalidations that were requested so far are done. Not in a request that holds pages."""
 
     def is_forgetting(self, ino: InodeId) -> bool:
         """Whether an invalidation of pages is still in progress."""
 
-    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
-        """Invalidate pages and attributes. Returns when that is done, or after a moment if a page is locked: then the
-        kernel requests the attributes before the next read, and drops old pages."""
+    async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
+        """As :meth:`wait_for_pages`, but returns after a second if a page stays locked."""
+
+    async def extend(self, ino: InodeId, size_bytes: int) -> None:
+        """Raise the kernel's size of the file to this, if it is smaller."""
+
+    def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
+        """As :meth:`extend`, for a file that no program has open."""
+
+    def thread_state(self, thread: int) -> ThreadState:
+        """Of a thread that has sent a request."""
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here."""

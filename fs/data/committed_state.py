@@ -31,10 +31,6 @@ class CommittedState:
         self.is_own = not inode.size_bytes
         # How often other clients were seen to have changed the bytes, including before this mount knew the file.
         self.foreign_changes = int(inode.extents > 0)
-        # The inode before another client changed the bytes and left size and mtime as they were, which is all that the
-        # kernel compares.
-        self.before_hidden_change: Inode | None = None
-        self._kernel_rights = _rights(inode)  # when the kernel last requested the attributes
         self.learn(inode, inline)
 
     @property
@@ -58,7 +54,7 @@ class CommittedState:
         if inode.version < self.inode.version:
             return False
         if inode.data_version != self.inode.data_version:
-            self._changed_elsewhere(inode)
+            self._changed_elsewhere()
         self.inode = inode
         if inline is not None and self.is_inline:
             self.inline = bytes(inline)
@@ -89,7 +85,7 @@ class CommittedState:
                 self.extents.overlay(extent)
         else:
             self.mixed = True
-            self._changed_elsewhere(reply.inode)
+            self._changed_elsewhere()
         self._adopt(reply.inode)
 
     def merged(self, reply: Committed, pieces: Sequence[Extent], extent: Extent) -> None:
@@ -115,7 +111,7 @@ class CommittedState:
             self.inline = bytes(data)
         else:
             self.mixed = True
-            self._changed_elsewhere(reply.inode)
+            self._changed_elsewhere()
         self._adopt(reply.inode)
 
     def reshaped(self, inode: Inode) -> None:
@@ -138,21 +134,7 @@ class CommittedState:
         self.inline = None
         self.extents.forget()
 
-    def take_hidden_change(self) -> bool:
-        """Whether the kernel's pages must be invalidated, now that it has requested the attributes. The kernel then
-        ignores the reply, so if the reply carries different permissions, the invalidation has to wait for its next
-        request."""
-        before, now = self.before_hidden_change, self.inode
-        has_same_rights, self._kernel_rights = self._kernel_rights == _rights(now), _rights(now)
-        is_hidden = before is not None and _looks_same(before, now)
-        if has_same_rights or not is_hidden:
-            self.before_hidden_change = None
-        return is_hidden and has_same_rights
-
-    def _changed_elsewhere(self, inode: Inode) -> None:
-        """A write that is committed after a later one keeps that one's mtime, and a program may set the old one."""
-        if inode.size_bytes and _looks_same(self.inode, inode):
-            self.before_hidden_change = self.inode
+    def _changed_elsewhere(self) -> None:
         self.foreign_changes += 1
         self.forget()
 
@@ -167,12 +149,3 @@ class CommittedState:
             self.forget()
             return
         self.inode = inode
-
-
-def _looks_same(one: Inode, other: Inode) -> bool:
-    """Whether a kernel that has cached pages with the one keeps them when it gets the other."""
-    return (one.size_bytes, one.mtime_ns) == (other.size_bytes, other.mtime_ns)
-
-
-def _rights(inode: Inode) -> tuple[int, int, int]:
-    return inode.mode, inode.uid, inode.gid

@@ -214,13 +214,9 @@ class FileData:
         return self._contents.is_own and not self._contents.mixed and not self.is_dirty
 
     @property
-    def is_change_hidden(self) -> bool:
-        """Whether another client has changed the bytes, and the attributes do not show it to the kernel."""
-        return self._contents.before_hidden_change is not None
-
-    def take_hidden_change(self) -> bool:
-        """Whether the kernel's pages of this file must be invalidated now."""
-        return self._contents.take_hidden_change()
+    def foreign_changes(self) -> int:
+        """Grows whenever another client is seen to have changed the bytes."""
+        return self._contents.foreign_changes
 
     def pages_dropped(self) -> None:
         """The kernel has dropped all pages of this file."""

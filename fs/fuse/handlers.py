@@ -130,28 +130,16 @@ class Operations(pyfuse3.Operations):
     def _who(self, ctx: pyfuse3.RequestContext) -> Credentials:
         return self._credentials.of(ctx.pid, ctx.uid, ctx.gid)
 
-    async def _before_attributes(self, inode: Inode) -> None:
-        if self._known is not None:
-            await self._known.before_attributes(inode)
-
     def _add_reference(self, inode: Inode) -> None:
         """The kernel gets a reference to the inode with this reply."""
         if self._known is not None:
             self._known.add_reference(inode)
 
-    def _pack(self, inode: Inode) -> pyfuse3.EntryAttributes:
-        """The attributes, which the kernel may cache while they are leased."""
-        return self._pack_seen(self._vfs.attributes.view(inode), 0.0)
-
-    def _pack_seen(self, seen: Inode, entry_s: float) -> pyfuse3.EntryAttributes:
-        left_s = self._vfs.attributes.attributes_left_s(seen.ino, seen.version)
-        return self._packed(seen, entry_s, min(self._timeouts.attr_s, left_s))
-
     def _packed(self, inode: Inode, entry_s: float, attr_s: float) -> pyfuse3.EntryAttributes:
         attributes = pyfuse3.EntryAttributes()
         attributes.st_ino = inode.ino
         attributes.entry_timeout = entry_s
-        attributes.attr_timeout = attr_s
+        attributes.attr_timeout = min(attr_s, self._timeouts.attr_s)
         attributes.st_mode = inode.mode
         attributes.st_nlink = inode.nlink
         attributes.st_uid = inode.uid
@@ -166,11 +154,19 @@ class Operations(pyfuse3.Operations):
         attributes.st_birthtime_ns = inode.btime_ns
         return attributes
 
-    def _pack_entry(self, thread: int, parent: int, name: bytes, inode: Inode) -> pyfuse3.EntryAttributes:
-        """As :meth:`_pack`, with the name that leads to the inode."""
-        self._kernel.entries.sent(thread, (inode.ino,))
-        seen = self._vfs.attributes.view(inode)
-        return self._pack_seen(seen, self._entry_timeout(parent, name, seen))
+    def _pack_entry(
+        self, thread: int, parent: int, name: bytes, inode: Inode, *, is_unconditional: bool = False
+    ) -> pyfuse3.EntryAttributes:
+        """The attributes, with the name that leads to the inode."""
+        seen, left_s = self._vfs.attributes.for_kernel(inode)
+        if not self._vfs.replies.sent(thread, (inode.ino,), is_unconditional=is_unconditional):
+            self._vfs.repeats.attributes(seen)  # for the GETATTR that follows
+            left_s = 0.0
+        return self._packed(seen, self._entry_timeout(parent, name, seen), left_s)
+
+    def _pack_new_entry(self, thread: int, parent: int, name: bytes, inode: Inode) -> pyfuse3.EntryAttributes:
+        self._vfs.changed(self._ino(parent))
+        return self._pack_entry(thread, parent, name, inode, is_unconditional=True)
 
     def _entry_timeout(self, parent: int, name: bytes, seen: Inode | None) -> float:
         """How long the kernel may cache that the name leads to this inode (None: that it does not exist)."""
@@ -197,7 +193,6 @@ class Operations(pyfuse3.Operations):
         inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name)
         if inode is None:
             return self._absent(parent, name)
-        await self._before_attributes(inode)
         self._add_reference(inode)
         return self._pack_entry(ctx.pid, parent, name, inode)
 
@@ -208,11 +203,9 @@ class Operations(pyfuse3.Operations):
         inode = await (self._vfs.attributes.getattr(ino) if name == b"." else self._vfs.parent_of(ino))
         if not inode.nlink:
             raise PosixError(errno.ESTALE)
-        await self._before_attributes(inode)
         self._add_reference(inode)
-        attributes = self._pack(inode)
-        attributes.st_ino = self._node(inode.ino)
-        attributes.attr_timeout = 0.0  # that may not be the number that programs see, and no recall waits for them
+        attributes = self._packed(self._vfs.attributes.for_kernel(inode)[0], 0.0, 0.0)
+        attributes.st_ino = self._node(inode.ino)  # not cacheable: programs may see another number
         return attributes
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
@@ -228,14 +221,16 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
-        found = await self._vfs.attributes.stat(self._ino(inode))
+        current = _current()
+        is_for_read = current is not None and wire.is_of_a_handle(current[3])
+        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read)
         if self._known is not None:
             await self._known.before_open(found)
         self._vfs.files.native.missed(found.ino)
-        seen = self._vfs.attributes.view(found)
+        seen, left_s = self._vfs.attributes.for_kernel(found)
         if not self._kernel.keeps_names:
             self._vfs.repeats.attributes(seen)
-        return self._pack_seen(seen, 0.0)
+        return self._packed(seen, 0.0, left_s)
 
     @_handler
     async def setattr(
@@ -260,7 +255,12 @@ class Operations(pyfuse3.Operations):
             mtime_ns=_time(attr.st_mtime_ns, now=mtime_now) if fields.update_mtime else None,
             by_handle=fh is not None,
         )
-        return self._pack(await self._vfs.attributes.setattr(request))
+        changed = await self._vfs.attributes.setattr(request)
+        if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
+            await self._vfs.attributes.update_kernel(changed.ino)
+        seen, left_s = self._vfs.attributes.for_kernel(changed)
+        is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True)
+        return self._packed(seen, 0.0, left_s if is_tracked else 0.0)
 
     @_handler
     async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
@@ -271,36 +271,39 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mknod(self._who(ctx), self._ino(parent), name, mode, rdev, umask=ctx.umask)
-        return self._pack_entry(ctx.pid, parent, name, inode)
+        return self._pack_new_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mkdir(self._who(ctx), self._ino(parent), name, mode & 0o7777, umask=ctx.umask)
-        return self._pack_entry(ctx.pid, parent, name, inode)
+        return self._pack_new_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def symlink(
         self, parent: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.symlink(self._who(ctx), self._ino(parent), name, target)
-        return self._pack_entry(ctx.pid, parent, name, inode)
+        return self._pack_new_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def link(
         self, inode: int, new_parent: int, new_name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         linked = await self._vfs.link(self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
-        attributes = self._pack_entry(ctx.pid, new_parent, new_name, linked)
-        attributes.attr_timeout = 0.0  # the kernel would cache them even after an invalidation that it got meanwhile
+        await self._vfs.attributes.update_kernel(linked.ino)
+        attributes = self._pack_new_entry(ctx.pid, new_parent, new_name, linked)
+        attributes.attr_timeout = 0.0  # the kernel would cache them even after a later change on this mount
         return attributes
 
     @_handler
     async def unlink(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         await self._vfs.unlink(self._who(ctx), self._ino(parent), name)
+        self._vfs.changed(self._ino(parent))
 
     @_handler
     async def rmdir(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         await self._vfs.rmdir(self._who(ctx), self._ino(parent), name)
+        self._vfs.changed(self._ino(parent))
 
     @_handler
     async def rename(
@@ -313,6 +316,7 @@ class Operations(pyfuse3.Operations):
         ctx: pyfuse3.RequestContext,
     ) -> None:
         await self._vfs.rename(self._who(ctx), self._ino(parent_old), name_old, self._ino(parent_new), name_new, flags)
+        self._vfs.changed(*{self._ino(parent_old), self._ino(parent_new)})
 
     # --- files -------------------------------------------------------------------------------------------------------
 
@@ -323,7 +327,7 @@ class Operations(pyfuse3.Operations):
         inode, number, caching = await self._vfs.create(
             self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
         )
-        return _file_info(number, caching), self._pack_entry(ctx.pid, parent, name, inode)
+        return _file_info(number, caching), self._pack_new_entry(ctx.pid, parent, name, inode)
 
     @_handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
@@ -443,10 +447,12 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: pyfuse3.RequestContext) -> None:
         await self._vfs.xattrs.set(self._who(ctx), self._ino(inode), name, value)
+        self._vfs.changed(self._ino(inode))
 
     @_handler
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         await self._vfs.xattrs.remove(self._who(ctx), self._ino(inode), name)
+        self._vfs.changed(self._ino(inode))
 
     @_handler
     async def listxattr(self, inode: int, ctx: pyfuse3.RequestContext) -> tuple[bytes, ...]:

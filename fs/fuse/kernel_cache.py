@@ -7,10 +7,8 @@ Two rules prevent deadlocks (docs/internals/leases.md has the argument):
   for a program in the same situation. So names are invalidated by ``FUSE_NOTIFY_INC_EPOCH`` (Linux 6.16), which takes
   no lock. The kernel then looks up every name again, and the mount answers from memory. On an older kernel
   :attr:`KernelCache.keeps_names` is False, and the kernel may never cache a name.
-* Pages may be locked until this mount has answered a request. So separate threads drop them, and the tasks that answer
-  requests never wait for these threads. Other tasks wait for a page only for a limited time. If a page is not dropped
-  by then, the attributes are: the kernel requests them before it uses a page again, and drops the pages itself if time
-  or size differ.
+* Pages may be locked until this mount has answered a request. So separate threads drop them, and no request that holds
+  a page waits for these threads. An acknowledgement waits for them only for a limited time.
 
 The kernel learns from a short reply to a READ that the file ends there, unless the inode was invalidated while it
 waited, or another short reply came first: then it takes the missing bytes for zeros. So a READ behind the end is
@@ -27,34 +25,40 @@ kernel's remaining requests until no thread waits.
 
 import errno
 import logging
+import math
+import mmap
 import os
 import select
 import struct
+import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
-from shoalfs.fs.fuse.entries_in_flight import EntriesInFlight
-from shoalfs.fs.native.interface import NothingNative, Threads
+from shoalfs.fs.base.thread_state import thread_state
 
 log = logging.getLogger("shoal.fs.kernel_cache")
 
 _NOTIFY: Final = struct.Struct("=IiQ")  # struct fuse_out_header of linux/fuse.h: length, code, 0 for "no request"
 _INVAL_INODE: Final = 2  # FUSE_NOTIFY_INVAL_INODE, with struct fuse_notify_inval_inode_out:
 _RANGE: Final = struct.Struct("=Qqq")  # inode, offset, length; offset -1: the attributes alone, length 0: to the end
+_STORE: Final = 4  # FUSE_NOTIFY_STORE, with struct fuse_notify_store_out and the bytes:
+_STORED: Final = struct.Struct("=QQI4x")  # inode, offset, length
+_UNREADABLE_BYTE: Final = mmap.mmap(-1, 1, prot=0)
 _RESEND: Final = 7  # FUSE_NOTIFY_RESEND
 _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
 _PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and the inodes:
 _PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused fields
 _PAGES_S: Final = 1.0
-_LOOK_S: Final = 0.002
+_POLL_S: Final = 0.002
+_BLOCKED_POLLS: Final = 2  # a single one may meet the thread at another lock
 _QUIET_S: Final = 0.1
-_QUIET_LOOKS: Final = 3  # without a READ: the call that was held up has ended. One may pass while this process stands
-_QUIET_LOOKS_MAX: Final = 20  # a program may read a mapped file for ever
+_QUIET_POLLS: Final = 3  # without a READ: the delayed call has ended. One may pass while this process is stopped
+_QUIET_POLLS_MAX: Final = 20  # a program may read a mapped file for ever
 _THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
 _PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
@@ -106,26 +110,26 @@ class KernelCache:
     ``is_read_natively``: whether the native extension is answering a READ of the file. ``reports_opens``: whether the
     kernel reports when files are opened and closed."""
 
+    thread_state = staticmethod(thread_state)
+
     def __init__(
         self,
         on_forgetting: Callable[[InodeId], None] = lambda ino: None,
         is_read_natively: Callable[[InodeId], bool] = lambda ino: False,
         *,
         reports_opens: bool = True,
-        threads: Threads | None = None,
     ) -> None:
-        self.entries = EntriesInFlight(threads or NothingNative())
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
-        self._threads = trio.CapacityLimiter(_THREADS + 1)  # one more for pruning
+        self._threads = trio.CapacityLimiter(math.inf)  # counts them; their callers are bounded
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
         # would wait for the same page.
         self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
-        self._dropping: set[InodeId] = set()
-        # Those of them that a READ has held up for too long, each with the looks that have yet to find no READ.
+        self._dropping: dict[InodeId, trio.Event] = {}
+        # Those of them that a READ has held up for too long, each with its remaining idle polls.
         self._late: dict[InodeId, int] = {}
         self._idle = trio.lowlevel.ParkingLot()
         self._reads: dict[InodeId, set[Reading]] = {}  # READs in progress, by file
@@ -175,7 +179,10 @@ class KernelCache:
 
     def forget_pages(self, ino: InodeId) -> None:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""
-        self._dropped(ino)
+        if ino not in self._stale:
+            self._on_forgetting(ino)
+            self._stale[ino] = trio.Event()
+            self._idle.unpark()
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here. If the kernel reports no opens and closes, they
@@ -194,36 +201,63 @@ class KernelCache:
         lock that a request in progress could hold. False: the kernel does not have the inode."""
         return self._fd < 0 or self._forget(self._node_of(ino), -1)
 
-    async def forget_arriving(self, inodes: Iterable[InodeId], within_s: float) -> None:
-        """For inodes that the kernel did not have: wait for those that are on their way to it, and invalidate them."""
-        absent = set(inodes)
-        with trio.move_on_after(within_s):
-            while absent:
-                arriving = self.entries.among(absent, within_s)  # first: any other is there by now, if it ever comes
-                if absent := {ino for ino in absent if not self.forget_attributes(ino)} & arriving:
-                    await trio.sleep(_LOOK_S)
+    async def extend(self, ino: InodeId, size_bytes: int) -> None:
+        """Raise the kernel's size of the file to this, if it is smaller. The kernel then locks the last page, which the
+        caller's own request may hold. So this returns as soon as the thread waits for that."""
+        started: list[int] = []
 
-    async def forgotten_pages(self, ino: InodeId) -> None:
-        """As :meth:`forget_pages`, and wait for it. Not for handlers of requests that hold pages of the file."""
-        await self._dropped(ino).wait()
+        def store() -> None:
+            started.append(threading.get_native_id())
+            self.extend_closed(ino, size_bytes)
+
+        async def cancel_when_blocked(scope: trio.CancelScope) -> None:
+            polls = 0
+            while polls < _BLOCKED_POLLS:
+                await trio.sleep(_POLL_S)
+                polls = polls + 1 if started and self.thread_state(started[0]).state in "D?" else 0
+            scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_blocked, nursery.cancel_scope)
+            await self._in_thread(store)
+            nursery.cancel_scope.cancel()
+
+    def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
+        """As :meth:`extend`, but waits for the last page.
+
+        FUSE_NOTIFY_STORE is the only notification that changes a size, and it takes at least one byte. A real byte
+        could overwrite a newer one in the page cache. The kernel sets the size first, so an unreadable byte does."""
+        if self._fd < 0 or not size_bytes:
+            return
+        try:
+            self._notify(_STORE, _STORED.pack(self._node_of(ino), size_bytes - 1, 1), _UNREADABLE_BYTE)
+        except OSError as error:
+            if error.errno != errno.EFAULT:
+                log.debug("inode %d: the kernel did not extend it: %s", ino, error)
+
+    async def wait_for_pages(self, ino: InodeId) -> None:
+        """Wait until the invalidations that were requested so far are done. Not in a request that holds pages."""
+        if ino in self._stale:
+            self._stale.move_to_end(ino, last=False)
+        if (dropped := self._stale.get(ino, self._dropping.get(ino))) is not None:
+            await dropped.wait()
 
     def is_forgetting(self, ino: InodeId) -> bool:
         """Whether an invalidation of pages of ``ino`` is still in progress."""
         return ino in self._stale or ino in self._dropping
 
-    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
-        """Make the kernel drop the pages of these inodes. Returns when that is done, or after a moment if it waits for
-        a lock: then it is done as soon as possible."""
+    async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
+        """As :meth:`wait_for_pages`, but returns after a second if a page stays locked."""
         with trio.move_on_after(_PAGES_S):
-            for dropped in [self._dropped(ino) for ino in inodes]:
-                await dropped.wait()
+            for ino in inodes:
+                await self.wait_for_pages(ino)
             return
         for ino in inodes:
             if self.is_forgetting(ino) and (ino in self._reads or self._is_read_natively(ino)):
                 if ino not in self._late:
                     for read in self._reads.get(ino, ()):
                         read.is_late = True
-                self._late[ino] = _QUIET_LOOKS
+                self._late[ino] = _QUIET_POLLS
 
     async def run(self) -> None:
         """Carry out the invalidations until cancelled."""
@@ -235,16 +269,8 @@ class KernelCache:
     def reading(self, ino: InodeId, offset_bytes: int = 0) -> "Reading":
         """Encloses the answer to a READ: the kernel has pages of ``ino`` locked until the answer is sent."""
         if ino in self._late:
-            self._late[ino] = _QUIET_LOOKS
+            self._late[ino] = _QUIET_POLLS
         return Reading(self._reads, ino, offset_bytes)
-
-    def _dropped(self, ino: InodeId) -> trio.Event:
-        """Have the pages of ``ino`` dropped. The returned event is set when that is done."""
-        if ino not in self._stale:
-            self._on_forgetting(ino)
-            self._stale[ino] = trio.Event()
-            self._idle.unpark()
-        return self._stale[ino]
 
     async def _drop_stale(self) -> None:
         while True:
@@ -252,11 +278,10 @@ class KernelCache:
             if ino is None:
                 await self._idle.park()
                 continue
-            dropped = self._stale.pop(ino)
-            self._dropping.add(ino)
+            self._dropping[ino] = dropped = self._stale.pop(ino)
             try:
                 await self._wait_for_reads(ino)
-                for _ in range(_QUIET_LOOKS_MAX):
+                for _ in range(_QUIET_POLLS_MAX):
                     if not self._late.get(ino):
                         break
                     self._late[ino] -= 1
@@ -264,14 +289,14 @@ class KernelCache:
                     await self._wait_for_reads(ino)
                 await self._in_thread(self._forget, self._node_of(ino), 0)
             finally:
-                self._dropping.remove(ino)
+                del self._dropping[ino]
                 self._late.pop(ino, None)
                 dropped.set()
 
     async def _wait_for_reads(self, ino: InodeId) -> None:
         """For those that are in progress now."""
         while self._is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
-            await trio.sleep(_LOOK_S)
+            await trio.sleep(_POLL_S)
         for read in tuple(self._reads.get(ino, ())):
             await read.wait_end()
 
@@ -309,9 +334,9 @@ class KernelCache:
             return False
         return True
 
-    def _notify(self, code: int, body: bytes = b"") -> None:
+    def _notify(self, code: int, *body: bytes | mmap.mmap) -> None:
         """Raises OSError."""
-        os.write(self._fd, _NOTIFY.pack(_NOTIFY.size + len(body), code, 0) + body)
+        os.writev(self._fd, [_NOTIFY.pack(_NOTIFY.size + sum(map(len, body)), code, 0), *body])
 
 
 def _numbers(nodes: tuple[int, ...]) -> bytes:

@@ -176,7 +176,7 @@ async def run(
     inodes = KernelInodes(shim) if shim and options.no_open else None
     handles = held.handles if held else OpenHandles(inodes or shim or NothingNative(), pieces=shim or NoPieces())
     is_read_natively = shim.is_reading if shim else lambda ino: False
-    kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open, threads=shim)
+    kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
@@ -274,7 +274,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     budget, parts, core = options.budget, connection.parts, connection.parts.core
     vfs, pages, known = parts.vfs, core.pages, None
     if isinstance(handles.native, KernelInodes):
-        known = KnownFiles(vfs.files, vfs.attributes, handles, pages, kernel, handles.native)
+        known = KnownFiles(vfs.files, vfs.attributes, handles, pages, core.changing, handles.native)
     written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
@@ -344,7 +344,7 @@ def _handlers(
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
-    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known, kernel.entries.sent)
+    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, vfs.files.write)
     operations = Operations(
         vfs, locks, credentials, kernel, root, pages, timeouts, mapped, written, known, always=always

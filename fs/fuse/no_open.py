@@ -1,22 +1,15 @@
 """KnownFiles: the files that the kernel knows, on a mount for which it reports no opens (``ro,nolock``).
 
 The kernel opens such files, reads them from its page cache and closes them without a request (fs/native/cache/opens.h).
-Two things that otherwise depend on opens are handled here (docs/internals/leases.md):
-
-* **Which files are open?** Any file that the kernel knows may be, from the first reply that names it until the kernel
-  forgets it. For that time it counts as held, once. Before the kernel opens a file whose attributes it may not cache,
-  it requests them; if they are still not leased, the mount reports the file to the leader as open.
-* **Are the kernel's pages current?** No open checks that. But after the end of a lease the kernel requests the
-  attributes before the next read(2) or open, and drops its pages if size or time differ. Only if both are the same and
-  the data version differs, this module drops the pages before the reply. In other cases that would make the kernel
-  ignore the new attributes (fuse_reverse_inval_inode() in fs/fuse/inode.c).
+So any file that the kernel knows may be open, from the first reply that names it until the kernel forgets it. For that
+time it counts as held, once, and its pages are kept current like those of any open file. Before the kernel opens a file
+whose attributes it may not cache, it requests them; if they are still not leased, the mount reports the file to the
+leader as open.
 """
 
-import trio
-
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.fuse.kernel_inodes import KernelInode, KernelInodes
+from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.vfs.attributes import Attributes
@@ -33,17 +26,16 @@ class KnownFiles:
         attributes: Attributes,
         handles: OpenHandles,
         pages: PageVersions,
-        kernel: Kernel,
+        changing: ChangingFiles,
         inodes: KernelInodes,
     ) -> None:
         self._files = files
         self._attributes = attributes
         self._handles = handles
         self._pages = pages
-        self._kernel = kernel
+        self._changing = changing
         self._inodes = inodes
         self._known = inodes.known
-        self._dropping: dict[InodeId, trio.Event] = {}
 
     def _take_over(self, ino: InodeId) -> KernelInode | None:
         """Python answers for the file from now on. Returns what the kernel knows of it."""
@@ -54,32 +46,21 @@ class KnownFiles:
             known.loaded_version = None
         return known
 
-    async def before_attributes(self, inode: Inode) -> None:
-        """Must be called before the kernel gets these attributes. Waits for locked pages only for a limited time, as an
-        acknowledgement does (fs/fuse/kernel_cache.py)."""
-        while (others := self._dropping.get(inode.ino)) is not None:
-            await others.wait()
+    def _before_attributes(self, inode: Inode) -> KernelInode | None:
+        """Record what the kernel gets, which decides whether the native extension may answer for the file."""
         known = self._take_over(inode.ino)
-        if known is None:
-            return  # the kernel has no pages of it
-        seen, known.size_bytes, known.mtime_ns = (known.size_bytes, known.mtime_ns), inode.size_bytes, inode.mtime_ns
-        if not self._pages.are_older(inode):
-            return
-        # Reads from here on record their version again: their pages may be dropped, or arrive too late for that.
-        self._pages.spoiled(inode.ino)
-        if seen != (inode.size_bytes, inode.mtime_ns):
-            return
-        self._dropping[inode.ino] = dropped = trio.Event()
-        try:
-            await self._kernel.drop_pages((inode.ino,))
-        finally:
-            del self._dropping[inode.ino]
-            dropped.set()
+        if known is not None:
+            known.size_bytes, known.mtime_ns = inode.size_bytes, inode.mtime_ns
+            if self._pages.are_older(inode):
+                self._attributes.seen(inode)
+                self._changing.before_attributes(inode.ino)  # has them dropped
+                self._pages.spoiled(inode.ino)
+        return known
 
     async def before_open(self, inode: Inode) -> None:
         """Must be called before the kernel gets attributes that it requested by inode number, because an open may
         follow."""
-        await self.before_attributes(inode)
+        self._before_attributes(inode)
         if inode.ino in self._known and not self._attributes.attributes_left_s(inode.ino):
             await self._files.register(inode.ino)
 
@@ -88,12 +69,13 @@ class KnownFiles:
         count."""
         if not inode.is_file:
             return
-        known = self._take_over(inode.ino)
+        known = self._before_attributes(inode)
         if known is not None:
             known.count += 1
             return
         self._known[inode.ino] = KernelInode(1, inode.size_bytes, inode.mtime_ns)
         self._files.hold_known(inode.ino)
+        self._attributes.watch_unless_leased(inode)
 
     def forgotten(self, ino: InodeId, count: int) -> None:
         """The kernel has dropped ``count`` references."""

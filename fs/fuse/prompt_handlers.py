@@ -128,9 +128,9 @@ class PromptOps:
         thread, (handle, cookie, size_bytes) = request[-2], wire.readdirplus(request[-1])
         if cookie:
             return None
-        listing, last = self._vfs.listings.get(handle), self._listed
+        listing, last = self._vfs.listings.get(handle), self._listed if self._vfs.replies.can_track(thread) else None
         if last is None or len(last.reply) > size_bytes or not listing.rewind_like(last.listing):
-            if (part := self._pages.first_from_memory(listing, size_bytes)) is None:
+            if (part := self._pages.first_from_memory(listing, size_bytes, thread)) is None:
                 return None
             last = self._listed = _Listed(listing, part, self._shim.pack_entries(*part))
         self._pages.sending(handle, listing.ino, last.part, thread)

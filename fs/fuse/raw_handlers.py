@@ -208,8 +208,8 @@ class NativeOps:
         inode = await self._vfs.attributes.stat(self._ino(request.ino))
         if self._known is not None:
             await self._known.before_open(inode)
-        left_s = min(self._timeouts.attr_s, self._vfs.attributes.attributes_left_s(inode.ino, inode.version))
-        return wire.statx(self._vfs.attributes.view(inode), left_s)
+        seen, left_s = self._vfs.attributes.for_kernel(inode)
+        return wire.statx(seen, min(self._timeouts.attr_s, left_s))
 
     async def _statfs(self, request: wire.Request) -> bytes:
         """pyfuse3 does not say for which inode, and that decides which quotas apply."""
@@ -236,6 +236,7 @@ class NativeOps:
         asked = wire.fallocate(request.body)
         await self._adopt(request, asked.handle)
         await self._ranges.allocate(asked.handle, asked.offset_bytes, asked.length_bytes, asked.mode)
+        self._vfs.changed(self._ino(request.ino))
         return b""
 
     async def _lseek(self, request: wire.Request) -> bytes:
@@ -277,6 +278,7 @@ class NativeOps:
     async def _setxattr(self, request: wire.Request) -> bytes:
         asked = wire.setxattr(request.body)
         await self._vfs.xattrs.set(self._who(request), self._ino(request.ino), *asked)
+        self._vfs.changed(self._ino(request.ino))
         return b""
 
     async def _fetch(self, request: wire.Request) -> bytes:

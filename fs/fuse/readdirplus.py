@@ -46,7 +46,7 @@ class Part(NamedTuple):
 
 class DirectoryPages:
     """``keeps_names``: whether the kernel may cache names. ``known``: for mounts on which the kernel reports no
-    opens. ``sent``: :meth:`EntriesInFlight.sent`."""
+    opens."""
 
     def __init__(
         self,
@@ -54,9 +54,7 @@ class DirectoryPages:
         keeps_names: Callable[[], bool],
         timeouts: Timeouts,
         known: KnownFiles | None = None,
-        sent: Callable[[int, Sequence[InodeId]], None] = lambda thread, inodes: None,
     ) -> None:
-        self._sent = sent
         self._vfs = vfs
         self._keeps_names = keeps_names
         self._known = known
@@ -68,7 +66,7 @@ class DirectoryPages:
         ``thread``: the one that requested them, if known. Raises ShoalError."""
         listing = self._vfs.listings.get(handle)
         directory, listing.wants_attributes = listing.ino, cookie > 0
-        self._vfs.listings_in_flight.taken_in(handle)
+        self._vfs.replies.listing_continued(handle)
         dots = self._dots(await self._vfs.attributes.getattr(directory))[cookie:] if cookie < _DOTDOT else []
         room_bytes = size_bytes
         for count, dot in enumerate(dots):
@@ -76,36 +74,38 @@ class DirectoryPages:
             if room_bytes < 0:
                 return Part(dots[:count], 0.0, 0.0)
         entries = await self._fitting(handle, cookie if cookie > _DOTDOT else 0, room_bytes)
-        if self._known is not None:
-            entries = [await self._announced(self._known, entry) for entry in entries]
-        part = self._part(directory, dots, entries)
+        part = self._part(directory, dots, entries, thread)
         self.sending(handle, directory, part, thread)
         return part
 
-    def first_from_memory(self, listing: OpenListing, size_bytes: int) -> Part | None:
+    def first_from_memory(self, listing: OpenListing, size_bytes: int, thread: int) -> Part | None:
         """As :meth:`after` from the start, without ``known``; :meth:`sending` must follow. None: that has to wait."""
         room_bytes = size_bytes - _DOTS_BYTES
         if room_bytes < 0 or (found := listing.rewind_from_memory()) is None:
             return None
         directory, entries = found
         self._vfs.listed(listing.ino, entries)
-        return self._part(listing.ino, self._dots(directory), _fitting(entries, room_bytes))
+        return self._part(listing.ino, self._dots(directory), _fitting(entries, room_bytes), thread)
 
     def sending(self, handle: int, directory: InodeId, part: Part, thread: int) -> None:
-        """The kernel gets the part now."""
-        self._sent(thread, [shown[1].ino for shown in part.entries if shown[4]])
-        if part.entry_s and any(map(_keeps_name, part.entries)):
-            self._vfs.listings_in_flight.sent(handle, directory, thread)
+        """The kernel gets the part now. Attributes that it may not cache may be older than those that it has, so it is
+        made to discard them."""
+        cacheable = []
+        for _, inode, cookie, _, keeps_attributes in part.entries:
+            if keeps_attributes:
+                cacheable.append(inode.ino)
+            elif cookie > _DOTDOT:
+                self._vfs.kernel.forget_attributes(inode.ino)
+        has_names = part.entry_s and any(map(_keeps_name, part.entries))
+        self._vfs.replies.sent_listing(thread, handle, cacheable, directory if has_names else None)
 
-    def _part(self, directory: InodeId, dots: list[Shown], entries: Sequence[DirEntry]) -> Part:
+    def _part(self, directory: InodeId, dots: list[Shown], entries: Sequence[DirEntry], thread: int) -> Part:
         shown = self._vfs.shown(directory, entries)
         if self._vfs.attributes.access_times is not None:
             shown = self._vfs.attributes.access_times.listed(shown)
-        if self._known is not None:
-            shown = [_as_announced(one, entry) for one, entry in zip(shown, entries, strict=True)]
-        left_s = self._vfs.left_s()
+        left_s = self._vfs.left_s() if self._vfs.replies.can_track(thread) else 0.0
         attr_s = min(self._timeouts.attr_s, left_s)
-        if not self._keeps_names():
+        if not (left_s and self._keeps_names()):
             self._vfs.repeats.listed(directory, shown)
             return Part(dots + shown, 0.0, attr_s)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
@@ -113,7 +113,7 @@ class DirectoryPages:
     async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
         """The reply to a READDIR, of which the kernel caches nothing. Raises ShoalError."""
         listing = self._vfs.listings.get(handle)
-        self._vfs.listings_in_flight.taken_in(handle)
+        self._vfs.replies.listing_continued(handle)
         if cookie < _DOTDOT:
             dots = (_DOT, b".", listing.ino), (_DOTDOT, b"..", (await self._vfs.parent_of(listing.ino)).ino)
             page = Listing((), eof=False, kinds=bytes([stat.S_IFDIR >> 12] * 2))
@@ -146,13 +146,6 @@ class DirectoryPages:
             cookie = entries[-1].cookie
         return fitting
 
-    async def _announced(self, known: KnownFiles, entry: DirEntry) -> DirEntry:
-        if entry.damaged:
-            return entry
-        inode = self._vfs.attributes.newest(entry.inode)
-        await known.before_attributes(inode)
-        return DirEntry(entry.cookie, entry.name, inode)
-
 
 def _fitting(entries: Sequence[DirEntry], room_bytes: int) -> Sequence[DirEntry]:
     if len(entries) * _ENTRY_BYTES_MAX > room_bytes:
@@ -161,10 +154,3 @@ def _fitting(entries: Sequence[DirEntry], room_bytes: int) -> Sequence[DirEntry]
             if room_bytes < 0:
                 return entries[:count]
     return entries
-
-
-def _as_announced(shown: Shown, announced: DirEntry) -> Shown:
-    """The kernel has to request attributes that changed since :meth:`KnownFiles.before_attributes`, which is then
-    called again."""
-    name, inode, cookie, keeps_name, keeps_attributes = shown
-    return name, inode, cookie, keeps_name, keeps_attributes and inode.version == announced.inode.version

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -26,3 +27,4 @@ class Core:
     pages: PageVersions
     kernel: Kernel
     fetched: FetchedFiles
+    changing: ChangingFiles

@@ -11,7 +11,7 @@ attribute only for the time that the clock has left, so a mount whose process is
 """
 
 import logging
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -24,12 +24,12 @@ from shoalfs.base.errors import PosixError, SessionGone, ShoalError, UnknownMeth
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
-from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
-from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight, SentPart
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.replies_in_flight import Overtaken, RepliesInFlight
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
@@ -88,20 +88,21 @@ class MetadataCache:
         session: MdsClient,
         cache: LeaseCache,
         handles: OpenHandles,
-        kernel: Kernel,
+        changing: ChangingFiles,
         listener: Callable[[], Listener],
         looked_up: Callable[[m.Credentials, InodeId, m.Inode | None], None],
         applied_before: Callable[[int], bytes | None],
         clock: Callable[[], float],
     ) -> None:
         self.hits = 0  # requests answered from the cache
-        self.listings_in_flight = ListingsInFlight(handles.native)
+        self.replies = RepliesInFlight(changing.kernel, handles.native, clock)
         self.cached_name = cache.name
         self._entries = ListedEntries(cache, handles, self._may_keep)
         self._session = session
         self._cache = cache
         self._handles = handles
-        self._kernel = kernel
+        self._changing = changing
+        self._kernel = changing.kernel
         self._get_listener = listener
         self._looked_up = looked_up
         self._applied_before = applied_before
@@ -132,6 +133,7 @@ class MetadataCache:
             elif self._valid:
                 log.warning("leases expired without contact to the metadata service: all caches are dropped")
                 self.drop_everything()
+            self.replies.repeat_invalidations()
             await trio.sleep(min(left_s, _LOOK_S) or _LOOK_S)
 
     # --- reading -----------------------------------------------------------------------------------------------------
@@ -446,10 +448,7 @@ class MetadataCache:
         known = (self._cache.name(*name) for name in names)
         inodes.update(InodeId(ino) for ino in known if isinstance(ino, int))
         self._cache.drop(names, inodes)
-        for ino in inodes:
-            self._kernel.forget_attributes(ino)
-        if names and not isinstance(error, PosixError):
-            self._kernel.forget_names()
+        self.replies.invalidate(inodes, () if isinstance(error, PosixError) else {parent for parent, _ in names})
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
@@ -458,50 +457,39 @@ class MetadataCache:
         if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
-            await self._invalidate_sent(self.drop_everything(), self.listings_in_flight.pending())
+            await self._wait_for_replies(self.drop_everything())
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
-        concerned = tuple(ino for ino in request.inodes if self._handles.holders(ino))
-        waiting = [ino for ino in concerned if self._handles.has_waiting_write(ino)]
-        concerned = tuple(ino for ino in concerned if ino not in waiting)
+        held = [ino for ino in request.inodes if self._handles.holders(ino)]
+        for ino in held:
+            self._changing.recalled(ino, self._cache.inode(ino))
         self._cache.drop(request.names, request.inodes, request.directories)
-        listed = {directory for directory, _ in request.names}.union(request.directories)
-        if listed:
-            self._kernel.forget_names()
-        parts = self.listings_in_flight.pending(listed)
-        absent = [ino for ino in request.inodes if not self._kernel.forget_attributes(ino)]
-        for ino in waiting:
-            self._kernel.forget_pages(ino)  # once they are unlocked; that may need an acknowledgement like this one
-        if concerned:
-            await self._kernel.drop_pages(concerned)
-        await self._invalidate_sent(absent, parts)
+        directories = {directory for directory, _ in request.names}.union(request.directories)
+        overtaken = self.replies.invalidate(request.inodes, directories)
+        # A write that waits for the leader has pages locked, and may need an acknowledgement like this one.
+        if unlocked := [ino for ino in held if not self._handles.has_waiting_write(ino)]:
+            await self._kernel.wait_for_recalled_pages(unlocked)
+        await self._wait_for_replies(overtaken)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         self._handles.registered.update(opens)
         self._kernel.recalled(opens)
         return m.Invalidated(opens)
 
-    async def _invalidate_sent(self, absent: Sequence[InodeId], parts: Collection[SentPart]) -> None:
-        """Invalidate what the kernel caches late, from replies that were sent before a recall: inodes that were
-        ``absent`` from it then, and the names in these parts of listings."""
-        within_s = min(TAKEN_IN_S, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)  # or the leader fences this mount
-        await self._kernel.forget_arriving(absent, within_s)
-        if parts:
-            await self.listings_in_flight.settle(parts, within_s)
-            self._kernel.forget_names()
+    async def _wait_for_replies(self, overtaken: list[Overtaken]) -> None:
+        """After a longer wait the leader would fence this mount."""
+        await self.replies.wait(overtaken, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)
 
-    def drop_everything(self) -> list[InodeId]:
-        """The leases have ended, or may have. Returns the inodes that the kernel did not have."""
+    def drop_everything(self) -> list[Overtaken]:
+        """The leases have ended, or may have. Returns the replies that the kernel has yet to install."""
         self._listener.revoke(None)
         self._valid = False
         inodes = [*self._cache.inodes(), *map(InodeId, self._handles.native.unload_all())]
-        self._cache.drop_all()
-        self._kernel.forget_names()
-        absent = [ino for ino in inodes if not self._kernel.forget_attributes(ino)]
         for ino in self._handles.open_inodes():
-            self._kernel.forget_pages(ino)
-        return absent
+            self._changing.recalled(ino, self._cache.inode(ino))
+        self._cache.drop_all()
+        return self.replies.invalidate(inodes, None)
 
     def session_lost(self) -> None:
         """There is a new session, which has no leases."""
@@ -511,6 +499,6 @@ class MetadataCache:
 
     async def meet_new_leader(self) -> None:
         """The new leader does not know what an earlier one has leased."""
-        absent, parts = self.drop_everything(), self.listings_in_flight.pending()
+        overtaken = self.drop_everything()
         await trio.lowlevel.checkpoint()
-        await self._invalidate_sent(absent, parts)
+        await self._wait_for_replies(overtaken)

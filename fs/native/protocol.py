@@ -6,6 +6,7 @@ longer than what is read of them here (the kernel adds at the end); shorter ones
 
 import enum
 import struct
+import sys
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import BadMessage
@@ -217,6 +218,11 @@ def fills_pages(body: bytes) -> bool:
 def expected_bytes(body: bytes) -> int:
     """How long the reply to a READ would have been that the read engine has returned; 0 for any other READ."""
     return _unpack(_READ_TAIL, body)[1]
+
+
+def is_of_a_handle(body: bytes) -> bool:
+    """Whether this GETATTR has FUSE_GETATTR_FH: it is for a read or a seek, and not for a permission check."""
+    return bool(int.from_bytes(body[:4], sys.byteorder) & 1)
 
 
 def flush_owner(body: bytes) -> int:

@@ -1,13 +1,22 @@
 """The attributes of files as programs on this mount see them: committed ones, with uncommitted writes applied."""
 
+import logging
 from collections.abc import Sequence
+from typing import Final, Never
 
+import trio
+
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.mds import messages as m
+
+log = logging.getLogger("shoal.fs.attributes")
+
+_POLL_S: Final = 0.1
 
 
 class Attributes:
@@ -20,6 +29,7 @@ class Attributes:
         self._plain = core.files.plain
         self._handles = core.handles
         self._kernel = core.kernel
+        self._changing = core.changing
         self._pending = pending
         self.access_times = access_times
 
@@ -31,21 +41,33 @@ class Attributes:
             return closed
         return self.seen(await self._metadata.getattr(ino))
 
-    async def stat(self, ino: InodeId) -> m.Inode:
-        """As :meth:`getattr`, for the kernel, which trusts its cached pages unless these attributes differ. So pages
-        whose invalidation was requested are dropped first, except while a write that waits for the leader keeps them
-        locked. So are pages that were read without a lease, if they have changed and the attributes do not differ."""
-        if self._kernel.is_forgetting(ino) and not self._handles.has_waiting_write(ino):
-            await self._kernel.drop_pages((ino,))
+    async def stat(self, ino: InodeId, *, is_for_read: bool = False) -> m.Inode:
+        """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`."""
         if ino in self._plain.dirty:
             return self._metadata.shown(self._plain.shown(ino))
         found = await self.getattr(ino)
-        if (file := self._file_table.find(ino)) is not None and file.take_hidden_change():
-            if self._handles.has_waiting_write(ino):
-                self._kernel.forget_pages(ino)
-            else:
-                await self._kernel.drop_pages((ino,))
+        await self.update_kernel(ino, is_for_read=is_for_read)
         return found
+
+    async def update_kernel(self, ino: InodeId, *, is_for_read: bool = False) -> None:
+        """As :meth:`ChangingFiles.update_kernel`."""
+        await self._changing.update_kernel(ino, is_for_read=is_for_read)
+        if ino in self._changing and (known := self._metadata.known(ino)) is not None:
+            self.seen(known)
+            self._changing.leased(ino)
+
+    async def poll_unleased(self) -> Never:
+        """No recall ends pages that were read without a lease, and a mapping uses them without any request."""
+        while True:
+            await self._changing.wait_for_unleased()
+            await trio.sleep(_POLL_S)
+            for ino in self._changing.unleased():
+                try:
+                    await self.stat(ino)
+                except ShoalError as error:
+                    log.debug("inode %d: cannot check its pages, so they are dropped: %s", ino, error)
+                    if ino in self._changing:
+                        self._changing.recalled(ino, None)
 
     async def setattr(self, request: m.SetAttr) -> m.Inode:
         """Change attributes. Earlier writes are committed first, so that this does not change the times that are set
@@ -71,6 +93,19 @@ class Attributes:
 
     # --- what the kernel may keep ------------------------------------------------------------------------------------
 
+    def for_kernel(self, inode: m.Inode) -> tuple[m.Inode, float]:
+        """The attributes for a reply that is written in this step, and how long the kernel may cache them."""
+        seen = self.view(inode)
+        if not self._changing.before_attributes(inode.ino):
+            # stat(2) still returns the reply, and a program may map as many bytes as that says.
+            return seen if seen.size_bytes == inode.size_bytes else inode, 0.0
+        return seen, self.attributes_left_s(seen.ino, seen.version)
+
+    def watch_unless_leased(self, inode: m.Inode) -> None:
+        """The file is open, and the kernel has these attributes."""
+        if self._cache.inode(inode.ino) is None and not self._metadata.has_write_lease(inode.ino):
+            self._changing.watch(inode.ino, inode)
+
     def attributes_left_s(self, ino: InodeId, version: int | None = None) -> float:
         """How long the kernel may cache the attributes that it gets now: while they are leased. It may not cache them
         while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages.
@@ -81,7 +116,7 @@ class Attributes:
         if self._kernel.is_forgetting(ino) or ino in self._plain.dirty:
             return 0.0
         file = self._file_table.find(ino)
-        return 0.0 if file is not None and (file.is_dirty or file.is_change_hidden) else self._metadata.left_s()
+        return 0.0 if file is not None and file.is_dirty else self._metadata.left_s()
 
     def name_left_s(self, parent: InodeId, name: bytes, ino: InodeId | None) -> float:
         """How long the kernel may cache that the name leads to ``ino`` (None: that it does not exist)."""
@@ -115,10 +150,10 @@ class Attributes:
 
     def seen(self, inode: m.Inode) -> m.Inode:
         """Take over an inode from a reply of the metadata service, if the file has data here."""
-        file = self._file_table.find(inode.ino)
+        file = self._file_table.file(inode) if inode.ino in self._changing else self._file_table.find(inode.ino)
         if file is None:
             return inode
-        # The kernel needs no invalidation: a recall has caused one, or it may not cache the attributes, and drops
-        # outdated pages when it gets these. An invalidation now would make it ignore the reply that is being prepared.
+        if file.changed_elsewhere(inode) and self._handles.is_held(inode.ino):
+            self._changing.watch(inode.ino)
         file.refresh(self._metadata.shown(inode))  # steps leave its version as it is
         return file.inode

@@ -12,7 +12,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
@@ -54,11 +54,15 @@ class OpenFiles:
         self._kernel = core.kernel
         self._releases = core.releases
         self._pages = core.pages
+        self._changing = core.changing
         self._pending = pending
         self._attributes = attributes
         self._scans = scans
         self.native = native
         self._opening: Counter[InodeId] = Counter()  # opens in progress, which hold the inode already
+        # Open files of which the kernel has no outdated pages from before. An opener drops these only when its thread
+        # runs next, so each has to do that until a request on one of the handles has arrived.
+        self._fresh: set[InodeId] = set()
         self.opens_here = 0  # opens without a request to the leader
 
     # --- opening and closing -----------------------------------------------------------------------------------------
@@ -69,16 +73,15 @@ class OpenFiles:
         file = self._file_table.file(inode)
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
+        self._fresh.add(file.ino)
         return inode, self._add(file, flags), _caching(flags, keep=False)
 
     async def open(self, who: m.Credentials, ino: InodeId, flags: int) -> tuple[int, Caching]:
-        """Open an existing file. Returns the handle, and what the kernel may cache. If the file has changed since the
-        kernel last got its attributes, the kernel requests them again; otherwise it would use an old size."""
+        """Open an existing file. Returns the handle, and what the kernel may cache."""
         # Before the request to the leader: otherwise the last close of another handle could be reported after this
         # open, and the leader would count the file as closed.
         self._handles.hold(ino)
         self._opening[ino] += 1
-        file: FileData | None = None
         try:
             self.native.missed(ino)
             inode, inline = self._open_here(ino), None
@@ -92,23 +95,31 @@ class OpenFiles:
             file = self._file_table.file(inode)
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
                 raise PosixError(errno.EPERM, "the file is sealed")
-            coherent = not file.changed_elsewhere(inode) and not file.is_mixed
             is_open = self._handles.holders(ino) > self._opening[ino]
-            keep = coherent and (is_open or self._pages.still_good(inode))
-            if not keep and not is_open:
-                file.pages_dropped()
+            keep = not file.is_mixed and (ino in self._fresh or self._pages.still_good(inode))
+            if is_open:
+                self._attributes.seen(inode)
             file.refresh(inode, inline)
             if flags & os.O_TRUNC:
                 await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True))
                 keep = False
+                self._changing.before_attributes(ino)
+            elif is_open or ino in self._changing:
+                await self._attributes.update_kernel(ino, is_for_read=True)
+            elif not keep:
+                self._kernel.extend_closed(ino, file.size_bytes)  # it may have discarded the reply before this open
+            if not keep and not is_open:
+                file.pages_dropped()
         except BaseException:
-            self.unhold(ino, file)
+            self.unhold(ino, None)
             raise
         finally:
             self._opening[ino] -= 1
             if not self._opening[ino]:
                 del self._opening[ino]
-        self._attributes.seen(inode)
+        self._attributes.watch_unless_leased(self._attributes.seen(inode))
+        if keep:
+            self._fresh.add(ino)
         return self._add(file, flags), _caching(flags, keep=keep)
 
     def _open_here(self, ino: InodeId) -> m.Inode | None:
@@ -190,7 +201,7 @@ class OpenFiles:
         """Take over a handle that the native extension has opened, because something is to be done with it. Returns the
         current data of the file."""
         self._handles.withdraw(ino)
-        inode = await self._attributes.getattr(ino)
+        inode = self._attributes.newest(await self._attributes.getattr(ino))
         if not self._handles.has(number) and self._metadata.known(ino) is not None and not self._has_bytes(inode):
             self._scans.missed(ino, is_open=True)
         file = self._file_table.file(inode)
@@ -221,34 +232,40 @@ class OpenFiles:
             raise PosixError(errno.EBADF)
         if handle.lost:
             self.check_lockable(number)
-        if self._metadata.known(handle.file.ino) is None:
-            # Other clients may have changed it. Until the attributes are known, no cached data is used, here or in the
-            # kernel.
-            await self._attributes.getattr(handle.file.ino)
-        return await handle.file.read(offset_bytes, size_bytes)
+        file, ino = handle.file, handle.file.ino
+        self._fresh.add(ino)
+        if ino in self._changing or self._metadata.known(ino) is None:
+            self._attributes.watch_unless_leased(await self._attributes.getattr(ino))
+            self._changing.filling(ino, is_read=True, is_leased=self._metadata.known(ino) is not None)
+        data = await file.read(offset_bytes, size_bytes)
+        if ino in self._changing:
+            await self._changing.before_read_reply(ino)
+        return data
 
     async def write(self, number: int, offset_bytes: int, data: Buffer) -> int:
         """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
-        gives. If that offset was wrong, what the kernel has cached of the file is invalidated."""
+        gives."""
         handle = self._handles.file(number)
         if not handle.write:
             raise PosixError(errno.EBADF)
         if handle.lost:
             self.check_lockable(number)
+        ino, is_cached = handle.file.ino, not (handle.append or handle.is_direct)
+        self._fresh.add(ino)
+        reads = self._changing.filling(ino, is_read=False) if is_cached else 0
         if handle.file.committed_inode.mode & _SET_ID:
             await self._drop_set_id(handle.file.committed_inode)
-        await self._pending.before_write(handle.file.ino)
+        await self._pending.before_write(ino)
         if handle.append:
-            landed = await self._append(handle, data)
-            if landed != offset_bytes or self._handles.holders(handle.file.ino) > 1:
-                self._kernel.forget_pages(handle.file.ino)
-            return len(data)
-        if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
-            return await self._write_waiting(handle, offset_bytes, data)
-        count = await self._put(handle, offset_bytes, data)
-        if not self._metadata.has_write_lease(handle.file.ino):
-            with self._handles.waiting_write(handle.file.ino):  # the lease was recalled while this waited for memory
-                await handle.file.flush(durable=False)
+            count, landed = len(data), await self._append(handle, data)
+        else:
+            count, landed = await self._write_at(handle, offset_bytes, data), offset_bytes
+        if is_cached:
+            self._changing.written(ino, reads)
+        elif landed != offset_bytes or self._handles.holders(ino) > 1:
+            await self._changing.bypassed(ino)
+        elif handle.is_direct:
+            self._kernel.forget_pages(ino)  # handles that are closed by now may have read some
         return count
 
     async def _append(self, handle: FileHandle, data: Buffer) -> int:
@@ -267,22 +284,19 @@ class OpenFiles:
                     return file.size_bytes - len(data)
         return await file.append(data, durable=handle.sync)
 
-    async def _put(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
-        file = handle.file
-        count = await file.write(offset_bytes, data)
-        self._pending.written(file.ino)  # while this waited for memory, a program may have got older times
-        if handle.is_direct:
-            self._kernel.forget_pages(file.ino)  # other handles may have read some
-        return count
-
-    async def _write_waiting(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
-        """Write without a write lease: request it, and commit the write if it is not granted, or with O_SYNC."""
-        with self._handles.waiting_write(handle.file.ino):
-            if not handle.sync:
-                await self._metadata.request_write_lease(handle.file.ino)
-            count = await self._put(handle, offset_bytes, data)
-            if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
-                await handle.file.flush(durable=handle.sync)
+    async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
+        """Request the write lease if it is missing. Commit the write without it, or with O_SYNC."""
+        file, ino = handle.file, handle.file.ino
+        needs_leader = handle.sync or not self._metadata.has_write_lease(ino)
+        with self._handles.waiting_write(ino) if needs_leader else nullcontext():
+            if needs_leader and not handle.sync:
+                await self._metadata.request_write_lease(ino)
+            count = await file.write(offset_bytes, data)
+        # While that waited for memory, a program may have got older times, or the lease may have been recalled.
+        self._pending.written(ino)
+        if handle.sync or not self._metadata.has_write_lease(ino):
+            with self._handles.waiting_write(ino):
+                await file.flush(durable=handle.sync)
         return count
 
     async def _drop_set_id(self, inode: m.Inode) -> None:
@@ -323,6 +337,8 @@ class OpenFiles:
         """A handle no longer counts as open. ``file``: its data; None: it was not opened after all."""
         if not self._handles.unhold(ino):
             return
+        self._fresh.discard(ino)
+        has_old_pages = self._changing.closed(ino)
         self._metadata.closed(ino)
         self._pending.forget(ino)
         is_removed = file is not None and not file.committed_inode.nlink
@@ -330,7 +346,7 @@ class OpenFiles:
             self.forget_removed(ino)
         elif file is not None:
             file.closed()
-            if file.is_mixed:
+            if file.is_mixed or has_old_pages:
                 self._pages.spoiled(ino)
             else:
                 # The kernel wrote what this mount committed, so it knows that size.
@@ -371,10 +387,5 @@ class OpenFiles:
             await self._pending.commit(file, durable=False)
 
     async def revalidate(self, ino: InodeId) -> None:
-        """Get the current attributes. If other clients have changed the file, the kernel's pages are invalidated."""
-        file = self._file_table.find(ino)
-        before = file and file.committed_inode.data_version
-        await self._attributes.getattr(ino)
-        has_changed = file is None or file.committed_inode.data_version != before or file.is_mixed
-        if has_changed or self._kernel.is_forgetting(ino):  # of a loaded file, the old version was never known here
-            await self._kernel.forgotten_pages(ino)
+        """Bring the kernel's pages up to date, also those that are mapped."""
+        await self._attributes.stat(ino, is_for_read=True)

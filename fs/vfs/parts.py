@@ -20,6 +20,7 @@ from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
@@ -94,6 +95,7 @@ class Parts:
         engine: ReadEngine | None = None,
     ) -> None:
         self._handover = handover or Handover()
+        self._has_page_cache = options.has_page_cache
         self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
         core, budget = self.core, options.budget
         self.pending: PendingChanges = PendingChanges(
@@ -166,11 +168,12 @@ class Parts:
         cache = LeaseCache(
             gone, handles.all_gone, handles.withdraw_name, revoke, kernel.forget_attributes, share, unload
         )
+        changing = ChangingFiles(kernel, handles, lambda ino: self.core.files.find(ino))
         metadata = MetadataCache(
             session,
             cache,
             handles,
-            kernel,
+            changing,
             listener=lambda: self.pending.listener,
             looked_up=lambda who, directory, inode: self._name_scans.looked_up(who, directory, inode),
             applied_before=self._handover.applied_before,
@@ -191,7 +194,7 @@ class Parts:
         without_opens = PageVersions(kernel.forget_pages, handles.pieces.withdraw_pieces)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
         fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
-        return Core(session, cache, metadata, files, handles, releases, pages, kernel, fetched)
+        return Core(session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing)
 
     def _release_sent(self, ino: InodeId) -> None:
         self._opens.released(ino)
@@ -206,6 +209,8 @@ class Parts:
             for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
             nursery.start_soon(self._name_scans.run)
+            if self._has_page_cache:
+                nursery.start_soon(self.vfs.attributes.poll_unleased)
             if self._access_times is not None:
                 nursery.start_soon(self._access_times.run)
 

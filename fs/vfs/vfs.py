@@ -16,7 +16,6 @@ from stat import S_ISDIR
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.listings_in_flight import ListingsInFlight
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
@@ -52,11 +51,13 @@ class Vfs:
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.begin_unlinks = pending.begin_unlinks
         self.fetch_named = scans.fetch_named
+        self.replies = core.metadata.replies
+        self.kernel = core.kernel
         self._cache = core.cache
         self._metadata = core.metadata
         self._file_table = core.files
         self._handles = core.handles
-        self._kernel = core.kernel
+        self._changing = core.changing
         self._pending = pending
         self._scans = scans
 
@@ -137,13 +138,16 @@ class Vfs:
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
         renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
         if renamed is True:
+            if isinstance(moved := self._cache.name(new_parent, new_name), int):
+                self.changed(InodeId(moved))
             return
         if renamed is False:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
         if not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
-            self._kernel.forget_names()  # the kernel has moved the entry with its timeout
+            self.kernel.forget_names()  # the kernel has moved the entry with its timeout
         await self._replaced(renamed)
+        self.changed(*(inode.ino for inode in (renamed.moved, renamed.other) if inode is not None))
 
     async def put_file(self, directory: m.Inode, request: m.PutFile) -> m.Inode | None:
         """As :meth:`WholeFiles.put`. For clients without a kernel."""
@@ -169,6 +173,12 @@ class Vfs:
             await self._file_table.sync(found)
 
     # --- the rest of inodes ------------------------------------------------------------------------------------------
+
+    def changed(self, *inos: InodeId) -> None:
+        """A call has changed these inodes, and its reply lacks their attributes. The kernel invalidates them itself,
+        but would still install a reply from before (fuse_dir_changed() in Linux's fs/fuse/dir.c)."""
+        for ino in inos:
+            self.kernel.forget_attributes(ino)
 
     async def access(self, who: m.Credentials, ino: InodeId, mask: int) -> bool:
         try:
@@ -211,7 +221,7 @@ class Vfs:
         believed = self.left_s() > 0
         cached, find, view = self._cache.inode, self._file_table.find, self._metadata.view
         names = self._cache.names(directory) if believed else {}
-        is_forgetting, stepped = self._kernel.is_forgetting, self._pending.stepped
+        is_forgetting, changing, stepped = self.kernel.is_forgetting, self._changing.inodes, self._pending.stepped
         kept = self._file_table.kept_among([entry.inode.ino for entry in entries])
         shown: list[Shown] = []
         for entry in entries:
@@ -226,7 +236,7 @@ class Vfs:
                 inode = view(known) if ino in stepped or S_ISDIR(known.mode) else known
             if ino in kept and (file := find(ino)) is not None:
                 inode, keeps = file.shown(), keeps and not file.is_dirty and not is_forgetting(ino)
-            shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps))
+            shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps and ino not in changing))
         return shown
 
     def offer_listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
@@ -242,12 +252,7 @@ class Vfs:
 
     def releasedir(self, number: int) -> None:
         self.listings.close(number)
-        self.listings_in_flight.taken_in(number)
-
-    @property
-    def listings_in_flight(self) -> ListingsInFlight:
-        """Listings that were sent to the kernel and that it may not have processed."""
-        return self._metadata.listings_in_flight
+        self.replies.listing_continued(number)
 
     async def parent_of(self, ino: InodeId) -> m.Inode:
         """The inode behind `..` of an open directory."""

@@ -106,13 +106,18 @@ class Cluster:
         """Start whatever does not run, the mount included; returns when it answers."""
         self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *self._options)
 
-    def mount(self, name: str, options: str = "", program: Sequence[object] = ("-m", "shoalfs")) -> Path:
-        """One more mount of the same cluster, at a directory of this name. The interpreter runs ``program``."""
+    def mount(
+        self, name: str, options: str = "", program: Sequence[object] = ("-m", "shoalfs"), *, own_pids: bool = False
+    ) -> Path:
+        """One more mount of the same cluster, at a directory of this name. The interpreter runs ``program``.
+        ``own_pids``: in a PID namespace, from which it cannot see the programs that use it."""
         point = self.root / name
         point.mkdir(exist_ok=True)
         # A fork would have other memory than a mount has, and not the command line that a holder repeats.
         may_fork = "memory" not in options and "holder" not in options
         command = [sys.executable, *program, "mount", point, "--state", self.state, "-o", options]
+        if own_pids:
+            command, may_fork = ["unshare", "--pid", "--fork", "--kill-child", *command], False
         self._mounts[name] = start_server(command, self.state / "log" / f"{name}.log", may_fork=may_fork)
         mountpoint.wait_answers(str(point), COMMAND_S)
         return point

@@ -1,15 +1,12 @@
 """A mount whose process is in a container with process numbers of its own, as storage drivers of clusters are."""
 
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import COMMAND_S, Cluster
+from harness.cluster import Cluster
 from harness.users import run_as
-from shoalfs.host import mountpoint
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a process namespace and other users take root")
 
@@ -17,19 +14,8 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a process namespace a
 @pytest.fixture
 def outside(cluster: Cluster, mnt: Path):
     """The directory of the test, on a mount that cannot see the processes that use it."""
-    point = cluster.root / "contained"
-    point.mkdir()
-    command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-m", "shoalfs", "mount", str(point)]
-    with open(cluster.state / "log" / "contained.log", "ab") as log:
-        mount = subprocess.Popen([*command, "--state", str(cluster.state)], cwd="/", stdout=log, stderr=log)
-    try:
-        mountpoint.wait_answers(str(point), COMMAND_S)
-        yield point / mnt.name
-        cluster.run("umount", point)
-        assert mount.wait(COMMAND_S) == 0
-    finally:
-        mount.kill()
-        mount.wait()
+    yield cluster.mount("contained", own_pids=True) / mnt.name
+    cluster.umount("contained")
 
 
 def test_supplementary_groups_count_and_others_are_refused(mnt: Path, outside: Path):

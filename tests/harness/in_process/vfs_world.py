@@ -1,7 +1,7 @@
 """A cluster in this process over the memory carrier, and mounts of it without a kernel: real services, real disks."""
 
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,7 +16,9 @@ from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.server import run as run_chunkserver
 from shoalfs.chunkserver.target.target_manager import TargetOptions
+from shoalfs.client.no_kernel import NoKernel
 from shoalfs.fs.base.interfaces import Chunks
+from shoalfs.fs.base.thread_state import ThreadState
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
@@ -30,13 +32,14 @@ MDS = "memory:mds"
 
 
 @dataclass
-class Kernel:
+class Kernel(NoKernel):
     """Writes down what the kernel would be told."""
 
     pages: list[InodeId] = field(default_factory=list)
     attributes: list[InodeId] = field(default_factory=list)
     open_recalled: list[tuple[InodeId, ...]] = field(default_factory=list)
     names: int = 0
+    threads: dict[int, ThreadState] = field(default_factory=dict)
     forgetting: set[InodeId] = field(default_factory=set)
 
     def is_forgetting(self, ino: InodeId) -> bool:
@@ -45,11 +48,6 @@ class Kernel:
     def forget_names(self) -> None:
         self.names += 1
 
-    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
-        self.pages += inodes
-        await trio.lowlevel.checkpoint()
-        self.forgetting.difference_update(inodes)
-
     def forget_pages(self, ino: InodeId) -> None:
         self.pages.append(ino)
 
@@ -57,11 +55,12 @@ class Kernel:
         self.attributes.append(ino)
         return True
 
-    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
-        pass
+    async def wait_for_pages(self, ino: InodeId) -> None:
+        await trio.lowlevel.checkpoint()
+        self.forgetting.discard(ino)
 
-    async def forgotten_pages(self, ino: InodeId) -> None:
-        self.pages.append(ino)
+    def thread_state(self, thread: int) -> ThreadState:
+        return self.threads.get(thread, ThreadState("S", 0))
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         self.open_recalled.append(inodes)

@@ -60,17 +60,8 @@ class Kernel(HeldBack):
         self._told(lambda: self.attributes.pop(ino, None))
         return True
 
-    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
-        pass
-
     def forget_pages(self, ino: InodeId) -> None:
         self.forget_attributes(ino)
-
-    def is_forgetting(self, ino: InodeId) -> bool:
-        return False
-
-    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
-        await trio.lowlevel.checkpoint()
 
 
 @dataclass(eq=False)

@@ -54,9 +54,6 @@ class FileKernel(HeldBack):
         self._told(lambda: self._drop_attributes(ino))
         return True
 
-    async def forget_arriving(self, inodes: Sequence[InodeId], within_s: float) -> None:
-        pass
-
     def forget_pages(self, ino: InodeId) -> None:
         self._told(lambda: self.drop(ino))
 
@@ -64,17 +61,12 @@ class FileKernel(HeldBack):
         """Pages go in the step in which it is told, or those that are locked when they are unlocked."""
         return False
 
-    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
+    async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
         await trio.lowlevel.checkpoint()
         with trio.move_on_after(_PAGES_S):
             for ino in inodes:
                 for read in tuple(self._of(ino).reads):
                     await read.ended.wait()
-        for ino in inodes:
-            self.forget_pages(ino)
-
-    async def forgotten_pages(self, ino: InodeId) -> None:
-        await self.drop_pages((ino,))
 
     # --- the process of the mount ------------------------------------------------------------------------------------
 

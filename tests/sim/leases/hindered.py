@@ -5,11 +5,11 @@ from typing import Any
 
 import trio
 
-from shoalfs.base.ids import InodeId
+from shoalfs.client.no_kernel import NoKernel
 from sim.leases.lease_network import Line
 
 
-class HeldBack:
+class HeldBack(NoKernel):
     """The kernel's side of a mount whose process may be stopped: what it is told meanwhile it hears afterwards."""
 
     def __init__(self) -> None:
@@ -29,9 +29,6 @@ class HeldBack:
             for tell in self._missed:
                 tell()
             self._missed.clear()
-
-    def recalled(self, inodes: tuple[InodeId, ...]) -> None:
-        """This kernel reports its opens and closes."""
 
     def _told(self, tell: Callable[[], Any]) -> None:
         if self.stopped:

@@ -167,26 +167,33 @@ async def test_the_time_of_a_slow_write_does_not_hide_a_later_one(cluster):
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-async def test_pages_are_dropped_after_a_write_that_leaves_time_and_size_as_they_were(cluster, is_slow):
+async def test_pages_are_dropped_after_a_write_that_leaves_time_and_size_as_they_were(cluster, monkeypatch, is_slow):
     """The kernel may have read them without a lease, so that nobody recalls them, and it compares only these two."""
+    monkeypatch.setattr("shoalfs.mds.leases.coherence.Coherence.lease", lambda *_: False)
     async with cluster.client() as one, cluster.client() as two:
         early = time.time_ns()
         ino = await one.write_file(b"f", b"first")
-        await two.open(b"f", os.O_RDONLY)
+        await two.vfs.files.read((await two.open(b"f", os.O_RDONLY))[0], 0, 5)
+        two.kernel.pages.clear()
         before = await two.vfs.attributes.stat(ino)
         write = CommitInline(ino, (Patch(0, b"other"),), written_ns=early if is_slow else None)
         await one.metadata.mutate(Op.COMMIT_INLINE, write, Committed)
-        two.kernel.pages.clear()
         after = await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
         assert (after.mtime_ns == before.mtime_ns) is is_slow
-        assert not (is_slow and two.vfs.attributes.attributes_left_s(ino)), "the kernel asks before it reads"
         for _ in range(2):
             await two.vfs.attributes.stat(ino)
-        assert two.kernel.pages == [ino] * is_slow
+        assert two.kernel.pages == [ino]
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [({"mode": 0o600}, {}), ({}, {"mode": 0o600}), ({}, {"uid": 7}), ({}, {"size_bytes": 9})]
+    ("before", "after"),
+    [
+        ({"mode": 0o600}, {}),
+        ({}, {"mode": 0o600}),
+        ({}, {"uid": 7}),
+        ({}, {"size_bytes": 2}),
+        ({"uid": 7}, {"size_bytes": 9, "uid": 8}),
+    ],
 )
 async def test_dropping_pages_does_not_keep_other_changes_from_the_kernel(cluster, before, after):
     """It ignores attributes that it requested before a notification, and goes on with the permissions and size that it
@@ -201,7 +208,7 @@ async def test_dropping_pages_does_not_keep_other_changes_from_the_kernel(cluste
         await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
         await one.vfs.attributes.setattr(SetAttr(ROOT, ino, **after))
         two.kernel.pages.clear()
-        await two.vfs.attributes.stat(ino)
-        assert not two.kernel.pages
-        await two.vfs.attributes.stat(ino)
-        assert two.kernel.pages == ([] if "size_bytes" in after else [ino]), "another size drops them by itself"
+        two.kernel.attributes.clear()
+        two.kernel.extend = None
+        two.vfs.attributes.for_kernel(await two.vfs.attributes.stat(ino))
+        assert two.kernel.pages == two.kernel.attributes == []

@@ -50,6 +50,16 @@ async def empty(reading: int) -> list[int]:
     return [struct.unpack_from("=IiQQqq", found, start)[3] for start in range(0, len(found), size)]
 
 
+async def recall(kernel, ino):
+    kernel.forget_pages(ino)
+    await kernel.wait_for_recalled_pages([ino])
+
+
+async def drop(kernel, ino):
+    kernel.forget_pages(ino)
+    await kernel.wait_for_pages(ino)
+
+
 async def test_pages_that_are_locked_keep_nothing_else_waiting(full_pipe, nursery):
     reading, writing = full_pipe
     kernel = KernelCache()
@@ -61,7 +71,7 @@ async def test_pages_that_are_locked_keep_nothing_else_waiting(full_pipe, nurser
     with trio.fail_after(SOON_S):
         async with trio.open_nursery() as waiting:
             for ino in range(1, MANY):
-                waiting.start_soon(kernel.drop_pages, (ino,))
+                waiting.start_soon(recall, kernel, ino)
         await hash_chunk(bytes(MIB))  # as for the answer that the reader of such a page waits for
         assert sorted(await empty(reading)) == list(range(1, MANY)), (
             "what could not be dropped at once is dropped later"
@@ -83,12 +93,12 @@ async def test_no_thread_is_sent_after_a_page_that_a_read_holds(full_pipe, nurse
         with kernel.reading(1):
             with kernel.reading(1):
                 kernel.forget_pages(1)
-                await kernel.forgotten_pages(2)
+                await drop(kernel, 2)
                 assert await empty(reading) == [2]
             await trio.sleep(0.05)
             with kernel.reading(2), pytest.raises(BlockingIOError):
                 os.read(reading, MIB)
-        await kernel.forgotten_pages(1)
+        await drop(kernel, 1)
         assert 1 in await empty(reading)
         await kernel.detach()
     nursery.cancel_scope.cancel()
@@ -122,7 +132,7 @@ async def test_pages_that_a_recall_has_left_are_dropped_when_the_reads_pause(nur
     nursery.start_soon(kernel.run)
     for reads, is_dropped in ((10, False), (100, True)):
         with kernel.reading(1):
-            await kernel.drop_pages((1,))
+            await recall(kernel, 1)
         for _ in range(reads):
             await trio.sleep(0.05)
             with kernel.reading(1):
@@ -145,8 +155,8 @@ async def test_nothing_is_told_to_a_kernel_that_has_gone(full_pipe, nursery):
         kernel.forget_attributes(1)
         kernel.forget_pages(2)
         kernel.prune([3])
-        await kernel.drop_pages((4,))
-        await kernel.forgotten_pages(5)
+        await recall(kernel, 4)
+        await drop(kernel, 5)
     os.set_blocking(reading, False)
     with pytest.raises(BlockingIOError):
         os.read(reading, 1)

@@ -29,14 +29,18 @@ def known_files(client: Client) -> KnownFiles:
     client.vfs.files._pages = PageVersions(client.kernel.forget_pages)
     inodes = KernelInodes(SimpleNamespace(drop_references=lambda node, count: count))  # nothing is loaded
     return KnownFiles(
-        client.vfs.files, client.vfs.attributes, client.handles, client.vfs.files._pages, client.kernel, inodes
+        client.vfs.files,
+        client.vfs.attributes,
+        client.handles,
+        client.vfs.files._pages,
+        client.parts.core.changing,
+        inodes,
     )
 
 
 async def look_up(client: Client, known: KnownFiles, name: bytes) -> InodeId:
     """As the kernel does before it opens: it looks at the attributes again if it may not keep them."""
     inode = await client.vfs.lookup(ROOT, ROOT_INODE, name)
-    await known.before_attributes(inode)
     known.add_reference(inode)
     if not client.vfs.attributes.attributes_left_s(inode.ino):
         inode = await client.vfs.attributes.getattr(inode.ino)
@@ -124,18 +128,22 @@ async def test_a_recall_drops_pages_before_it_is_acknowledged(cluster):
         assert await read(two, known, await look_up(two, known, b"f")) == b"other"
 
 
-async def test_attributes_of_new_content_are_not_mixed_with_old_pages(cluster):
+async def test_attributes_of_new_content_are_not_mixed_with_old_pages(cluster, monkeypatch):
     """Nothing was leased, so nobody pushed: another mount writes, and sets the time back."""
+    monkeypatch.setattr("shoalfs.fs.vfs.attributes._POLL_S", 1000)
     async with cluster.client() as one, cluster.client() as two:
         known = known_files(two)
         await one.write_file(b"f", b"first")
         ino = await look_up(two, known, b"f")
         times = (await two.vfs.attributes.getattr(ino)).mtime_ns
-        await read(two, known, ino)
+        await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mode=0o600))  # ends the lease
+        with monkeypatch.context() as patch:
+            patch.setattr("shoalfs.mds.leases.coherence.Coherence.lease", lambda *_: False)
+            await read(two, known, ino)
+        two.kernel.pages.clear()
         number, _ = await one.open(b"f", 1)
         await one.vfs.files.write(number, 0, b"other")
         await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mtime_ns=times))
-        two.kernel.pages.clear()
         inode = await two.vfs.attributes.getattr(ino)
         assert (inode.mtime_ns, inode.size_bytes) == (times, 5), "the kernel sees no difference"
         await known.before_open(inode)
@@ -146,8 +154,7 @@ async def test_attributes_of_new_content_are_not_mixed_with_old_pages(cluster):
         await one.close(number)
 
 
-async def test_kernel_drops_pages_itself_where_it_sees_a_difference(cluster):
-    """It would ignore the answer, and with it the new size, if it were told to."""
+async def test_pages_that_a_recall_has_dropped_are_not_dropped_again(cluster):
     async with cluster.client() as one, cluster.client() as two:
         known = known_files(two)
         await one.write_file(b"f", b"first")
@@ -158,34 +165,6 @@ async def test_kernel_drops_pages_itself_where_it_sees_a_difference(cluster):
         await look_up(two, known, b"f")
         assert two.kernel.pages == []
         assert await read(two, known, ino) == b"longer"
-
-
-async def test_nobody_is_told_while_pages_are_being_dropped(cluster):
-    async with cluster.client() as one:
-        known = known_files(one)
-        await one.write_file(b"f", b"bytes")
-        inode = await one.vfs.lookup(ROOT, ROOT_INODE, b"f")
-        known.add_reference(inode)
-        one.vfs.files._pages.valid_at(inode.ino, inode.data_version - 1)
-        dropped = trio.Event()
-
-        async def drop(inodes):
-            await dropped.wait()
-
-        one.kernel.drop_pages = drop
-        order = []
-
-        async def tell(who):
-            await known.before_attributes(inode)
-            order.append(who)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(tell, 1)
-            nursery.start_soon(tell, 2)
-            await trio.testing.wait_all_tasks_blocked()
-            assert order == []
-            dropped.set()
-        assert sorted(order) == [1, 2]
 
 
 async def test_pages_of_which_the_version_is_forgotten_are_dropped(cluster, monkeypatch):

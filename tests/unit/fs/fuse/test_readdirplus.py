@@ -2,6 +2,7 @@
 
 import random
 import struct
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -24,6 +25,7 @@ from unit.fs.meta.test_metadata_cache import leased
 TIMEOUTS = Timeouts(1.5, 0.25)
 ENTRY = struct.Struct("=QQQQII88sQQII")
 INODE = Metadata().create(b"f", mode=0o640)
+THREAD = 77
 PLENTY = 1 << 20
 
 
@@ -90,16 +92,16 @@ async def test_what_is_leased_may_be_kept_and_nothing_else(cluster):
     async with cluster.client() as one:
         (name,) = await filled(one, 1)
         handle = one.vfs.opendir(ROOT, ROOT_INODE)
-        part = await pages_of(one).after(handle, 0, PLENTY)
+        part = await pages_of(one).after(handle, 0, PLENTY, THREAD)
         assert by_name(part)[name][1:] == (True, True)
         assert by_name(part)[b"."][1:] == by_name(part)[b".."][1:] == (False, False)
         assert (part.entry_s, part.attr_s) == (1.5, 0.25)
-        part = await pages_of(one, keeps_names=False).after(handle, 0, PLENTY)
+        part = await pages_of(one, keeps_names=False).after(handle, 0, PLENTY, THREAD)
         assert (part.entry_s, part.attr_s) == (0.0, 0.25), "this kernel may cache no name"
         assert one.compiled.lookup(ROOT_INODE, name) == wire.attributes(by_name(part)[name][0]), "so others repeat it"
         ino = by_name(part)[name][0].ino
         one.cache.drop(inodes=[ino])
-        part = await pages_of(one).after(handle, 2, PLENTY)
+        part = await pages_of(one).after(handle, 2, PLENTY, THREAD)
         assert by_name(part)[name][1:] == (True, True), "asked for anew"
         shown = one.vfs.shown(ROOT_INODE, [DirEntry(3, name, replace(INODE, ino=999))])
         assert [each[3:] for each in shown] == [(False, False)], (
@@ -114,7 +116,7 @@ async def test_dropped_names_and_inodes_are_listed_without_caching(cluster):
         handle = two.vfs.opendir(ROOT, ROOT_INODE)
         with trio.fail_after(5):  # until the other's write leases have ended
             while True:
-                first = await pages_of(two).after(handle, 0, PLENTY)
+                first = await pages_of(two).after(handle, 0, PLENTY, THREAD)
                 if all(entry[4] for entry in first.entries[2:]):
                     break
                 await trio.sleep(0.02)
@@ -122,7 +124,7 @@ async def test_dropped_names_and_inodes_are_listed_without_caching(cluster):
         await one.vfs.attributes.setattr(SetAttr(ROOT, inode.ino, mode=0o600))
         await one.vfs.unlink(ROOT, ROOT_INODE, b)
         # Of the page that came before the changes.
-        later = by_name(await pages_of(two).after(handle, cookie, PLENTY))
+        later = by_name(await pages_of(two).after(handle, cookie, PLENTY, THREAD))
         assert later[b][1:] == (False, False)
         shown = two.vfs.shown(ROOT_INODE, [DirEntry(cookie, a, inode)])
         assert shown[0][3:] == (True, False)
@@ -133,7 +135,7 @@ async def test_bytes_that_are_not_committed_show_and_are_not_kept(cluster):
         (name,) = await filled(one, 1)
         number, _ = await one.open(name, 2)
         await one.vfs.files.write(number, 0, b"12345")
-        part = await pages_of(one).after(one.vfs.opendir(ROOT, ROOT_INODE), 0, PLENTY)
+        part = await pages_of(one).after(one.vfs.opendir(ROOT, ROOT_INODE), 0, PLENTY, THREAD)
         inode, keeps_name, keeps_attributes = by_name(part)[name]
         assert (inode.size_bytes, keeps_name, keeps_attributes) == (5, True, False)
         await one.close(number)
@@ -144,7 +146,7 @@ async def test_without_leases_nothing_may_be_kept(cluster):
         (name,) = await filled(one, 1)
         handle = one.vfs.opendir(ROOT, ROOT_INODE)
         one.session.leased_until = 0.0
-        part = await pages_of(one).after(handle, 0, PLENTY)
+        part = await pages_of(one).after(handle, 0, PLENTY, THREAD)
         assert by_name(part)[name][1:] == (False, False)
         assert (part.entry_s, part.attr_s) == (0.0, 0.0)
 
@@ -156,40 +158,15 @@ async def test_a_damaged_inode_is_told_by_number_and_type(cluster):
         assert one.vfs.shown(ROOT_INODE, entries) == [(b"bad", entries[0].inode, 3, False, False)]
 
 
-class Known:
-    """Of a mount that is told of no open. ``meanwhile``: what happens while it waits."""
-
-    def __init__(self, meanwhile):
-        self.calls, self.references, self._meanwhile = [], [], meanwhile
-
-    async def before_attributes(self, inode):
-        self.calls.append(inode.ino)
-        await self._meanwhile(inode)
-
-    def add_reference(self, inode):
-        self.references.append(inode.ino)
-
-
-async def test_entry_changed_before_the_reply_is_read_again(cluster):
+async def test_each_entry_but_the_dots_is_a_reference(cluster):
     async with cluster.client() as one:
-        names = await filled(one, 2)
-        handle = one.vfs.opendir(ROOT, ROOT_INODE)
-        changed = []
-
-        async def change_the_first(inode):
-            if changed != [inode.ino] and changed:
-                await one.vfs.attributes.setattr(SetAttr(ROOT, changed[0], mode=0o600))
-            changed.append(inode.ino)
-
-        pages = pages_of(one, known=Known(change_the_first))
-        part = await pages.after(handle, 0, PLENTY)
-        told = by_name(part)
-        first, second = (name for name in told if name in names)
-        assert told[first][0].mode & 0o777 == 0o600
-        assert [told[name][2] for name in (first, second)] == [False, True]
+        await filled(one, 2)
+        references = []
+        pages = pages_of(one, known=SimpleNamespace(add_reference=references.append))
+        part = await pages.after(one.vfs.opendir(ROOT, ROOT_INODE), 0, PLENTY, THREAD)
         for entry in part.entries:
             pages.add_reference(entry)
-        assert pages._known.references == pages._known.calls == [told[first][0].ino, told[second][0].ino]
+        assert references == [part.entries[2][1], part.entries[3][1]]
 
 
 async def test_who_may_not_read_is_told(cluster):
@@ -198,7 +175,7 @@ async def test_who_may_not_read_is_told(cluster):
         directory = await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o700)
         other = replace(ROOT, uid=5, gid=5)
         with pytest.raises(PosixError):
-            await pages_of(one).after(one.vfs.opendir(other, directory.ino), 0, PLENTY)
+            await pages_of(one).after(one.vfs.opendir(other, directory.ino), 0, PLENTY, THREAD)
 
 
 # --- the native extension ---------------------------------------------------------------------------------------------

@@ -125,7 +125,7 @@ async def test_a_mutation_waits_until_it_is_dropped_elsewhere(cluster):
             held.set()
             await let_go.wait()
 
-        two.kernel.drop_pages = drop_pages
+        two.kernel.wait_for_recalled_pages = drop_pages
         await two.open(b"f", os.O_RDONLY)
         done = trio.Event()
 
@@ -153,7 +153,7 @@ async def test_mount_that_never_drops_is_ended_after_its_ttl(cluster):
         await names(two)
         await two.open(b"f", os.O_RDONLY)
         session = two.session.session
-        two.kernel.drop_pages = for_ever
+        two.kernel.wait_for_recalled_pages = for_ever
         two.session._leader.call = for_ever  # as a process that is stopped
         began = trio.current_time()
         with trio.fail_after(4 * TTL_MS / 1000):

@@ -1,0 +1,204 @@
+"""ChangingFiles: keeps the kernel's pages and size right for open files that other clients may be changing.
+
+Before a read(2) without cached attributes the kernel requests them, and is meant to take the size and drop outdated
+pages. That is unreliable (fuse_change_attributes() in Linux's fs/fuse/inode.c). It discards the reply if anything else
+has updated the inode meanwhile, and reads on with what it has. And it sets the size before it drops the pages, so other
+threads see old bytes, or the zeros behind the former end of the file.
+
+The rule: the mount itself first drops the old pages, then raises the size, and only then replies. It no longer matters
+when, or whether, the kernel installs that reply. A reply that cannot wait is preceded by a notification, which makes
+the kernel discard it.
+
+No notification lowers the size. That is left to replies and to short reads (`fs/fuse/kernel_cache.py`).
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+from weakref import ref
+
+import trio
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.mds.messages import Inode
+
+_PAGES_S: Final = 1.0  # how long calls that read no data wait for locked pages
+
+
+def _rights(inode: Inode) -> tuple[int, int, int]:
+    return inode.mode, inode.uid, inode.gid
+
+
+@dataclass(slots=True)
+class _KernelState:
+    """What the kernel may have of one file. The defaults mean that nothing is known."""
+
+    data_version: int = -1  # pages that lack a change of another client up to this version are being dropped
+    foreign_changes: tuple[ref[FileData], int] | None = None  # the counter of a FileData at that version
+    has_pages: bool = True  # it may have got some since the last request to drop them
+    reads: int = 0
+    size_bytes_min: int = 0
+    size_bytes_coming: int = 0  # what that becomes when the running extension ends
+    has_shrunk: bool = False  # a reply that lowers its size may be in flight
+    rights: tuple[int, int, int] | None = None  # None also after they have changed
+    extending: trio.Lock = field(default_factory=trio.Lock)
+
+
+class ChangingFiles:
+    """An open file is in here from the end of its lease until it has a new one and the kernel is up to date."""
+
+    def __init__(self, kernel: Kernel, handles: OpenHandles, find: Callable[[InodeId], FileData | None]) -> None:
+        self.kernel = kernel
+        self._handles = handles
+        self._find = find
+        self._files: dict[InodeId, _KernelState] = {}
+        self.inodes = self._files.keys()
+        self._unleased: set[InodeId] = set()
+        self._pollers = trio.lowlevel.ParkingLot()
+
+    def __contains__(self, ino: InodeId) -> bool:
+        return ino in self._files
+
+    def watch(self, ino: InodeId, inode: Inode | None = None) -> None:
+        """The file may change without a further recall. ``inode``: as the kernel has it, if that is known."""
+        if ino in self._files:
+            return
+        self._files[ino] = state = _KernelState()
+        if (file := self._find(ino)) is not None:
+            inode, state.foreign_changes = file.inode, (ref(file), file.foreign_changes)
+        if inode is not None:
+            state.data_version, state.size_bytes_min = inode.data_version, inode.size_bytes
+            state.rights = _rights(inode)
+
+    def recalled(self, ino: InodeId, inode: Inode | None) -> None:
+        """As :meth:`watch`, and have the pages dropped: mappings and splice(2) use them without any request."""
+        self.watch(ino, inode)
+        self._drop_pages(ino)
+
+    def leased(self, ino: InodeId) -> None:
+        """The newest attributes are leased, so a recall precedes the next change."""
+        if (inode := self._observe(ino)) is not None and self._is_up_to_date(inode):
+            del self._files[ino]
+        self._unleased.discard(ino)
+
+    def closed(self, ino: InodeId) -> bool:
+        """Returns whether the kernel may have outdated pages."""
+        self._observe(ino)
+        self._files.pop(ino, None)
+        self._unleased.discard(ino)
+        return self.kernel.is_forgetting(ino)
+
+    # --- pages -------------------------------------------------------------------------------------------------------
+
+    def filling(self, ino: InodeId, *, is_read: bool, is_leased: bool = True) -> int:
+        """A READ or WRITE begins, which leaves pages in the kernel. Returns the number of READs so far."""
+        if self._observe(ino) is None:
+            return 0
+        state = self._files[ino]
+        state.has_pages = True
+        state.reads += is_read
+        if not is_leased:
+            self._unleased.add(ino)
+            self._pollers.unpark()
+        return state.reads
+
+    def written(self, ino: InodeId, reads_before: int) -> None:
+        """A WRITE ends. The kernel keeps no lock on the pages that it has changed, so these may have been dropped, and
+        read again without the new bytes."""
+        if ino in self._files and self.filling(ino, is_read=False) != reads_before:
+            self._drop_pages(ino)
+
+    async def bypassed(self, ino: InodeId) -> None:
+        """A WRITE has bypassed the page cache. Its reply raises the size, so the pages have to go first."""
+        self.watch(ino)
+        if self._files[ino].has_pages:
+            self._drop_pages(ino)
+        await self._wait_for_pages(ino, _PAGES_S)
+
+    def unleased(self) -> list[InodeId]:
+        """The files of which the kernel has pages that no recall may end."""
+        return list(self._unleased)
+
+    async def wait_for_unleased(self) -> None:
+        while not self._unleased:
+            await self._pollers.park()
+
+    def _drop_pages(self, ino: InodeId) -> None:
+        self._files[ino].has_pages = False
+        self._unleased.discard(ino)
+        self.kernel.forget_pages(ino)
+
+    async def _wait_for_pages(self, ino: InodeId, within_s: float) -> bool:
+        if not self.kernel.is_forgetting(ino):
+            return True
+        with trio.move_on_after(within_s):
+            await self.kernel.wait_for_pages(ino)
+            return True
+        return False
+
+    # --- replies -----------------------------------------------------------------------------------------------------
+
+    async def update_kernel(self, ino: InodeId, *, is_for_read: bool) -> None:
+        """Make the kernel's pages and size those of the newest attributes here. Not for requests that hold pages.
+
+        Unless ``is_for_read``, the request may be for a permission check. So it does not wait long, and new permissions
+        go before the size: the kernel would discard them after a notification."""
+        inode = self._observe(ino)
+        within_s = math.inf if is_for_read else 0.0 if self._handles.has_waiting_write(ino) else _PAGES_S
+        if await self._wait_for_pages(ino, within_s) and inode is not None:
+            await self._extend(inode, is_needed=is_for_read)
+
+    async def before_read_reply(self, ino: InodeId) -> None:
+        """splice(2) and page faults request no attributes, so a READ may be the first to find a larger size."""
+        if (inode := self._observe(ino)) is not None and not self.kernel.is_forgetting(ino):
+            await self._extend(inode, is_needed=True)
+
+    def before_attributes(self, ino: InodeId) -> bool:
+        """A reply with attributes is written in this step. False: the kernel is not ready for the newest ones, and
+        will discard it."""
+        inode = self._observe(ino)
+        if inode is None or self._is_up_to_date(inode):
+            return True
+        if self._files[ino].rights is None and not self.kernel.is_forgetting(ino):
+            return True
+        self.kernel.forget_attributes(ino)
+        return False
+
+    async def _extend(self, inode: Inode, *, is_needed: bool) -> None:
+        state = self._files.get(inode.ino)
+        if state is None or inode.size_bytes <= state.size_bytes_min or not (is_needed or state.rights):
+            return
+        async with state.extending:
+            size_bytes = min(inode.size_bytes, (self._observe(inode.ino) or inode).size_bytes)
+            if size_bytes <= state.size_bytes_min:
+                return
+            if state.has_shrunk:
+                self.kernel.forget_attributes(inode.ino)
+            state.has_shrunk = state.size_bytes_min == 0  # its size was unknown, and may be larger
+            state.size_bytes_coming = size_bytes
+            await self.kernel.extend(inode.ino, size_bytes)
+            state.size_bytes_min = state.size_bytes_coming
+
+    def _is_up_to_date(self, inode: Inode) -> bool:
+        return inode.size_bytes <= self._files[inode.ino].size_bytes_min and not self.kernel.is_forgetting(inode.ino)
+
+    def _observe(self, ino: InodeId) -> Inode | None:
+        """Take note of the newest attributes, and return them. Has pages dropped that another client has outdated."""
+        state = self._files.get(ino)
+        if state is None or (file := self._find(ino)) is None:
+            return None
+        inode, foreign_changes = file.inode, (ref(file), file.foreign_changes)
+        if state.has_pages and inode.data_version != state.data_version and foreign_changes != state.foreign_changes:
+            self._drop_pages(ino)
+        state.data_version, state.foreign_changes = inode.data_version, foreign_changes
+        if inode.size_bytes < max(state.size_bytes_min, state.size_bytes_coming):
+            state.has_shrunk = True
+            state.size_bytes_min = min(state.size_bytes_min, inode.size_bytes)
+            state.size_bytes_coming = min(state.size_bytes_coming, inode.size_bytes)
+        if state.rights != _rights(inode):
+            state.rights = None
+        return inode

@@ -1,0 +1,66 @@
+"""No reader sees an older state than a call has left behind, however threads are scheduled."""
+
+import os
+import subprocess
+import sys
+import tempfile
+
+import pytest
+
+from harness.workloads import races
+
+SURROUNDINGS = {
+    "starved threads": ("", False, ["starved"]),
+    "eight receivers": ("receivers=8", False, []),
+    "PID namespace": ("receivers=8", True, ["starved"]),
+    "no cached names": ("receivers=8,entry_timeout_ms=0", False, []),
+    "no opens": ("ro,nolock", False, []),
+}
+
+
+def race(cluster, mnt, seconds, options, own_pids, words):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SHOAL_CHECK_CACHES", "1")
+        here = cluster.mount("writer", options.replace("ro,nolock", ""), own_pids=own_pids)
+        there = cluster.mount("readers", options, own_pids=own_pids)
+    try:
+        command = [sys.executable, "-I", races.__file__, here / mnt.name, there / mnt.name, str(seconds), *words]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    finally:
+        cluster.umount("readers")
+        cluster.umount("writer")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.essential
+def test_short_races(cluster, mnt):
+    race(cluster, mnt, 1, *SURROUNDINGS["eight receivers"])
+
+
+@pytest.mark.parametrize("surroundings", SURROUNDINGS)
+def test_long_races(cluster, mnt, surroundings):
+    race(cluster, mnt, 3.5, *SURROUNDINGS[surroundings])
+
+
+@pytest.mark.parametrize("size", [100, 3000, 300_000])
+def test_sendfile_from_an_open_file_follows_its_size(mnt, there, size):
+    """It requests no attributes."""
+    (mnt / "f").write_bytes(bytes(size))
+    with (there / "f").open("rb") as file:
+        assert file.read() == bytes(size)
+        for number, length in enumerate((2 * size, size, 3 * size), start=1):
+            (mnt / "f").write_bytes(data := bytes([number]) * length)
+            with tempfile.TemporaryFile(buffering=0) as sent:
+                while os.sendfile(sent.fileno(), file.fileno(), sent.tell(), 1 << 20):
+                    pass
+                assert os.pread(sent.fileno(), 4 * size, 0) == data
+
+
+def test_new_permissions_of_a_grown_open_file_apply_at_once(mnt, there):
+    (mnt / "f").write_bytes(b"x")
+    with (there / "f").open("rb", buffering=0) as file:
+        for number in range(2, 8):
+            assert file.read() == b"x"
+            (mnt / "f").write_bytes(b"x" * number)
+            (mnt / "f").chmod(0o700 if number % 2 else 0o600)
+            assert os.access(there / "f", os.X_OK) == bool(number % 2)
