@@ -38,7 +38,7 @@ _LOCK: Final = ".publish-lock"
 _STAGED_PREFIX: Final = ".publish-staged-"
 _REMOVED_PREFIX: Final = ".publish-removed-"
 _MARK: Final = "user.shoal.published"
-_HAS_MANIFEST: Final = "user.shoal.manifest"  # tells a copy that lacks its manifest from a checkpoint of 0.3.0
+_HAS_MANIFEST: Final = "user.shoal.manifest"  # or a copy that lacks its manifest would pass for one of 0.3.0
 _LISTINGS_MAX: Final = 10
 _ASK_AGAIN_S: Final = 0.05
 
