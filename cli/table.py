@@ -14,62 +14,60 @@ from shoalfs.cli.help import Command, Group
 from shoalfs.cli.output import add_json_flag
 
 SECTIONS: Final = {
+    "For all users": {
+        "sync": ("sync:sync", "Copy a directory, bucket or tar archive in or out."),
+        "clone": ("sync:clone", "Copy a directory without moving its bytes."),
+        "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
+        "dataset": ("dataset:app", "Freeze, mount and mirror versions of data sets."),
+        "profile": ("profile:profile", "Say why a job waits for storage, or a mount is slow."),
+        "info": ("info:info", "Show a file's inode, extents and targets."),
+        "doctor": ("doctor:doctor", "Check the set-up of this machine."),
+    },
     "Start and mount": {
         "up": ("up:up", "Start a cluster on this machine and mount it."),
         "down": ("down:down", "Unmount and stop the cluster of this machine."),
         "mount": ("mount:mount", "Mount a cluster."),
         "umount": ("mount:umount", "Unmount, and wait for pending writes."),
         "handover": ("handover:handover", "Upgrade a mount without unmounting it."),
+        "cache": ("cache:app", "Manage the read cache on this machine's disk."),
         "install-mount-helper": ("install_helper:install_mount_helper", "Install helpers for mount(8) and fstab."),
     },
-    "Copy and publish": {
-        "sync": ("sync:sync", "Copy a directory, bucket or tar archive in or out."),
-        "clone": ("sync:clone", "Copy a directory without moving its bytes."),
-        "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
-    },
-    "Data sets": {
-        "dataset": ("dataset:app", "Freeze, mount and mirror versions of data sets."),
-        "cache": ("cache:app", "Manage the cache of chunks on this machine's disk."),
-    },
-    "Machines and access": {
+    "For operators, to manage machines and access": {
         "cluster": ("cluster:app", "Create a cluster, and add or remove machines."),
         "client": ("client:app", "Restrict what client machines may access."),
     },
-    "Monitor and inspect": {
+    "For operators, to monitor and inspect": {
         "status": ("status:status", "Show the health of the cluster."),
         "ui": ("ui:ui", "Serve a web page that shows the cluster."),
         "top": ("operate:top", "Show the load of each server and mount, live."),
-        "profile": ("profile:profile", "Say why a job waits for storage, or a mount is slow."),
-        "info": ("info:info", "Show a file's inode, extents and targets."),
         "du": ("quotas.du:du", "Show the usage of directories."),
-        "doctor": ("doctor:doctor", "Check the set-up of this machine."),
         "session": ("session:app", "List and evict client sessions."),
         "raft": ("raft:app", "Inspect Raft, which replicates the metadata."),
         "debug": ("operate:debug_app", "Collect diagnostics for a bug report."),
     },
-    "Check, back up and restore": {
+    "For operators, to check, back up and restore": {
         "fsck": ("repair:app", "Check the filesystem, and repair it."),
         "scrub": ("scrub:app", "Verify the checksums of all stored data."),
         "trash": ("trash:app", "List, restore and purge deleted files."),
-        "dump": ("dump:dump", "Back up all metadata to a file."),
+        "dump": ("dump:dump", "Back up the metadata; `sync` backs up the files."),
         "load": ("mds:load_dump", "Load a dump into an empty data directory."),
     },
-    "Manage storage": {
+    "For operators, to manage storage": {
         "target": ("targets:target_app", "Manage the disks and object stores that hold chunks."),
         "node": ("targets:node_app", "Manage chunkservers, each with all its targets."),
         "pool": ("pool:app", "Manage pools: replication and erasure coding."),
         "quota": ("quotas.quota:app", "Manage the quotas of directories, users and groups."),
-        "scratch": ("quotas.scratch:app", "Manage scratch directories and bounded caches."),
+        "scratch": ("quotas.scratch:app", "Let directories skip the trash, or evict old files."),
         "rebalance": ("targets:rebalance_app", "Control the rebalancing of data between targets."),
         "gc": ("gc:app", "Control the deletion of chunks that no file uses."),
     },
-    "Storage tiers": {
+    "For operators, to move data between tiers": {
         "tier": ("tiers.tier:app", "Move file data between pools, and show where it is."),
         "warmup": ("tiers.tier:warmup", "Bring data back from cold pools before a job."),
-        "pin": ("tiers.tier:pin", "Keep policies from moving files."),
+        "pin": ("tiers.tier:pin", "Keep tiering policies from moving files."),
         "unpin": ("tiers.tier:unpin", "Let policies move files again."),
     },
-    "Run servers": {
+    "For operators, to run servers": {
         "mds": ("mds:app", "Run metadata nodes, and change their group."),
         "chunkserver": ("chunkserver:app", "Run a server that stores file data."),
         "s3": ("s3:app", "Run the S3 gateway, and manage its keys and buckets."),

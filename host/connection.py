@@ -5,13 +5,14 @@ directory, the cluster that this machine has joined. Addresses of a joined clust
 """
 
 import os
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from shoalfs.base.errors import UserError
-from shoalfs.host import joined, mountinfo
+from shoalfs.host import joined, mountinfo, usable_mounts
 from shoalfs.host.local_cluster import peers
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import Address, Config, TlsTable, load
@@ -75,7 +76,7 @@ def locate(mds: list[str] | None, config: str | None, state: str | None, mount: 
         known = file.mount.mds or file.chunkserver.mds or tuple(file.mds.peers.values())
         nodes = tuple(map(str, known or (file.mds.listen,)))
     else:
-        return _of_state(StateDir(state))
+        return _of_state(StateDir(state), is_named=state is not None)
     return Reach(
         nodes,
         file.cluster.id_bytes,
@@ -115,8 +116,16 @@ async def connect(reach: Reach) -> AsyncIterator[Operator]:
         yield Operator(network, LeaderFinder(network, reach.mds, LEADER_TIMEOUT_MS))
 
 
-def _of_state(state: StateDir) -> Reach:
+def _of_state(state: StateDir, *, is_named: bool) -> Reach:
+    """A mounted cluster is only suggested: a command that removes data must not guess its cluster."""
     record = state.cluster
+    if record is None and not is_named and (mounts := usable_mounts.trusted(mountinfo.mounts())):
+        options = shlex.join(word for node in mounts[0].mds for word in ("--mds", node))
+        rights = "" if mounts[0].owner == os.geteuid() else "this command needs an operator's rights: use sudo, and "
+        raise UserError(
+            f"cluster: {state.path}: no cluster in this directory, but one is mounted at {mounts[0].point}: "
+            f"{rights}name it with its --state DIR, its --config FILE, or {options}"
+        )
     if record is None:
         raise UserError(
             f"cluster: {state.path}: no cluster in this directory: start one with `shoal up MNT`, "

@@ -32,7 +32,7 @@ def has_no_socket(nodes: Collection[str]) -> bool:
 
 def of_cluster(nodes: Collection[str]) -> list[mountinfo.Mount]:
     """The usable mounts of the cluster that has one of these metadata nodes."""
-    return [mount for mount in _trusted(mountinfo.mounts()) if not set(mount.mds).isdisjoint(nodes) and _admits(mount)]
+    return [mount for mount in trusted(mountinfo.mounts()) if not set(mount.mds).isdisjoint(nodes) and _admits(mount)]
 
 
 def of_only_cluster() -> list[mountinfo.Mount]:
@@ -42,14 +42,14 @@ def of_only_cluster() -> list[mountinfo.Mount]:
         if mount is None or not mount.is_shoal:
             raise UserError(f"{MOUNT_ENV}: {chosen} is not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
         return [mount]
-    found = [mount for mount in _trusted(mountinfo.mounts()) if _admits(mount)]
+    found = [mount for mount in trusted(mountinfo.mounts()) if _admits(mount)]
     if any(set(mount.mds).isdisjoint(found[0].mds) for mount in found):
         points = ", ".join(mount.point for mount in found)
         raise UserError(f"several clusters are mounted here: name one of {points}, or set {MOUNT_ENV} to it")
     return found
 
 
-def _trusted(mounts: Sequence[mountinfo.Mount]) -> list[mountinfo.Mount]:
+def trusted(mounts: Sequence[mountinfo.Mount]) -> list[mountinfo.Mount]:
     """Any user may mount a FUSE filesystem that calls itself shoalfs. So only those of root and of this user count."""
     return [
         mount

@@ -13,7 +13,8 @@ from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.cli import readable
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host import mountinfo, mountpoint
+from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import (
     LIST_TRASH,
@@ -33,7 +34,7 @@ app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
 
 PathArgument = Annotated[
-    str, typer.Argument(metavar="PATH", help="Path from the root of the filesystem, such as /a/b.")
+    str, typer.Argument(metavar="PATH", help="A path from the root of the filesystem, such as /a/b, or inside a mount.")
 ]
 
 
@@ -65,7 +66,8 @@ def restore(
     """Restore a removed file, or a directory with everything that was removed below it. If a path was removed more than
     once, the newest file is restored."""
     place = None if to is None else os.fsencode(to)
-    names = call(locate(mds, config, state), partial(restore_path, path=os.fsencode(path), to=place))
+    reach = _locate(mds, config, state, path)
+    names = call(reach, partial(restore_path, path=os.fsencode(path), to=place, nodes=reach.mds))
     for name in names:
         say(f"restored {os.fsdecode(name)}")
 
@@ -83,7 +85,8 @@ def purge(
     """Permanently delete files from the trash. Their space is freed soon after their last close."""
     if (path is None) is not everything:
         raise UserError("trash purge: name a PATH, or use --all")
-    count = call(locate(mds, config, state), partial(empty, path=None if path is None else os.fsencode(path)))
+    reach = _locate(mds, config, state, path)
+    count = call(reach, partial(empty, path=os.fsencode(path) if path is not None else None, nodes=reach.mds))
     if path is not None and not count:
         raise UserError(f"trash: {path}: {_NOTHING}")
     say(f"purged {count} entries from the trash")
@@ -112,6 +115,29 @@ def retention(
         print_line(f"removed files are kept for {readable.duration(kept_ms)}")
     else:
         print_line("removed files are not kept")
+
+
+def _locate(mds: list[str] | None, config: str | None, state: str | None, path: str | None) -> Reach:
+    """On a machine without a default cluster, that of the path's mount."""
+    try:
+        return locate(mds, config, state)
+    except UserError:
+        if mds or config or state or not path or (mount := _mount_of(mountpoint.absolute(path))) is None:
+            raise
+        return locate(None, None, None, mount)
+
+
+def _mount_of(absolute: str) -> mountinfo.Mount | None:
+    mount = mountinfo.mount_of(absolute, mountinfo.mounts())
+    return mount if mount is not None and mount.is_shoal else None
+
+
+def _from_root(path: bytes, nodes: Sequence[str]) -> bytes:
+    """Translate a path inside a mount of the cluster that has these metadata nodes; any other stays."""
+    mount = _mount_of(absolute := mountpoint.absolute(os.fsdecode(path)))
+    if mount is None or set(mount.mds).isdisjoint(nodes):
+        return path
+    return os.fsencode(mountinfo.path_inside(absolute, mount))
 
 
 def retention_as_json(kept_ms: int) -> dict[str, int]:
@@ -146,10 +172,12 @@ def chosen(items: Sequence[Trashed], path: bytes) -> list[Trashed]:
     return [newest[name] for name in sorted(newest)]
 
 
-async def restore_path(operator: Operator, *, path: bytes, to: bytes | None) -> list[bytes]:
+async def restore_path(operator: Operator, *, path: bytes, to: bytes | None, nodes: Sequence[str] = ()) -> list[bytes]:
     """Restore what was removed at ``path``. Returns the restored paths. Raises UserError at the first that fails."""
     items = await fetch(operator)
     found = chosen(items, path)
+    if not found:
+        found, to = chosen(items, _from_root(path, nodes)), to and _from_root(to, nodes)
     if not found:
         raise UserError(f"trash: {os.fsdecode(path)}: {_NOTHING}")
     place = InodeId(0), b""
@@ -197,10 +225,10 @@ def _parents_in_trash(item: Trashed, above: dict[Any, Trashed], back: set[Any]) 
     return chain[::-1]
 
 
-async def empty(operator: Operator, *, path: bytes | None) -> int:
+async def empty(operator: Operator, *, path: bytes | None, nodes: Sequence[str] = ()) -> int:
     items = await fetch(operator)
     if path is not None:
-        wanted = b"/" + path.strip(b"/")
+        wanted = b"/" + (path if chosen(items, path) else _from_root(path, nodes)).strip(b"/")
         items = [i for i in items if i.path == wanted or i.path.startswith(wanted.rstrip(b"/") + b"/")]
     for start in range(0, len(items), TRASH_LIST_MAX):
         inos = tuple(item.inode.ino for item in items[start : start + TRASH_LIST_MAX])

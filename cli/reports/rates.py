@@ -104,7 +104,8 @@ def _of_mount(sessions: Sequence[SessionInfo], metadata: _Rate, data: _Rate) -> 
         "data_requests_per_s": round(data.requests, 1),
         "data_latency_ms": data.latency_ms,
         "read_bytes_per_s": round(metadata.sent_bytes + data.sent_bytes),
-        "written_bytes_per_s": round(data.received_bytes),
+        "written_bytes_per_s": round(metadata.received_bytes + data.received_bytes),
+        "metadata_written_bytes_per_s": round(metadata.received_bytes),
         "opens": sum(session.opens for session in sessions),
         "leases": sum(session.leases for session in sessions),
     }

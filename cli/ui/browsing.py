@@ -21,6 +21,7 @@ from shoalfs.fs.base.profile import Profile
 from shoalfs.host.connection import Operator
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.inode_path import find_path
 from shoalfs.mds.messages import insight
 from shoalfs.tiers.policy import POLICY_XATTR, Policy
 
@@ -99,6 +100,22 @@ class Browsing:
         names = Names(self._operator)
         rows = [quotas.as_json(await names.of(item.account), item, time.time_ns()) for item in page.items]
         return {"rows": rows, "is_complete": page.after is None}
+
+    async def path(self, ino: InodeId) -> Row:
+        """None for an inode that was removed."""
+
+        async def ask(method: Method[Q, A], request: Q) -> A:
+            reply = await self._call(method, request)
+            self._allowance.spend(ENTRY_S * len(reply.entries) if isinstance(reply, m.Listing) else 0)
+            return reply
+
+        try:
+            path = await find_path(ask, ino)
+        except PosixError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
+            path = None
+        return {"path": None if path is None else "/" + os.fsdecode(path)}
 
     async def profile(self, session: SessionId, client: str) -> Row:
         """``client``: the session's name, which ends with the mount point."""

@@ -19,6 +19,7 @@ import trio
 import xxhash
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.ids import InodeId
 from shoalfs.cli.ui import view
 from shoalfs.cli.ui.browsing import Browsing
 from shoalfs.cli.ui.watch import Watch
@@ -120,6 +121,8 @@ class Site:
     def _question(self, name: str, query: str) -> Callable[[], Awaitable[object]] | None:
         if name == "api/directory":
             return partial(self._browsing.directory, unquote_to_bytes(query.encode(errors="surrogateescape")))
+        if name == "api/path" and re.fullmatch("[0-9]{1,18}", query):
+            return partial(self._browsing.path, InodeId(int(query)))
         if name == "api/profile":
             for session in self._watch.status.sessions if self._watch.status else ():
                 if str(session.session) == query:

@@ -34,7 +34,8 @@ class Point(NamedTuple):
         return cls(
             at_s,
             max(sum(row["sent_bytes_per_s"] for row in data), sum(row["read_bytes_per_s"] for row in clients)),
-            sum(row["received_bytes_per_s"] for row in data),
+            sum(row["received_bytes_per_s"] for row in data)
+            + sum(row["metadata_written_bytes_per_s"] for row in clients),
             round(sum(row["metadata_requests_per_s"] for row in clients), 1),
             round(sum(row["requests_per_s"] for row in data), 1),
             _mean_ms(clients, "metadata_"),

@@ -21,6 +21,7 @@ from shoalfs.base.errors import NotAllowed, NotLeader, PosixError, SessionGone, 
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
@@ -405,6 +406,7 @@ class MdsService:
         request = authorised(request, call.peer.role, call.connection.proved)
         await self._lead()
         self._check_owner(call, request)
+        _count_written(call, request)
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:
@@ -432,6 +434,7 @@ class MdsService:
         admission = self._coherence.admit_now(request.session, request.commands, self._store.read)
         if admission is None:
             return False
+        _count_written(call, request)
         self._submit(request, admission, done)
         return True
 
@@ -569,3 +572,9 @@ class MdsService:
             store=self._store.room(),
             deletions_delayed=self._state.garbage.delay_reason,
         )
+
+
+def _count_written(call: Call, request: m.Mutate) -> None:
+    """For `shoal top`: small files travel in commands, and the transport counts only payloads."""
+    if REGISTRY.is_timing:
+        call.connection.served.received_bytes += sum(len(command.body) for command in request.commands)

@@ -68,6 +68,20 @@ def test_large_directory_has_whole_sums_and_its_subdirectories(fresh):
     found = json.loads(get(fresh.page(), "api/directory?/")[1])
     assert (found["files"], found["size_bytes"], found["listed"], found["is_complete"]) == (800, 12_990, 500, False)
     assert found["entries"][0]["entries"][0]["name"] == "inner"
+    for ino, path in (((fresh.point / "300/inner").stat().st_ino, "/300/inner"), (1 << 50, None)):
+        assert json.loads(get(fresh.page(), f"api/path?{ino}")[1]) == {"path": path}
+
+
+def test_small_files_count_as_written(fresh):
+    fresh.up()
+
+    def is_counted():
+        (fresh.point / "small").write_bytes(bytes(4000))
+        state = json.loads(get(fresh.page(), "api/state")[1])
+        clients = state["cluster"]["clients"] if state["cluster"] else []
+        return any(state["history"]["written_bytes_per_s"]) and any(c["written_bytes_per_s"] > 4000 for c in clients)
+
+    wait_until(is_counted, "the page shows the writes", 90)
 
 
 def test_tls_serves_and_the_address_outlasts_a_restart(tmp_path):

@@ -92,7 +92,7 @@ def test_views_show_names_as_text_and_fit_a_phone():
             try:
                 page.get_by_role("link", name=SCRIPT).press("Enter")
                 cells = page.get_by_role("row").filter(has_text="a file lock").locator("td")
-                expect(cells).to_contain_text([str(cluster.point), str(other)])
+                expect(cells).to_contain_text([str(cluster.point), str(other), "/lock"])
                 expect(page.locator(".verdict")).to_contain_text("The limit was a file lock")
             finally:
                 waiter.kill()

@@ -42,7 +42,7 @@ class GetActivity(Message, frozen=True):
 
 
 class Traffic(Message, frozen=True):
-    """Sums of answered requests. Bytes are those of payloads, as the server sees them."""
+    """Sums of answered requests. Bytes are those of payloads, as the server sees them, and a peer's mutations."""
 
     requests: int = 0
     errors: int = 0

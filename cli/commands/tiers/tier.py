@@ -149,7 +149,8 @@ def warmup(
 
 
 def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Pin files, or everything in a directory, so that no policy moves them. Without a path, list what is pinned."""
+    """Pin files, or everything in a directory, so that no policy moves them. Without a path, list what is pinned.
+    To hold a job to one version of a data set, open it as NAME@DIGEST instead."""
     if not paths:
         for kept in with_cluster([], config, state, lambda cluster: Records(cluster.client).pins()):
             print_line(kept.path)

@@ -67,13 +67,24 @@ function profile(found) {
         h("span.path", { title: file.path }, h("bdi", file.path ?? `inode ${file.ino}`)), h("span", millis(file.total_ms))))));
 }
 
+/** A pair that waits for one new file after another would ask the leader at each poll, so it keeps one for a while. */
+const named = new Map();
+
+function pathOf(row) {
+  for (const [key, { until }] of named) if (until < Date.now()) named.delete(key);
+  const key = JSON.stringify([row.holder, row.waiter, row.cause]);
+  if (!named.has(key)) named.set(key, { ino: row.ino, until: Date.now() + 30_000 });
+  const { ino } = named.get(key);
+  return asked(`path?${ino}`, 300, ({ path }) => h("bdi", path ?? `inode ${ino}`), "", `inode ${ino}`);
+}
+
 function holdups(rows) {
   if (!rows) return empty("The leader runs an older release, which does not record this.");
   if (!rows.length) return empty("No client has waited for another.");
   return table([
     ["Holder", (row) => name(row.holder)],
     ["Waiter", (row) => name(row.waiter)],
-    ["Waits for", (row) => [CAUSES[row.cause], row.ino > 0 && h("small", ` inode ${row.ino} `), row.is_waiting && h("span.pill.warn", "now")]],
+    ["Waits for", (row) => [CAUSES[row.cause], row.ino > 0 && h("small", " ", pathOf(row), " "), row.is_waiting && h("span.pill.warn", "now")]],
     ["Times", (row) => count(row.waits), "number"],
     ["In all", (row) => millis(row.total_ms), "number"],
   ], rows.slice(0, ROWS_SHOWN));

@@ -34,13 +34,13 @@ function figures(cluster, now) {
   const newest = Math.max(0, ...cluster.backups.map((backup) => backup.newest_ns / 1e9));
   const fails = cluster.backups.some((backup) => backup.failure);
   const isUnknown = !newest && cluster.members.some((member) => !member.up);
-  const backups = fails ? "dumps fail" : isUnknown ? "a metadata node is down" : cluster.backups.length ? "of the metadata" : "set mds.backup_dir";
+  const backups = fails ? "dumps fail" : isUnknown ? "a metadata node is down" : cluster.backups.length ? "without the data of large files" : "set mds.backup_dir";
   return h("section.card.figures",
     figure("Stored", size(sum(cluster.tiers, "used_bytes")), `of ${size(sum(cluster.tiers, "capacity_bytes"))}`),
     figure("Files and directories", count(cluster.inodes - 1), `${size(cluster.trashed_bytes)} in the trash`),
     figure("Disks up", `${count(disks.length - down)} of ${count(disks.length)}`, `on ${plural(new Set(disks.map((disk) => disk.node)).size, "server")}`, down && "bad"),
     figure("Clients", count(cluster.clients.length), plural(sum(cluster.clients, "opens"), "open file")),
-    figure("Last backup", newest ? `${duration(now - newest)} ago` : isUnknown ? "unknown" : "none", backups, fails ? "bad" : !newest && "warn"));
+    figure("Last metadata backup", newest ? `${duration(now - newest)} ago` : isUnknown ? "unknown" : "none", backups, fails ? "bad" : !newest && "warn"));
 }
 
 const gauge = (title, value, meter, detail) => h(".gauge", h(".spread", h("span", title), h("span", value)), meter, h("small", detail));

@@ -48,7 +48,7 @@ export function search(settings, label) {
 const answers = new Map();
 
 /** Draws `show(answer)` of a question to the server, which is repeated after `seconds` while a view draws it. */
-export function asked(question, seconds, show, waiting = "Loading…") {
+export function asked(question, seconds, show, waiting = "Loading…", otherwise = null) {
   if (!answers.has(question)) answers.set(question, { isDue: true });
   const known = answers.get(question);
   if (known.isDue && !document.hidden) {
@@ -65,6 +65,7 @@ export function asked(question, seconds, show, waiting = "Loading…") {
         redraw();
       });
   }
+  if (otherwise && (!known.answer || "error" in known.answer)) return otherwise;
   if (!known.answer) return empty(waiting);
   return "error" in known.answer ? h("p.empty.failed", sentence(known.answer.error)) : show(known.answer);
 }
