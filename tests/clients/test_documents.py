@@ -11,7 +11,7 @@ import pytest
 
 DOCS = Path(__file__).resolve().parents[2] / "docs/guide"
 USER = 41_000
-LOOPBACK = {"MASTER_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
+LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo"}
 
 RUN = "import runpy, sys\nfor page in sys.argv[1:]: runpy.run_path(page, run_name='__main__')"
 AFTERWARDS = {
@@ -50,10 +50,11 @@ def run_examples(pages, root, expected_client, *prefix):
         if importlib.util.find_spec("tensorflow") is None:  # test_tf_data.py reports that
             blocks = [block for block in blocks if "tensorflow" not in block]
         program = "\n".join([*blocks, "import os", AFTERWARDS[page]])
+        program = program.replace('group("gloo")', 'group("gloo", store=dist.HashStore(), rank=0, world_size=1)')
         (root / f"{page}.py").write_text(program.replace("/mnt/shoal", str(root)))
     env = {name: value for name, value in os.environ.items() if not name.startswith(("SHOAL_", "XDG_"))}
     env |= {"SHOAL_MOUNT": str(root), "HOME": str(root), "USER": "user", "EXPECTED_CLIENT": expected_client}
-    env |= LOOPBACK | {"RANK": "0", "WORLD_SIZE": "1", "MASTER_PORT": "0"}
+    env |= LOOPBACK
     env["TORCHINDUCTOR_CACHE_DIR"] = str(root / "cache")
     command = [*prefix, sys.executable, "-c", RUN, *(root / f"{page}.py" for page in pages)]
     done = subprocess.run(command, cwd="/", env=env, capture_output=True, text=True, timeout=400, check=False)
