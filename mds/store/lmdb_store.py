@@ -136,8 +136,8 @@ class LmdbTxn:
 
     def read_ahead(self, keys: Sequence[bytes]) -> None:
         if self._env is not None:
-            with suppress(lmdb.Error):  # the read itself reports what matters
-                read_around(self._env, keys)
+            with suppress(lmdb.Error), self._env.begin(buffers=True) as txn:  # the read itself reports errors
+                read_around(txn.get, keys)
 
     def put(self, key: bytes, value: bytes) -> None:
         assert 0 < len(key) <= _KEY_BYTES_MAX, key
