@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX
+from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.base.method import AnyMethod, Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import above, ids
@@ -161,9 +161,16 @@ def _reclaim_locks(reach: Reach, request: m.ReclaimLocks) -> m.ReclaimLocks:
 
 
 def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
-    """Under a read-only grant access times stay, as on a read-only filesystem."""
-    grants = ((read, reach.covering(reach.find(read.ino))) for read in request.reads[:READS_NOTED_MAX])
-    return replace(request, reads=tuple(read for read, grant in grants if grant is not None and not grant.read_only))
+    """Under a read-only grant access times stay, as on a read-only filesystem. In a cache directory they decide what is
+    evicted, so there such a client may move them to the present."""
+
+    def counts(read: m.ReadFile) -> bool:
+        inode = reach.find(read.ino)
+        if inode is None or (grant := reach.covering(inode)) is None:
+            return False
+        return not grant.read_only or (inode.in_cache and read.at_ns == TIME_NS_MAX)
+
+    return replace(request, reads=tuple(filter(counts, request.reads[:READS_NOTED_MAX])))
 
 
 def _statfs(reach: Reach, request: m.StatFs) -> m.StatFs:

@@ -39,8 +39,13 @@ class CacheEviction:
     """``mutate`` recalls leases and applies commands. ``changed`` is set when there may be new caches to tend."""
 
     def __init__(
-        self, store: Readable, state: LeaderState, mutate: Callable[[m.Mutate], Awaitable[StoredMutated]]
+        self,
+        store: Readable,
+        state: LeaderState,
+        mutate: Callable[[m.Mutate], Awaitable[StoredMutated]],
+        now_ms: Callable[[], int],
     ) -> None:
+        self._now_ms = now_ms
         self._store = store
         self._mutate = mutate
         self._state = state
@@ -76,7 +81,7 @@ class CacheEviction:
 
     async def _keep_bounded(self, cache: InodeId) -> None:
         """Returns when the directory is no cache any more, or this node does not lead."""
-        scan, is_evicting = CacheScan(cache), False
+        scan, is_evicting = CacheScan(cache, spares=self._spares), False
         while (coherence := self._state.coherence) is not None and not coherence.is_over:
             with self._store.read() as txn:
                 if not (size_bytes := scratch.cache_bytes(txn, cache)):
@@ -97,12 +102,19 @@ class CacheEviction:
                 log.warning("cache directory %d: a file cannot be evicted: %s: run `shoal fsck`", cache, refused[0])
                 await trio.sleep(_RETRY_S)
 
+    def _spares(self, inode: m.Inode) -> bool:
+        """Without its lock file, the next program would create and lock another. Most are empty, and free no space:
+        these stay even between an open and the lock."""
+        return (inode.is_file and not inode.size_bytes) or self._state.locks.is_locked(inode.ino)
+
     def _choose(self, txn: ReadTxn, scan: CacheScan, surplus_bytes: int) -> list[m.Command]:
+        if not self._state.locks.knows_all(self._now_ms()):
+            return []
         commands = []
         for _ in range(_EVICTED_TOGETHER):
             if surplus_bytes <= 0 or (request := scan.take()) is None:
                 break
-            if (inode := evictable(txn, request, load_applied(txn).now_ns)) is not None:
+            if (inode := evictable(txn, request, load_applied(txn).now_ns)) and not self._spares(inode):
                 commands.append(m.command_of(m.Op.EVICT_FILE, request))
                 surplus_bytes -= inode.used_bytes
         return commands

@@ -124,7 +124,7 @@ class MdsService:
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
-        self._caches = CacheEviction(store, state, self._apply)
+        self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self.counters: Counter[str] = Counter()
 

@@ -101,6 +101,9 @@ class LeaderLocks:
     def test(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
         return self._table.conflict(session, lock)
 
+    def is_locked(self, ino: InodeId) -> bool:
+        return self._table.is_locked(ino)
+
     def holder(self, session: SessionId, lock: m.Lock) -> SessionId:
         return self._table.holder(session, lock)
 

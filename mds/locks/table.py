@@ -67,6 +67,9 @@ class LockTable:
     def is_free(self, lock: Lock) -> bool:
         return (lock.ino, lock.flock) not in self._held
 
+    def is_locked(self, ino: InodeId) -> bool:
+        return (ino, True) in self._held or (ino, False) in self._held
+
     def conflict(self, session: SessionId, lock: Lock) -> Lock | None:
         held = next(self._conflicts((session, lock.owner), lock), None)
         return held and _as_lock(session, lock, held)

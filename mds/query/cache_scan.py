@@ -6,14 +6,14 @@ were not used since are still the oldest of all.
 """
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Final
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId
-from shoalfs.mds.messages import AccountKind, EvictFile
+from shoalfs.mds.messages import AccountKind, EvictFile, Inode
 from shoalfs.mds.model import scratch
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
@@ -35,9 +35,15 @@ def caches(txn: ReadTxn) -> Iterator[InodeId]:
 
 
 class CacheScan:
-    """The candidates of one cache, and the pass that finds the next ones."""
+    """The candidates of one cache, and the pass that finds the next ones. ``spares``: whether a file must stay."""
 
-    def __init__(self, cache: InodeId, candidates_max: int = CANDIDATES_MAX) -> None:
+    def __init__(
+        self,
+        cache: InodeId,
+        candidates_max: int = CANDIDATES_MAX,
+        spares: Callable[[Inode], bool] = lambda inode: False,
+    ) -> None:
+        self._spares = spares
         self._cache = cache
         self._candidates_max = candidates_max
         self._ready: list[_Candidate] = []  # the oldest last
@@ -83,6 +89,8 @@ class CacheScan:
                 row = records.LISTING.decode(key, value)
                 inode = records.INODE.require(txn, keys.inode(row.ino))
                 if not inode.is_dir:
+                    if self._spares(inode):
+                        continue
                     push = heapq.heappush if len(self._found) < self._candidates_max else heapq.heappushpop
                     push(self._found, (-scratch.used_ns(inode, now_ns), directory, row.name))
                 elif inode.size_bytes and inode.parent == directory:

@@ -338,3 +338,23 @@ def test_narrowed_machine_syncs_in_and_out_and_publishes(site, top, tmp_path):
         done = site.attempt(*arguments, machine=name)
         assert done.returncode == 0, done.stderr
     assert (top / "team/latest/sub/large").read_bytes() == LARGE
+
+
+def test_read_under_a_read_only_grant_counts_in_a_cache(site, top):
+    (top / "team/kv").mkdir()
+    site.run("scratch", "set", top / "team/kv", "--evict-above", "1GiB")
+    (top / "team/kv/block").write_bytes(LARGE)
+    for file in ("kv/block", "small"):
+        os.utime(top / "team" / file, (1, 1))
+    name = site.machine()
+    site.allow(name, inside(top), "--read-only")
+    point = site.mount(name, f"subdir={inside(top)}")
+    assert ((point / "small").read_text(), (point / "kv/block").read_bytes()) == ("team", LARGE)
+
+    def atime_ns(file):
+        with site.connect("admin") as client:
+            return client.stat(f"{inside(top)}/{file}").atime_ns
+
+    wait_until(lambda: atime_ns("kv/block") > 10**9, "the leader knows of the read")
+    site.umount(point)
+    assert atime_ns("small") == 10**9

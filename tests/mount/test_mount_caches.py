@@ -1,6 +1,7 @@
 """A cache directory under the calls with which vLLM stores and loads blocks."""
 
 import errno
+import fcntl
 import hashlib
 import json
 import os
@@ -79,3 +80,17 @@ def test_cache_takes_ten_times_its_size_and_keeps_what_was_read(fresh: Cluster):
         assert json.loads(fresh.run("scratch", "get", hot.parent, "-o", "json"))["evict_above_bytes"] == SIZE
         assert json.loads(fresh.run("trash", "list", "--state", fresh.state, "-o", "json")) == []
         fresh.fsck()
+
+
+def test_lock_files_are_not_evicted(cluster: Cluster, mnt: Path):
+    cluster.run("scratch", "set", mnt, "--evict-above", SIZE)
+    (mnt / "empty").touch()
+    for name in ("flock", "fcntl", "free"):
+        (mnt / name).write_text("the holder's pid")
+    with open(mnt / "flock", "a") as one, open(mnt / "fcntl", "a") as other:
+        fcntl.flock(one, fcntl.LOCK_EX)
+        fcntl.lockf(other, fcntl.LOCK_EX)
+        store(mnt, range(FIT + 8))
+        wait_until(lambda: not block(mnt, 0)[0].exists(), "a younger file is evicted")
+        assert sorted(path.name for path in mnt.iterdir() if path.is_file()) == ["empty", "fcntl", "flock"]
+    cluster.run("scratch", "unset", mnt)
