@@ -32,7 +32,7 @@ class Buckets:
         found = {
             entry.name: entry.status
             for entry in await files.scandir("/")
-            if entry.status.is_dir and is_bucket_name(entry.name) and request.caller.bucket in ("", entry.name)
+            if not entry.status.is_file and is_bucket_name(entry.name) and request.caller.bucket in ("", entry.name)
         }
         wanted = [name for name in sorted(found) if name.startswith(prefix) and name > after]
         is_here = query.get("bucket-region", REGION) == REGION
@@ -104,8 +104,10 @@ class Buckets:
 
 
 async def _may_list(files: AsyncClient, bucket: str) -> bool:
+    """The bucket may be a symlink."""
     try:
-        await files.check_access(names.bucket_path(bucket), os.R_OK | os.X_OK)
-    except (PermissionError, FileNotFoundError):
+        return (await files.check_access(names.bucket_path(bucket), os.R_OK | os.X_OK)).is_dir
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
+            raise
         return False
-    return True

@@ -3,9 +3,11 @@
 A page is a walk over sorted names from the last key on; the statuses of its files come together.
 """
 
+import logging
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from shoalfs.client.client import AsyncClient
@@ -16,6 +18,8 @@ from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.objects import Objects, visible
 from shoalfs.s3.operations.record import StoredObject
 from shoalfs.s3.operations.sorted_names import BEHIND, Directories, Walk
+
+log = logging.getLogger("shoal.s3.listing")
 
 KEYS_MAX: Final = 1000  # in one page
 
@@ -141,7 +145,15 @@ class Listing:
             found = None if is_prefix else next(came)
             if is_prefix or (found is not None and found.is_object and found.status.is_dir == key.endswith(b"/")):
                 result.append((key.decode(), found))
+            elif found is not None and found.status.is_dir and not key.endswith(b"/"):
+                _log_link(bucket + b"/" + key)
         return result
+
+
+@lru_cache(maxsize=4096)  # not at each listing
+def _log_link(path: bytes) -> None:
+    """S3 has no way to tell the client. If its files were listed, a recursive delete would remove them."""
+    log.warning("%r is a symlink to a directory: its files are listed only for a prefix that names it", path.decode())
 
 
 async def _next_keys(walk: Walk, wanted: ListQuery, count: int) -> tuple[list[tuple[bytes, bool]], bool]:

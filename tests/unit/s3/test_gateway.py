@@ -332,3 +332,13 @@ def test_the_master_key_is_made_once_and_kept_secret(tmp_path):
     (tmp_path / "key").write_bytes(b"short")
     with pytest.raises(UserError, match="32 bytes"):
         keys.master_key(path)
+
+
+async def test_bucket_that_is_a_symlink_is_listed(server):
+    await server.files.mkdir("/other/deep")
+    await server.files.write("/other/a", b"1")
+    for name, target in {"linked": "other/deep", "file": "other/a", "gone": "nothing", "loop": "loop"}.items():
+        await server.files.symlink(target, f"/{name}")
+    for only, expected in (("", ["data", "linked", "other"]), ("linked", ["linked"])):
+        client = await server.client(await server.keys.create("0", only))
+        assert [bucket["Name"] for bucket in (await client.list_buckets())["Buckets"]] == expected

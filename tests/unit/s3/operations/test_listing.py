@@ -136,7 +136,7 @@ async def test_what_others_make_and_remove_is_seen_in_the_next_listing(cluster, 
         assert page.values("Prefix")[1:] == ["empty/"]
 
 
-async def test_links_and_names_without_text(s3):
+async def test_links_and_names_without_text(s3, caplog):
     await s3.files.write("/bbb/f", b"12")
     await s3.files.mkdir("/bbb/d")
     await s3.files.write("/bbb/d/g", b"1")
@@ -148,6 +148,7 @@ async def test_links_and_names_without_text(s3):
     page = await s3("GET", "bbb?list-type=2")
     assert page.values("Key") == ["d/g", "f", "to-file"]
     assert page.values("Size") == ["1", "2", "2"]
+    assert "'/bbb/to-directory' is a symlink to a directory" in caplog.text
 
 
 async def test_a_user_sees_only_directories_that_he_may_list(s3):
