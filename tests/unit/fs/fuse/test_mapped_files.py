@@ -42,6 +42,17 @@ def test_small_reads_at_random_and_reading_in_order_are_none():
         ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": GIB}, GIB),
         ("0::/a/b", {"a/b/memory.high": MIB, "a/memory.max": GIB, "c/memory.max": 1}, MIB),
         ("0::/", {"memory.max": GIB}, GIB),
+        ("0::/", {"memory.max": 90, "memory.current": 80, "memory.stat": "file 50\nshmem 30\nactive_file 20"}, 30),
+        ("0::/a", {"a/memory.max": 50, "memory.high": 90, "memory.current": 95}, 0),
+        (
+            "2:memory:/",
+            {
+                "memory/memory.limit_in_bytes": 90,
+                "memory/memory.usage_in_bytes": 80,
+                "memory/memory.stat": "inactive_file 1\ntotal_inactive_file 20",
+            },
+            30,
+        ),
         ("3:cpu:/c\n2:memory:/a", {"memory/a/memory.limit_in_bytes": GIB, "c/memory.max": 1}, GIB),
     ],
 )
