@@ -61,6 +61,8 @@ async def connect_async(
     async with AsyncExitStack() as stack:
         try:
             client = await stack.enter_async_context(direct)
+            if not root:
+                await _check_root(client, target)
             client.umask = None  # that of the process; services keep 022
         except _NotAdmitted as refusal:
             is_named = any((target, config, state, os.environ.get("SHOAL_CONFIG"), os.environ.get("SHOAL_STATE")))
@@ -102,6 +104,17 @@ async def connect_direct(
         if isinstance(error, UserError):
             raise
         raise ConnectionError(text) from error
+
+
+async def _check_root(client: AsyncClient, target: Target) -> None:
+    """A mount keeps its ``subdir`` when that is renamed, but the client has looked it up by its old name. Raises
+    ConnectionError."""
+    if (inside := _in_mount(target)) is None or not inside[1].subdir:
+        return
+    path, mount = inside
+    shown = await in_thread(partial(os.stat, path), abandon=True)
+    if shown.st_ino != client.shared.walker.root:
+        raise ConnectionError(f"{mount.point}: {mount.subdir} was replaced since it was mounted: mount it again")
 
 
 def _mounted_tree(target: Target, root: str, refusal: _NotAdmitted, *, is_named: bool) -> MountedTree:

@@ -7,6 +7,7 @@ the caller (`fs/vfs/derived_attributes.py`). Values are JSON of the types below.
 import errno
 import os
 import stat
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -20,8 +21,11 @@ T = TypeVar("T")
 
 COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
 INODE: Final = b"system.shoal.inode"  # Described
+PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
+WARM: Final = b"system.shoal.warm"  # with ".OFFSET": Warmed; reading it puts WARM_BYTES of a file into the node's cache
+WARM_BYTES: Final = 4 << 20
 WRITTEN: Final = b"system.shoal.written"  # bool: whether any client has the file open for writing, or may have
 QUOTA_KINDS: Final = {b"user": AccountKind.USER, b"group": AccountKind.GROUP}
 
@@ -41,6 +45,14 @@ class Described(Message, frozen=True):
         return cls(map_.cluster_id, inode, pool.name, pool.redundancy)
 
 
+class Warmed(Message, frozen=True):
+    """The bytes that are not in the node's cache: because it did not take them, or because they are in no chunk."""
+
+    has_cache: bool = True
+    missing_bytes: int = 0
+    inline_bytes: int = 0
+
+
 def quota_of(account: Account) -> bytes:
     """The attribute, of any file, with the AccountStatus of a user or group."""
     return b"%s.%s.%d" % (QUOTA, account.kind.name.lower().encode(), account.id)
@@ -56,17 +68,22 @@ def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
         raise
 
 
-def places_below(path: str) -> dict[str, tuple[int, int]]:
+def places_below(path: str, on_link: Callable[[bytes], None]) -> dict[str, tuple[int, int]]:
     """For each pool, how many files at or below ``path`` have bytes there, and how many bytes. Files that are removed
-    meanwhile are left out. Raises as :func:`read`."""
+    meanwhile are left out, and so are other mounts, and symlinks, which ``on_link`` gets. Raises as :func:`read`."""
     found: dict[str, tuple[int, int]] = {}
-    left = [(os.path.realpath(path), stat.S_ISDIR(os.stat(path).st_mode))]
+    left, device = [os.path.realpath(path)], os.stat(path).st_dev
     while left:
-        one, is_directory = left.pop()
+        one = left.pop()
         with suppress(FileNotFoundError):
-            if is_directory:
+            if (status := os.lstat(one)).st_dev != device:
+                continue
+            if stat.S_ISLNK(status.st_mode):
+                on_link(os.fsencode(one))
+                continue
+            if stat.S_ISDIR(status.st_mode):
                 with os.scandir(one) as entries:
-                    left += [(entry.path, entry.is_dir(follow_symlinks=False)) for entry in entries]
+                    left += [entry.path for entry in entries]
                 continue
             for pool, size_bytes in read(one, PLACES, dict[str, int], follow=False).items():
                 files_before, bytes_before = found.get(pool, (0, 0))

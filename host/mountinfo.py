@@ -28,6 +28,8 @@ class Mount:
     fstype: str
     source: str
     options: tuple[str, ...] = field(default=(), compare=False)  # of the mount, then of its filesystem
+    id: str = field(default="", compare=False)
+    parent_id: str = field(default="", compare=False)
 
     @property
     def is_read_only(self) -> bool:
@@ -82,19 +84,33 @@ def parse(text: str) -> list[Mount]:
         if dash and len(fields) >= 6 and len(kind) >= 2:
             root, point, fstype, source = map(_unescape, (fields[3], fields[4], kind[0], kind[1]))
             options = tuple(",".join((fields[5], *kind[2:3])).split(","))
-            mounts.append(Mount(fields[2], root, point, fstype, source, options))
+            mounts.append(Mount(fields[2], root, point, fstype, source, options, fields[0], fields[1]))
     return mounts
 
 
 def mount_of(path: str, mounts: Sequence[Mount]) -> Mount | None:
-    """The mount that contains an absolute, resolved ``path``: the deepest one, and the newest of those at the same
-    point."""
+    """The mount that shows an absolute, resolved ``path``: the deepest one that no other hides, and the newest of those
+    at the same point."""
+    on_way = [mount for mount in mounts if path == mount.point or _is_below(path, mount.point)]
     found: Mount | None = None
-    for mount in mounts:
-        inside = path == mount.point or path.startswith(mount.point.rstrip("/") + "/")
-        if inside and (found is None or len(mount.point) >= len(found.point)):
+    hidden: set[str] = set()
+    for mount in sorted(on_way, key=lambda mount: len(mount.point)):
+        # A path leaves a mount at the first mount point in it, and so never reaches a deeper one.
+        siblings = [one for one in on_way if one.parent_id == mount.parent_id != one.id and one.point != "/"]
+        if mount.parent_id in hidden or any(_is_below(mount.point, one.point) for one in siblings):
+            hidden.add(mount.id)
+        else:
             found = mount
     return found
+
+
+def mounts_below(directory: str, mounts: Sequence[Mount]) -> list[Mount]:
+    """The visible mounts on names below an absolute, resolved ``directory``."""
+    return [mount for mount in mounts if _is_below(mount.point, directory) and mount_of(mount.point, mounts) is mount]
+
+
+def _is_below(path: str, directory: str) -> bool:
+    return path != directory and path.startswith(directory.rstrip("/") + "/")
 
 
 def mounted_at(point: str, mounts: Sequence[Mount]) -> Mount | None:

@@ -15,7 +15,7 @@ from shoalfs.client.errors import as_os_error
 from shoalfs.client.tiers import OutageError, Tiers
 from shoalfs.fs.data.extent_mover import Control
 from shoalfs.mds.messages import OBJECT_STORE, Inode, Pool
-from shoalfs.tiers.tree import FoundFile, LinkedFiles, files_below
+from shoalfs.tiers.tree import FoundFile, LinkedFiles, SkippedLinks, files_below
 
 GROUP_FILES: Final = 256  # that move together
 GROUP_BYTES: Final = 256 << 20
@@ -60,6 +60,7 @@ class Movement:
         self._pool = pool
         self._tiers = Tiers(client.shared, client.user)
         self.all_bytes = 0  # of the files that the last walk has found, wherever they are
+        self.skipped_links = SkippedLinks()  # of that walk, if it follows none
         self.broken_links: Sequence[bytes] = ()  # of that walk: symlinks that lead to no file of the cluster
 
     async def elsewhere(self) -> AsyncIterator[tuple[bytes, int | OSError]]:
@@ -141,8 +142,9 @@ class Movement:
         return linked.below(self._paths)
 
     async def _named_files(self) -> AsyncGenerator[FoundFile, None]:
+        self.skipped_links = SkippedLinks()
         for top in self._paths:
-            async with aclosing(files_below(self._client, top)) as files:
+            async with aclosing(files_below(self._client, top, self.skipped_links.add)) as files:
                 async for found in files:
                     yield found
 

@@ -2,7 +2,7 @@
 
 import errno
 import os
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Final, TypeAlias
@@ -24,11 +24,22 @@ _LINKS_TOGETHER: Final = 1024
 _LEADS_NOWHERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE)
 
 
+class SkippedLinks:
+    """The symlinks that a walk did not follow."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.first = b""
+
+    def add(self, path: bytes) -> None:
+        self.count, self.first = self.count + 1, self.first or path
+
+
 async def files_below(
-    client: AsyncClient, path: bytes, links: list[bytes] | None = None, listed: set[InodeId] | None = None
+    client: AsyncClient, path: bytes, on_link: Callable[[bytes], None], listed: set[InodeId] | None = None
 ) -> AsyncGenerator[FoundFile, None]:
-    """All regular files below a directory, or the file itself. What is removed meanwhile is left out. The paths of
-    symlinks are added to ``links``. Directories in ``listed`` are left out, and the others are added to it."""
+    """All regular files below a directory, or the file itself. What is removed meanwhile is left out. ``on_link``
+    gets the path of each symlink. Directories in ``listed`` are left out, and the others are added to it."""
     walker = client.shared.walker
     with os_errors(path):
         top = await walker.inode(client.user, path)
@@ -58,8 +69,8 @@ async def files_below(
                 left.append((os.path.join(above, entry.name), entry.inode, 0))
             elif entry.inode.is_file:
                 yield os.path.join(above, entry.name), entry.inode, directory
-            elif entry.inode.is_symlink and links is not None:
-                links.append(os.path.join(above, entry.name))
+            elif entry.inode.is_symlink:
+                on_link(os.path.join(above, entry.name))
 
 
 class LinkedFiles:
@@ -81,7 +92,7 @@ class LinkedFiles:
         left = list(paths)
         while left:
             for top in left:
-                async with aclosing(files_below(self._client, top, links, self._directories)) as files:
+                async with aclosing(files_below(self._client, top, links.append, self._directories)) as files:
                     async for path, inode, directory in files:
                         if inode.ino not in self._single:
                             yield path, inode, directory

@@ -21,6 +21,8 @@ from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, 
 from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UserError
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.base.method import Nothing
+from shoalfs.chunkserver.client.cache_messages import CACHE_STATUS
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunksRead, GetChunk, GetChunks, Wanted
 from shoalfs.mds.client.permits import Permits
 from shoalfs.transport.rpc.client_pool import Network
@@ -120,6 +122,7 @@ class NodeCache:
         self._permits = permits
         self._asks_at = self._reads_at = -math.inf
         self._last_failure = ""
+        self._is_private = False  # at the last read
         self._threads = trio.CapacityLimiter(16)  # its own: those at a hanging disk never return
 
     @property
@@ -162,6 +165,25 @@ class NodeCache:
                 found = [blocks or next(came) for blocks in found]
         return [None if blocks is None else blocks.data for blocks in found]
 
+    async def keep(self, target: TargetId, wanted: Wanted) -> bool:
+        """Have the chunk fetched unless it is there. Returns whether the cache, or its group, has it then."""
+        request = GetChunk(target, wanted.chunk, 0, 1, self._permits.of(wanted.chunk), False, *wanted[1:])
+        if any(await self._read([blocks_around(request)])):
+            return True
+        # A server that was full a moment ago may have been cleared, so only one that hangs is left alone.
+        if self._asks_at > trio.current_time() + _PAUSE_S or not self._is_private:
+            return False
+        try:
+            await self._network.call(self.address, GET, request, timeout_ms=_ANSWER_MS)
+            if any(await self._read([blocks_around(request)])):
+                return True
+            return (
+                await self._network.call(self.address, CACHE_STATUS, Nothing(), timeout_ms=_ANSWER_MS)
+            ).body.peers > 0
+        except (ShoalError, UserError) as error:
+            self._failed(error)
+            return False
+
     async def _read(self, ranges: list[tuple[Wanted, int, int]]) -> list[Blocks | None]:
         def read() -> list[Blocks | None]:
             return [read_file(self._paths, *one) for one in ranges] if self._paths.is_private() else []
@@ -169,6 +191,7 @@ class NodeCache:
         if trio.current_time() >= self._reads_at:
             with trio.move_on_after(_ANSWER_MS / 1000):
                 found = await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=self._threads)
+                self._is_private = bool(found)
                 if not found:
                     self._failed(UserError("missing, or not of this user alone"))
                 return found or [None] * len(ranges)

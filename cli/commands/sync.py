@@ -14,6 +14,7 @@ from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption,
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.client.connect import connect_async
 from shoalfs.client.mount_paths import client_path
+from shoalfs.client.mounted.write_back import write_back_below
 from shoalfs.client.transfer import places
 from shoalfs.client.transfer.clone import clone as clone_tree
 from shoalfs.client.transfer.entries import Entry
@@ -103,6 +104,7 @@ def clone(
         connecting = connect_async(mds or None, config=config, state=state, label="clone")
     else:
         point, old, new = _in_one_mount(source, copy)
+        write_back_below(source)
         connecting = connect_async(point, label="clone")
 
     async def run(options: Options, report: Report) -> None:
@@ -121,6 +123,9 @@ def _in_one_mount(source: str, copy: str) -> tuple[str, str, str]:
     if "://" in source + copy or mount is None or mount != other or not mount.is_shoal or mount.is_read_only:
         remedy = "name both in one writable mount of shoalfs, or both as shoal://PATH; `shoal sync` copies elsewhere"
         raise UserError(f"clone: {source}, {copy}: {remedy}")
+    if below := mountinfo.mounts_below(paths[0], mountinfo.mounts()):
+        remedy = "copy with `shoal sync`, or name both as shoal://PATH to clone only the files of the cluster"
+        raise UserError(f"clone: {below[0].point}: another filesystem is mounted there: {remedy}")
     return mount.point, paths[0].removeprefix(mount.point) or "/", paths[1].removeprefix(mount.point) or "/"
 
 

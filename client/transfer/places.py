@@ -4,6 +4,7 @@ import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
@@ -15,6 +16,9 @@ from shoalfs.client.connect import connect_async
 from shoalfs.client.errors import os_errors
 from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.client import MountClient, local_path
+from shoalfs.client.mounted.inner_mounts import InnerMounts
+from shoalfs.client.mounted.system_calls import in_thread
+from shoalfs.client.mounted.write_back import write_back_below
 from shoalfs.client.transfer.archive import Archives
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.entries import Filesystem, Source, Target
@@ -57,6 +61,7 @@ async def opened(
     """Creates the target's directory. Raises UserError and OSError."""
     if target == "-" or is_archive(target):
         raise UserError(f"sync: {target}: the target must be a directory or a bucket")
+    inner = InnerMounts([*sources, target])
     async with AsyncExitStack() as stack:
         source: Source
         if all(map(is_archive, sources)):
@@ -86,7 +91,9 @@ async def opened(
                 source = LocalTree(sources[0])
             is_local = isinstance(source, LocalTree) and "://" not in target
             await source.follow_symlinks(LocalTree(target) if is_local else place.tree)
+        inner.check()
         yield source, place.tree
+    inner.check()
 
 
 async def _create(place: Place) -> bool:
@@ -126,8 +133,9 @@ async def _open(stack: AsyncExitStack, text: str, access: Access) -> Place:
         raise UserError(f"sync: {text.partition(':')[0]!r}: expected a path, or shoal://, s3://, gs:// or az://")
     else:
         names = {real := _local_name(text)}
-        mount = mountinfo.mount_of(real, mountinfo.mounts())
-        if mount is None or not mount.is_shoal or mount.is_read_only:
+        await in_thread(partial(write_back_below, real))
+        mount = mountinfo.mount_of(real, mounts := mountinfo.mounts())
+        if mount is None or not mount.is_shoal or mount.is_read_only or mountinfo.mounts_below(real, mounts):
             return Place(LocalTree(text), names, text)
         path = real.removeprefix(mount.point)
         connecting = connect_async(mount.point, label="sync")

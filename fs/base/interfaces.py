@@ -104,6 +104,9 @@ class DiskCache(Protocol):
     async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
         """Whole chunks, within the limits of GET_MANY."""
 
+    async def keep(self, target: TargetId, wanted: Wanted) -> bool:
+        """Have the chunk fetched unless it is there. Returns whether the cache, or its group, has it then."""
+
 
 class Chunks(Protocol):
     """Requests to the chunkservers."""

@@ -137,6 +137,28 @@ class ChunkReader:
                     of_target.setdefault(target.id, []).append(piece)
         await settle_all([partial(self._fetch_from, target, pieces, came) for target, pieces in of_target.items()])
 
+    async def keep_on_node(self, extent: Extent) -> bool:
+        """Put the extent's bytes into the node's cache, even if they are in memory. Returns whether they are there."""
+        assert self.node_cache is not None
+        pieces = [Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash)]
+        if extent.fragments:
+            if (pool := self._current().pool_of(extent.chunk)) is None:
+                return False
+            start, each_bytes = extent.chunk_offset_bytes, fragment(extent, 0, pool.data).piece_bytes
+            parts = cut(start, start + extent.length_bytes, each_bytes)
+            pieces = [fragment(extent, place, pool.data) for place, _, _ in parts]
+        for piece in pieces:
+            try:
+                holders = self._holders(piece)
+            except TargetDown:
+                return False
+            for target in holders:
+                if await self.node_cache.keep(target.id, Wanted(piece.chunk, *piece[2:])):
+                    break
+            else:
+                return False
+        return True
+
     async def _fetch_from(
         self, target: TargetId, pieces: list[Piece], came: Callable[[ChunkId, memoryview], None]
     ) -> None:

@@ -334,6 +334,7 @@ class Operations(pyfuse3.Operations):
         ino = self._ino(inode)
         number, caching = await self._vfs.files.open(self._who(ctx), ino, flags | self._always)
         self._vfs.attributes.opened(ino, flags, keeps_pages=caching.keep)
+        self._mapped.note_cached(number)
         return _file_info(number, caching)
 
     async def _adopt(self, fh: int) -> None:
@@ -351,9 +352,11 @@ class Operations(pyfuse3.Operations):
     async def read(self, fh: int, off: int, size: int) -> Any:
         current = _current()
         if current is None:
+            self._mapped.note_cached(fh)
             return await self._vfs.files.read(fh, off, size)
         with self._reading(self._ino(current[2]), off) as reading:
             await self._adopt(fh)
+            self._mapped.note_cached(fh)
             before_bytes = min(size, self._vfs.files.size_bytes(fh) - off)
             data = await self._vfs.files.read(fh, off, size)
             expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
@@ -370,7 +373,7 @@ class Operations(pyfuse3.Operations):
             return await self._mapped.write(fh, off, buf)
         if len(buf) >= _LONG_WRITE_BYTES:
             await trio.lowlevel.checkpoint()  # or quick writers starve the tasks that send their bytes
-        return await self._vfs.files.write(fh, off, buf)
+        return await (self._mapped.write_any if current is None else self._vfs.files.write)(fh, off, buf)
 
     @_handler
     async def flush(self, fh: int) -> None:

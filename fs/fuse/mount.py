@@ -345,7 +345,7 @@ def _handlers(
     always = os.O_SYNC if options.table.sync else 0
     timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
-    mapped = MappedPages(mount.handles, vfs.files.write)
+    mapped = MappedPages(mount.handles, kernel, vfs.files.write)
     operations = Operations(
         vfs, locks, credentials, kernel, root, pages, timeouts, mapped, written, known, always=always
     )
@@ -354,7 +354,7 @@ def _handlers(
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks
-    ranges = FileRanges(mount.handles, vfs.statfs, vfs.attributes.getattr)
+    ranges = FileRanges(mount.handles, vfs.statfs, vfs.attributes.getattr, mapped)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always

@@ -19,6 +19,7 @@ from typing import Final
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.native.interface import NothingNative, Shown, Tables
 from shoalfs.fs.native.read_interface import NoPieces, Withdrawals
 
@@ -55,6 +56,7 @@ class OpenHandles:
     native: Tables = field(default_factory=NothingNative)
     node_of: Callable[[InodeId], int] = int  # the kernel's number of an inode
     pieces: Withdrawals = field(default_factory=NoPieces)  # of files that are read natively: fs/fuse/native_reads.py
+    mappings: Mappings = field(default_factory=Mappings)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)
     # Handles on each open inode, except for those that were opened natively and not withdrawn. Invariant: no zero
@@ -216,7 +218,8 @@ class OpenHandles:
 
     def drop(self, number: int) -> None:
         """The handle will not be used any more."""
-        self._files.pop(number, None)
+        if number in self._files:
+            self.pop_file(number)
 
     def has(self, number: int) -> bool:
         return number in self._files
@@ -239,10 +242,16 @@ class OpenHandles:
         return ino not in self._lost and ino not in self.open_for_writing()
 
     def pop_file(self, number: int) -> FileHandle:
-        return self._files.pop(number)
+        handle = self._files.pop(number)
+        if handle.read and handle.write:
+            self.mappings.remove_handle(handle.file.ino)
+        return handle
 
     def _put(self, number: int, handle: FileHandle) -> None:
         if handle.write:
             self.withdraw_attributes(handle.file.ino)
             self.pieces.withdraw_pieces(handle.file.ino)
+            if handle.read:
+                self.mappings.add_handle(handle.file.ino)
+        self.drop(number)
         self._files[number] = handle

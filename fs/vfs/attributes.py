@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Final, Never
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
@@ -135,6 +136,8 @@ class Attributes:
             return self._metadata.shown(self._plain.shown(inode.ino))
         file = self._file_table.find(inode.ino)
         seen = inode if file is None else file.shown()
+        if not seen.used_bytes and seen.size_bytes and self._handles.mappings.may_fill_holes(seen.ino):
+            seen = replace(seen, used_bytes=1)  # `tar --sparse` does not read a file without blocks
         return seen if self.access_times is None else self.access_times.shown(seen)
 
     def changed_here(self, inos: Sequence[InodeId]) -> set[InodeId]:

@@ -11,19 +11,34 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.host.mount_attributes import COMMIT, INODE, PLACES, QUOTA, QUOTA_KINDS, WRITTEN, Described
+from shoalfs.host.mount_attributes import (
+    COMMIT,
+    INODE,
+    PAGE_WRITES,
+    PLACES,
+    QUOTA,
+    QUOTA_KINDS,
+    WARM,
+    WARM_BYTES,
+    WRITTEN,
+    Described,
+    Warmed,
+)
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
 
+_WARM_FROM: Final = re.compile(re.escape(WARM) + rb"\.([0-9]{1,18})")
 _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
 
 
 class DerivedAttributes:
-    """The kernel checks no permission for attributes in ``system.``, so the leader does that for quotas. The others
-    need none on the file itself, like stat(2). None names a chunk."""
+    """The kernel checks no permission for attributes in ``system.``, so the leader does that for quotas, and this
+    class for a warmup. The others need none on the file itself, like stat(2). None names a chunk."""
 
     def __init__(self, core: Core, pending: PendingChanges, files: OpenFiles, attributes: Attributes) -> None:
         self._metadata = core.metadata
         self._file_table = core.files
+        self._mappings = core.handles.mappings
         self._pending = pending
         self._files = files
         self._attributes = attributes
@@ -35,6 +50,8 @@ class DerivedAttributes:
             return b""
         if name == INODE:
             return msgspec.json.encode(Described.of(await self._committed(ino), self._metadata.map))
+        if name == PAGE_WRITES:
+            return msgspec.json.encode(self._mappings.count_writes())
         if name == PLACES:
             return msgspec.json.encode(await self._places(ino))
         if name == WRITTEN:
@@ -44,7 +61,28 @@ class DerivedAttributes:
             return msgspec.json.encode(await self._quota(who, m.Account(m.AccountKind.DIRECTORY, ino)))
         if found := _OF_ACCOUNT.fullmatch(name):
             return msgspec.json.encode(await self._quota(who, m.Account(QUOTA_KINDS[found[1]], int(found[2]))))
+        if found := _WARM_FROM.fullmatch(name):
+            return msgspec.json.encode(await self._warm(who, ino, int(found[1])))
         return None
+
+    async def _warm(self, who: m.Credentials, ino: InodeId, start: int) -> Warmed:
+        reader, inode = self._file_table.reader, await self._committed(ino)
+        permission.check(replace(who, is_checked=False), inode, permission.READ)
+        if reader.node_cache is None:
+            return Warmed(has_cache=False)
+        end, missing_bytes, inline_bytes = min(start + WARM_BYTES, inode.size_bytes), 0, 0
+        if inode.storage is m.Storage.INLINE:
+            return Warmed(inline_bytes=max(0, inode.used_bytes - start))
+        while start < end:
+            page = (await self._metadata.read(m.GET_EXTENTS, m.GetExtents(ino, start, end - start))).body
+            for extent in page.extents:
+                length_bytes = min(end, extent.end_bytes) - max(start, extent.offset_bytes)
+                if extent.is_inline:
+                    inline_bytes += length_bytes
+                elif not await reader.keep_on_node(extent):
+                    missing_bytes += length_bytes
+            start = end if page.eof or not page.extents else page.extents[-1].end_bytes
+        return Warmed(missing_bytes=missing_bytes, inline_bytes=inline_bytes)
 
     async def _quota(self, who: m.Credentials, account: m.Account) -> m.AccountStatus:
         await self._pending.commit_closed()

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import FileHandle, OpenHandles
+from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode
 
 _HOLE = AllocateMode.PUNCH_HOLE | AllocateMode.ZERO_RANGE
@@ -15,17 +16,20 @@ _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
 
 class FileRanges:
     """``usage`` returns the free space of the pool. ``look`` requests the attributes of a file, so that writes of other
-    clients are committed and known. The kernel does that before a read, but not before these calls."""
+    clients are committed and known. The kernel does that before a read, but not before these calls. ``mapped`` None:
+    this client has no kernel."""
 
     def __init__(
         self,
         handles: OpenHandles,
         usage: Callable[[], Awaitable[FsStat]],
         look: Callable[[InodeId], Awaitable[Inode]],
+        mapped: MappedPages | None = None,
     ) -> None:
         self._handles = handles
         self._usage = usage
         self._look = look
+        self._mapped = mapped
 
     async def allocate(self, number: int, offset_bytes: int, length_bytes: int, mode: int) -> None:
         """As fallocate(2). Raises PosixError: EOPNOTSUPP for collapsing and inserting ranges, ENOSPC if there is less
@@ -40,12 +44,19 @@ class FileRanges:
         await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode))
 
     async def seek(self, number: int, offset_bytes: int, whence: int) -> int:
-        """As lseek(2) with SEEK_DATA or SEEK_HOLE; the kernel handles the other values."""
+        """As lseek(2) with SEEK_DATA or SEEK_HOLE; the kernel handles the other values. It does not write
+        mapped pages back first, so what is a hole here may have data there."""
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise PosixError(errno.EINVAL)
         file = self._handles.file(number).file
         await self._look(file.ino)
-        return await file.seek(offset_bytes, hole=whence == os.SEEK_HOLE)
+        is_for_hole = whence == os.SEEK_HOLE
+        if self._mapped is not None and self._handles.mappings.is_mappable(file.ino):
+            hole_bytes = await file.seek(offset_bytes, hole=True)
+            meets_hole = hole_bytes < file.size_bytes if is_for_hole else hole_bytes == offset_bytes
+            if not meets_hole or not await self._mapped.collect(file.ino):
+                return file.size_bytes if is_for_hole else offset_bytes  # lseek(2) may always take a hole for data
+        return await file.seek(offset_bytes, hole=is_for_hole)
 
     async def copy(self, number: int, offset_bytes: int, target_number: int, target_bytes: int, length: int) -> int:
         """As copy_file_range(2), by sharing chunks. Returns the number of bytes. Raises PosixError(EOPNOTSUPP) where

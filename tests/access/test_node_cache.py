@@ -177,3 +177,23 @@ def test_member_gets_only_what_a_chunkserver_would_send_it(site):
     wait_until(lambda: not trio.run(gets, reader, right), "the cache refuses a revoked member", COMMAND_S)
     site.umount(elsewhere)
     site.umount(point)
+
+
+def test_warmup_follows_links_and_checks_the_cache(site):
+    cache = site.root / "warmed"
+    point = mount(site, cache, "cache_size=16MiB")
+    (job := point / "job").mkdir()
+    (point / "written").mkdir()
+    for number in range(5):  # the mount keeps these in its memory
+        (point / f"written/{number}").write_bytes(SMALL[f"/data/{number}"])
+    (job / "label").write_bytes(b"1")
+    for name, target in {"train": "../written", "loop": ".", "gone": "nothing", "local": cache}.items():
+        (job / name).symlink_to(target)
+    for _ in range(2):
+        assert shoal("cache", "clear", cache).returncode == 0
+        done = shoal("warmup", "--cache", job)
+        assert (done.returncode, "left out 2 names" in done.stderr, "1 B are stored" in done.stderr) == (0, True, True)
+        assert sum(file.stat().st_size for file in chunks(cache)) >= 500_000
+    done = shoal("warmup", "--cache", point / "data")
+    assert (done.returncode, "the cache did not take" in done.stderr) == (1, True)
+    site.umount(point)

@@ -227,6 +227,9 @@ def test_warmup_follows_symlinks(cluster, mnt, cold):
         (mnt / name).write_bytes(BYTES)
         (mnt / "snapshot" / name).symlink_to(target)
     (mnt / "snapshot/broken").symlink_to("none")
+    for words in (("move", mnt / "snapshot", cold, "-r"), ("where", mnt), ("find", mnt)):
+        assert "left out 3 symlinks" in shoal("tier", *words).stderr
+    assert "its mount has no cache" in shoal("warmup", "--cache", mnt).stderr
     cluster.run("tier", "move", mnt, cold, "-r")
     for name in ("a", "b"):
         os.setxattr(mnt / name, "trusted.shoal.pool", b"default")

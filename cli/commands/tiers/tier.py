@@ -1,13 +1,13 @@
 """`shoal tier`, `shoal warmup`, `shoal pin`: where the bytes of files are, and where they belong."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any
 
 import typer
 
-from shoalfs.base.errors import UserError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers.progress import MeteredThrottle
 from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result, size_of
@@ -23,7 +23,7 @@ from shoalfs.tiers.movement import Movement, MoveResult, places, warm_pool
 from shoalfs.tiers.path_list import read_paths
 from shoalfs.tiers.policy import seconds
 from shoalfs.tiers.records import Pin, Records
-from shoalfs.tiers.tree import files_below
+from shoalfs.tiers.tree import SkippedLinks, files_below
 
 app = typer.Typer(help="Move file data between pools, and show where it is.", rich_markup_mode=None)
 app.add_typer(policy_cli.app, name="policy")
@@ -51,6 +51,7 @@ def move(
     is an object store. The move can be interrupted at any time; run the same command to resume it."""
     if os.path.isdir(path) and not recursive:
         raise UserError(f"tier move: {path} is a directory: use --recursive for all files below it")
+    _report_mounts([path])
     work = partial(_move, pool=pool, bytes_per_s=size_of(rate), retry_s=seconds(wait))
     if dry_run:
         print_result(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
@@ -85,6 +86,7 @@ def find(
     state: StateOption = None,
 ) -> None:
     """Print the paths of cold files, as find(1) would: those that `shoal warmup` would bring back."""
+    _report_mounts([path])
     with_cluster([path], config, state, partial(_find, named=path, pool=pool, show=print_name if null else print_line))
 
 
@@ -93,13 +95,16 @@ def where(
     path: PathArgument, output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """Show how much of a file, or of all files below a directory, is in which pool."""
+    _report_mounts([path])
     try:
         rows = with_cluster([path], config, state, _where)
     except Exception as error:
         mount = mountinfo.mount_of(os.path.realpath(path), mountinfo.mounts())
         if config or state or mount is None or not mount.is_shoal or not usable_mounts.may_answer(error, mount):
             raise
-        rows = as_rows(places_below(path))
+        links = SkippedLinks()
+        rows = as_rows(places_below(path, links.add))
+        _report_links(links)
     print_rows(output, rows, {"pool": "pool", "files": "files", "size_bytes": "size"})
 
 
@@ -130,10 +135,9 @@ def warmup(
     if cache:
         if check or size_of(rate):
             raise UserError("warmup: --cache takes neither --check nor --rate: see `shoal cache status`")
-        with Meter("reading", BYTES) as meter:
-            cache_warmup.warm(named, meter.advance)
-        print_line(f"read {size(meter.done)}; `shoal cache status DIR` shows what the cache has kept")
+        _warm_cache(named)
         return
+    _report_mounts(named)
     work = partial(_move, pool=None, bytes_per_s=size_of(rate), retry_s=seconds(wait))
     if not check:
         print_result(with_cluster(named, config, state, work), "brought back")
@@ -146,6 +150,23 @@ def warmup(
     )
     if cold.files:
         raise typer.Exit(1)
+
+
+def _warm_cache(paths: list[str]) -> None:
+    done = cache_warmup.CacheWarmup()
+    with Meter("reading", BYTES) as meter:
+        done.run(paths, meter.advance)
+    if done.left_out:
+        say(f"left out {done.left_out} names that lead to no file of a cluster, such as {done.first_left_out}")
+    if done.inline_bytes:
+        say(f"{size(done.inline_bytes)} are stored in the metadata, and are never cached: freeze such small files")
+    if done.missing_bytes:
+        remedy = "see `shoal cache status DIR`, and raise cache_size or run `shoal cache clear DIR`"
+        raise ShoalError(f"warmup: the cache did not take {size(done.missing_bytes)} of {size(meter.done)}: {remedy}")
+    unchecked = (
+        f"{size(done.unchecked_bytes)} cannot be checked: `shoal cache status DIR` shows what the cache has kept"
+    )
+    print_line(f"read {size(meter.done)}; {unchecked if done.unchecked_bytes else 'the cache has all their chunks'}")
 
 
 def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
@@ -196,7 +217,20 @@ async def _move(cluster: ConnectedCluster, pool: str | None, *, bytes_per_s: int
     return done
 
 
+def _report_mounts(paths: Sequence[str]) -> None:
+    mounts = mountinfo.mounts()
+    for path in filter(os.path.isdir, paths):
+        for mount in mountinfo.mounts_below(os.path.realpath(path), mounts):
+            say(f"left out {mount.point}: another filesystem is mounted there")
+
+
+def _report_links(links: SkippedLinks) -> None:
+    if links.count:
+        say(f"left out {links.count} symlinks, such as {os.fsdecode(links.first)}: name what they lead to")
+
+
 def _report_broken_links(movement: Movement) -> None:
+    _report_links(movement.skipped_links)
     if links := movement.broken_links:
         say(f"left out {len(links)} symlinks that lead to no file of this cluster, such as {os.fsdecode(links[0])}")
 
@@ -205,19 +239,23 @@ async def _find(cluster: ConnectedCluster, named: str, pool: str | None, show: C
     client, top = cluster.client, cluster.paths[0]
     if pool not in (None, "metadata"):
         Tiers(client.shared, client.user).pool(pool or "")  # it has to exist
-    async for path, inode, directory in files_below(client, top):
+    links = SkippedLinks()
+    async for path, inode, directory in files_below(client, top, links.add):
         found = set(await places(client, inode))
         warm = warm_pool(client.shared.metadata.map.pools, inode, directory)
         if found - {"metadata", warm.name} if pool is None else pool in found:
             show(named if path == top else os.path.join(named, os.fsdecode(path[len(top) :].lstrip(b"/"))))
+    _report_links(links)
 
 
 async def _where(cluster: ConnectedCluster) -> list[dict[str, Any]]:
     found: dict[str, tuple[int, int]] = {}
-    async for _, inode, _ in files_below(cluster.client, cluster.paths[0]):
+    links = SkippedLinks()
+    async for _, inode, _ in files_below(cluster.client, cluster.paths[0], links.add):
         for pool, size_bytes in (await places(cluster.client, inode)).items():
             files_before, bytes_before = found.get(pool, (0, 0))
             found[pool] = files_before + 1, bytes_before + size_bytes
+    _report_links(links)
     return as_rows(found)
 
 
