@@ -65,15 +65,15 @@ def command(request: MountRequest) -> list[str]:
     """The arguments of ``shoal`` for this mount. Raises UserError for an unknown option."""
     given = request.options.split(",")
     waits = [f"--{option}" for option in given if option.startswith("wait=")]
-    preload = ["--preload"] if "preload" in given and _dataset(request) is not None else []
-    given = [option for option in given if f"--{option}" not in preload]
+    switches = [f"--{one}" for one in ("preload", "o-direct") if one in given and _dataset(request) is not None]
+    given = [option for option in given if f"--{option}" not in switches]
     options = ",".join(option for option in given if not option.startswith(("wait=", "dataset=")))
     options = known_options(options) if request.sloppy else options
     parse_options(options)
     words = [*waits[-1:], *(["-o", options] if options else [])]
     if (version := _dataset(request)) is not None:
         cluster = "--config" if request.source.startswith("/") else "--source"
-        return ["dataset", "mount", *words, *preload, cluster, request.source, "--", version, request.target]
+        return ["dataset", "mount", *words, *switches, cluster, request.source, "--", version, request.target]
     words = ["mount", "-d", *words]
     if request.source.startswith("/"):
         return [*words, "--config", request.source, request.target]

@@ -28,7 +28,8 @@ from shoalfs.client.datasets.catalog import SHORT, Reference
 from shoalfs.client.datasets.image import Image, open_image
 from shoalfs.client.datasets.manifest import Manifest, differences
 from shoalfs.client.datasets.writer import Written, open_writer
-from shoalfs.client.mounted.system_calls import closed_after
+from shoalfs.client.mounted.inner_mounts import InnerMounts
+from shoalfs.client.mounted.system_calls import closed_after, syncfs
 from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo, mountpoint, shutdown_order
 from shoalfs.host.mount_options import parse_options
@@ -86,10 +87,17 @@ def _with_image(version: str, config: str | None, state: str | None, work: Calla
     reference = _parse(version)
 
     async def opened(client: AsyncClient) -> T:
-        async with open_image(client, reference) as image:
+        async with open_image(client, reference, needs_seal=False) as image:
             return await work(image)
 
     return _run(config, state, opened)
+
+
+async def _warn_of_links(image: Image) -> None:
+    count, first = await image.broken_links()
+    if count:
+        remedy = "their data is not in it: create a version with --dereference"
+        say(f"warning: {count} symlinks lead out of this version or nowhere, such as {os.fsdecode(first)}: {remedy}")
 
 
 @app.command("create")
@@ -103,6 +111,9 @@ def create(
         ),
     ] = None,
     full: Annotated[bool, typer.Option("--full", help="Read every file, and share nothing with a version.")] = False,
+    follows: Annotated[
+        bool, typer.Option("--dereference", "-L", help="Store the files and directories that symlinks lead to.")
+    ] = False,
     move: MoveOption = False,
     endpoint: EndpointOption = None,
     region: RegionOption = None,
@@ -117,15 +128,22 @@ def create(
     if full and base:
         raise UserError("dataset create: --full and --from exclude each other: leave one out")
     access = Access(endpoint=endpoint or "", region=region or "", credentials_file=credentials_file or "")
+    inner = InnerMounts(places)
 
     async def work(client: AsyncClient) -> Written:
         async with open_writer(client, reference, older, full=full) as writer:
             with Meter("freezing", "files") as meter:
                 for place in places:
-                    await sources.add(client, writer, place, access, meter.advance)
+                    await sources.add(client, writer, place, access, meter.advance, follows=follows)
+            inner.check()
             if not meter.done:
                 raise UserError(f"dataset create: {places[0]}: no files there: check the source")
+            if writer.has_symlinks and not writer.has_files:
+                raise UserError(f"dataset create: {places[0]}: only symlinks there: add --dereference")
             written = await writer.finish()
+        if writer.has_symlinks:
+            async with open_image(client, written.version) as image:
+                await _warn_of_links(image)
         await catalog.set_tag(client, written.version, reference.tag, move=move)
         return written
 
@@ -244,6 +262,10 @@ def verify(version: VersionArgument, config: ConfigOption = None, state: StateOp
     async def work(image: Image) -> int:
         with Meter("verifying", BYTES, image.manifest.header.size_bytes) as meter:
             await image.verify(meter.advance, damaged)
+        if not count:
+            await _warn_of_links(image)
+            if not (await catalog.inode_of(image.file)).is_sealed:
+                say(f"{version} is a plain copy: run `shoal dataset seal {version}` before programs use it")
         return image.manifest.header.files
 
     files = _with_image(version, config, state, work)
@@ -252,6 +274,48 @@ def verify(version: VersionArgument, config: ConfigOption = None, state: StateOp
             f"{version}: {count} files are damaged: run `shoal fsck`, or remove it and create it with --full"
         )
     say(f"{version}: all {files} files are intact")
+
+
+@app.command("seal")
+def seal(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NAME...]", help="Data sets or single versions; default: all in /frozen."),
+    ] = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Verify versions that were restored from a backup or copied as files, and make them usable again."""
+    from shoalfs.client.datasets.sealing import seal_copy
+
+    references: list[Reference | None] = [*map(_parse, names)] if names else [None]
+
+    async def work(client: AsyncClient) -> int:
+        versions = [version for one in references for version in await _versions_of(client, one)]
+        failed = 0
+        for version in versions:
+            try:
+                with Meter(f"verifying {version.name}@{version.digest[:SHORT]}", BYTES) as meter:
+                    is_new = await seal_copy(client, version, meter.advance)
+                print_line(f"{version}: {'verified and sealed' if is_new else 'was sealed already'}")
+            except OSError as error:
+                if error.errno is None:  # the cluster does not answer
+                    raise
+                say(f"failed: {version}: {error.strerror}" if error.filename else f"failed: {error.strerror}")
+                failed += 1
+        return failed
+
+    if _run(config, state, work):
+        raise typer.Exit(1)
+
+
+async def _versions_of(client: AsyncClient, reference: Reference | None) -> list[Reference]:
+    if reference is not None and (reference.tag or reference.digest):
+        return [await catalog.resolve(client, reference)]
+    listed = await (catalog.all_versions(client) if reference is None else catalog.versions(client, reference))
+    if not listed:
+        raise UserError(f"dataset seal: {reference or catalog.HOME}: no versions there: name their directory")
+    return [Reference(os.path.join(catalog.HOME, one.name), digest=one.digest) for one in listed]
 
 
 @app.command("export")
@@ -290,7 +354,15 @@ def export_version(
         return
     with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(target))) as hidden:
         _with_image(version, config, state, partial(work, f"{hidden}/new"))
+        _sync(f"{hidden}/new")
         os.rename(f"{hidden}/new", target)
+        _sync(hidden)
+
+
+def _sync(path: str) -> None:
+    with closed_after(os.open(path, os.O_RDONLY)) as opened:
+        os.fsync(opened)
+        syncfs(opened)  # the files in a directory
 
 
 @app.command("remove")
@@ -313,6 +385,9 @@ def mount(
     ] = "",
     preload: Annotated[
         bool, typer.Option("--preload", help="First read it all into the page cache, in order.")
+    ] = False,
+    o_direct: Annotated[
+        bool, typer.Option("--o-direct", help="Let programs use O_DIRECT, even if the files are small on average.")
     ] = False,
     wait_s: mount_command.WaitOption = 30.0,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
@@ -340,7 +415,7 @@ def mount(
         if preload:
             with Meter("preloading", BYTES, os.fstat(image).st_blocks * 512) as meter:
                 mounting.preload(image, meter.advance)
-        mounting.mount_image(image, found, point, cluster, direct=not preload)
+        mounting.mount_image(image, found, point, cluster, direct=not preload, o_direct=o_direct)
         if not preload and parse_options(options).keys().isdisjoint({"mount.cache_bytes", "mount.memory"}):
             mounting.load_neighbours(image, point)
     shutdown_order.register(point)

@@ -13,6 +13,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.client.adapters.clients import missing, shared_client
 from shoalfs.client.adapters.fsspec_files import Reader, TransactionWriter, Writer, open_raw
 from shoalfs.client.connect import Target
+from shoalfs.client.left_out import warn_of_links
 from shoalfs.client.python_file import WRITE_BUFFER_BYTES
 from shoalfs.client.status import Entry, FileStatus
 from shoalfs.client.sync_client import Client
@@ -97,20 +98,24 @@ class ShoalFileSystem(AbstractFileSystem):
         above = path.rstrip("/")
         if not detail:
             return [f"{above}/{entry.name}" for entry in entries]
-        links = self._link_targets(above, entries)
+        links = self._link_targets(above, entries, warns=kwargs.get("descends", False))
         return [links.get(entry.raw_name) or _info(f"{above}/{entry.name}", entry.status) for entry in entries]
 
-    def _link_targets(self, above: str, entries: Iterable[Entry]) -> dict[bytes, dict[str, Any]]:
+    def _link_targets(self, above: str, entries: Iterable[Entry], *, warns: bool) -> dict[bytes, dict[str, Any]]:
         links = [entry for entry in entries if entry.status.is_symlink]
         if not links:
             return {}
-        infos = {}
+        infos, directories = {}, []
         targets = self.client.stat_many([f"{above}/{entry.name}" for entry in links])
         for entry, target in zip(links, targets, strict=True):
             if isinstance(target, OSError) and target.errno not in (*_MISSING, errno.EACCES):
                 raise target
             info = _info(f"{above}/{entry.name}", entry.status if isinstance(target, OSError) else target)
             infos[entry.raw_name] = info | {"islink": True, "type": "file" if info["type"] == "file" else "other"}
+            if info["type"] == "directory":
+                directories.append(info["name"])
+        if warns and directories:
+            warn_of_links(directories[0], len(directories))
         return infos
 
     def exists(self, path: str, **kwargs: Any) -> bool:
@@ -137,10 +142,12 @@ class ShoalFileSystem(AbstractFileSystem):
     def walk(
         self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **kwargs: Any
     ) -> Iterator[Any]:
-        """By default only missing directories are left out. ``find``, ``glob`` and ``du`` use this."""
+        """By default only missing directories are left out, and with a warning symlinks to directories.
+        ``find``, ``glob`` and ``du`` use this."""
         self._connect()  # a missing root is an error, too
         # fsspec passes other arguments on to subdirectories, but not on_error.
         on_error = kwargs.setdefault("on_error_below", on_error or _raise_unless_missing)
+        kwargs["descends"] = maxdepth != 1  # for ls
         yield from super().walk(path, maxdepth, topdown=topdown, on_error=on_error, **kwargs)
 
     def sizes(self, paths: Iterable[str]) -> list[int]:

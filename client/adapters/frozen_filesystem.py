@@ -9,7 +9,9 @@ from typing import Any, Final, NoReturn
 
 from shoalfs.client.adapters.clients import missing
 from shoalfs.client.connect import Target
+from shoalfs.client.datasets.manifest import LEADS_NOWHERE
 from shoalfs.client.datasets.version import Version, open_dataset
+from shoalfs.client.left_out import warn_of_links
 
 try:
     from fsspec import AbstractFileSystem
@@ -18,7 +20,6 @@ except ImportError as error:
     raise missing("fsspec", "'shoalfs[fsspec]'") from error
 
 _PATH: Final = re.compile(r"([^:@]*[^/]*)/?(.*)", re.DOTALL)
-_MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 class FrozenFileSystem(AbstractFileSystem):
@@ -49,7 +50,7 @@ class FrozenFileSystem(AbstractFileSystem):
         try:
             return str(self.info(path)["type"])
         except OSError as error:
-            if error.errno not in _MISSING:
+            if error.errno not in LEADS_NOWHERE:
                 raise
             return None
 
@@ -66,7 +67,12 @@ class FrozenFileSystem(AbstractFileSystem):
         """Symlinks that lead to no file are of type other, so that nothing goes round in circles."""
         (version, inside), path = self._split(path), self._strip_protocol(path)
         names = [path] if self.isfile(path) else [f"{path}/{name}" for name in version.listdir(inside)]
-        return list(map(self._listed, names)) if detail else names
+        if not detail:
+            return names
+        infos = list(map(self._listed, names))
+        if kwargs.get("descends") and (links := [info["name"] for info in infos if info["type"] == "other"]):
+            warn_of_links(links[0], len(links))
+        return infos
 
     def _listed(self, path: str) -> dict[str, Any]:
         version, inside = self._split(path)
@@ -74,9 +80,10 @@ class FrozenFileSystem(AbstractFileSystem):
             return {"name": path, "size": 0, "type": "other"}
         return self.info(path)
 
-    def walk(self, path: str, *args: Any, **kwargs: Any) -> Any:
+    def walk(self, path: str, maxdepth: int | None = None, *args: Any, **kwargs: Any) -> Any:
         self._split(path)  # fsspec would take its error for an empty directory
-        return super().walk(path, *args, **kwargs)
+        kwargs["descends"] = maxdepth != 1  # for ls
+        return super().walk(path, maxdepth, *args, **kwargs)
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         version, inside = self._split(path)

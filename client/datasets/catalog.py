@@ -18,6 +18,7 @@ import msgspec
 
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Header
+from shoalfs.client.file import AsyncFile
 from shoalfs.host.mount_attributes import INODE, Described
 from shoalfs.mds.messages import Inode
 
@@ -151,11 +152,19 @@ async def newest_of(client: AsyncClient, dataset: Reference, uid: int) -> Refere
     return None
 
 
+class NotSealed(BadImage):
+    """The image may be intact."""
+
+
+async def inode_of(image: AsyncFile) -> Inode:
+    return msgspec.json.decode(await image.get_xattr(INODE.decode()), type=Described).inode
+
+
 def sealed_inode(described: bytes) -> Inode:
     """From the attribute INODE of an image. Raises BadImage."""
     inode = msgspec.json.decode(described, type=Described).inode
     if not inode.is_sealed:
-        raise BadImage("the image is not sealed, as after a plain copy, so it could change")
+        raise NotSealed("the image is not sealed, as after a plain copy: run `shoal dataset seal`")
     return inode
 
 

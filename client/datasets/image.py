@@ -10,13 +10,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+import trio
+
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets import catalog
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.erofs import kernel_parts
-from shoalfs.client.datasets.manifest import BLOCK, BadImage, Header, Manifest, Row
+from shoalfs.client.datasets.manifest import BLOCK, LEADS_NOWHERE, SYMLINK, BadImage, Header, Manifest, Row, pages_of
 from shoalfs.client.datasets.order import GROUP_BYTES, Groups
 from shoalfs.client.datasets.temporary import list_file
 from shoalfs.client.file import AsyncFile
@@ -33,14 +35,16 @@ def named(version: Reference) -> Iterator[None]:
     """A BadImage of the block names the version, and the remedy."""
     try:
         yield
+    except catalog.NotSealed as error:
+        raise BadImage(f"{version}: {error.strerror}") from None
     except BadImage as error:
-        raise BadImage(f"{version}: {error.strerror}: remove the version, and create it again") from None
+        raise BadImage(f"{version}: {error.strerror}: restore it from a backup, or remove and create it") from None
 
 
-async def load_manifest(file: AsyncFile, version: Reference) -> Manifest:
+async def load_manifest(file: AsyncFile, version: Reference, *, needs_seal: bool = True) -> Manifest:
     """It lies in an unnamed local file, so the kernel decides how much is in memory, and forked workers share it."""
     with named(version):
-        inode = catalog.sealed_inode(await file.get_xattr(INODE.decode()))
+        inode = catalog.sealed_inode(await file.get_xattr(INODE.decode())) if needs_seal else await file.status()
         header = Header.decode(bytes(await file.read_at(0, BLOCK)), inode.size_bytes)
         if header.digest.hex() != version.digest or header.manifest_bytes > inode.used_bytes:
             raise BadImage("the image is not the one that its name says")
@@ -137,6 +141,35 @@ class Image:
             path = f"{self.version}/{os.fsdecode(self.manifest.path(number))}"
             raise OSError(errno.EIO, "the bytes do not match their SHA-256", path)
 
+    async def broken_links(self) -> tuple[int, bytes]:
+        """How many symlinks lead to nothing in this version, and the path of the first."""
+        manifest, count, first = self.manifest, 0, b""
+        for page in pages_of(manifest.numbers):
+            modes = zip(page, manifest.columns(page).modes, strict=True)
+            if links := {manifest.path(number): manifest.row(number) for number, mode in modes if mode == SYMLINK}:
+                targets = dict(zip(links.values(), await read_rows(self.file, list(links.values())), strict=True))
+                broken = await in_thread(partial(self._broken_among, list(links), targets))
+                count, first = count + len(broken), first or b"".join(broken[:1])
+        return count, first
+
+    def _broken_among(self, links: list[bytes], targets: dict[Row, bytes | OSError]) -> list[bytes]:
+        def target_of(row: Row) -> bytes:
+            if row not in targets:
+                (targets[row],) = trio.from_thread.run(read_rows, self.file, [row])
+            if isinstance(target := targets[row], OSError):
+                raise target
+            return target
+
+        broken = []
+        for path in links:
+            try:
+                self.manifest.resolve(path, target_of)
+            except OSError as error:
+                if error.errno not in LEADS_NOWHERE:
+                    raise
+                broken.append(path)
+        return broken
+
     async def verify(self, advance: Callable[[int], None], damaged: Callable[[bytes, OSError], None]) -> None:
         """Read everything. ``damaged`` gets each file that is wrong or cannot be read."""
         await self.check_index()
@@ -152,7 +185,8 @@ class Image:
 
 
 @asynccontextmanager
-async def open_image(client: AsyncClient, reference: Reference) -> AsyncIterator[Image]:
+async def open_image(client: AsyncClient, reference: Reference, *, needs_seal: bool = True) -> AsyncIterator[Image]:
+    """``needs_seal`` False: for a caller that verifies all that it reads, a plain copy will do."""
     version = await catalog.resolve(client, reference)
     async with await client.open(version.image_path) as file:
-        yield Image(version, file, await load_manifest(file, version))
+        yield Image(version, file, await load_manifest(file, version, needs_seal=needs_seal))

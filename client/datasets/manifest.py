@@ -30,6 +30,7 @@ FILE: Final = stat.S_IFREG | 0o444
 PROGRAM: Final = stat.S_IFREG | 0o555
 SYMLINK: Final = stat.S_IFLNK | 0o777
 NO_BYTES: Final = hashlib.sha256().digest()
+LEADS_NOWHERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)  # errors of a path
 
 CONTENT: Final = struct.Struct("<QHQ32s")  # end of the key, mode, size, SHA-256
 PLACE: Final = struct.Struct("<Iq")  # first block, stamp

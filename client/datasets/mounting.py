@@ -6,11 +6,10 @@ first: it is sealed, and its index is what the writer produces. The kernel gets 
 
 import ctypes
 import errno
-import fcntl
 import logging
+import mmap
 import os
 import stat
-import struct
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,9 +18,9 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.limits import IMAGE_MEMORY_SHARE, READ_CACHE_BYTES_DEFAULT
+from shoalfs.base.limits import IMAGE_MEMORY_SHARE, MIB, READ_CACHE_BYTES_DEFAULT
 from shoalfs.client.connect import own_user
-from shoalfs.client.datasets import catalog, neighbours
+from shoalfs.client.datasets import catalog, loop_device, neighbours
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import Image, load_manifest
 from shoalfs.client.datasets.manifest import BLOCK, Header
@@ -35,15 +34,12 @@ from shoalfs.host import mountinfo
 
 log = logging.getLogger("shoal.dataset")
 
-# linux/mount.h, linux/sched.h, linux/loop.h
+# linux/mount.h, linux/sched.h
 _MS_RDONLY_NOSUID_NODEV: Final = 7
 _FLAGS: Final = {"noexec": 8, "nosymfollow": 256}
 _CLONE_FS: Final = 0x200
-_LOOP_CONFIGURE: Final = 0x4C0A
-_LOOP_CTL_GET_FREE: Final = 0x4C82
-_LO_FLAGS_READ_ONLY_AUTOCLEAR: Final = 5
-_LOOP_CONFIG: Final = struct.Struct("=II52xI240x")  # descriptor, block size, flags
-_LOOP_TRIES: Final = 100
+
+_LARGE_FILE_BYTES: Final = MIB  # on average
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -86,17 +82,41 @@ def preload(image: int, advance: Callable[[int], None]) -> None:
             advance(os.preadv(image, [buffer[: end - offset]], offset))
 
 
-def mount_image(image: int, version: Reference, point: str, source: mountinfo.Mount, *, direct: bool = True) -> None:
+def mount_image(
+    image: int, version: Reference, point: str, source: mountinfo.Mount, *, direct: bool = True, o_direct: bool = False
+) -> None:
     """``image``: of :func:`open_checked` in ``source``. ``direct``: the kernel caches pages of the files only, and not
-    those of the image too. Raises OSError."""
+    those of the image too. ``o_direct``: programs must be able to use O_DIRECT. Raises OSError.
+
+    EROFS allows O_DIRECT only on a block device. A loop device adds a step to each request, so by default it is for
+    large files, such as the weights and shards that programs read in that way."""
     name = f"{mountinfo.SOURCE_PREFIX}{version.directory}@{version.digest}"
     flags = _MS_RDONLY_NOSUID_NODEV | sum(flag for option, flag in _FLAGS.items() if option in source.options)
-    code = _mount(image, name, point, flags, b"directio") if direct else errno.EINVAL
-    if code == errno.EINVAL:  # a kernel without that option
-        code = _mount(image, name, point, flags, b"")
-    if code == errno.ENOTBLK:  # before Linux 6.12
-        with closed_after(_loop_device(image)) as device:
-            code = _mount(device, name, point, flags, b"")
+
+    def from_device() -> int:
+        with closed_after(loop_device.attach(image, direct=direct)) as device:
+            return _mount(device, name, point, flags, b"")
+
+    def from_file() -> int:
+        code = _mount(image, name, point, flags, b"directio") if direct else errno.EINVAL
+        if code == errno.EINVAL:  # a kernel without that option
+            code = _mount(image, name, point, flags, b"")
+        return from_device() if code == errno.ENOTBLK else code  # before Linux 6.12
+
+    header = Header.decode(os.pread(image, BLOCK, 0), os.fstat(image).st_size)
+    if o_direct:
+        code = from_device()
+    elif header.size_bytes < header.files * _LARGE_FILE_BYTES:
+        code = from_file()
+    else:
+        try:
+            code = from_device()
+        except OSError as error:
+            code = from_file()
+            log.warning("%s: O_DIRECT will fail there: %s", point, error.strerror)
+    if code == errno.EINVAL and mmap.PAGESIZE != BLOCK:
+        remedy = "upgrade to Linux 6.4, or use shoalfs.open_dataset"
+        raise OSError(code, f"{point}: this kernel's EROFS needs blocks as large as its pages: {remedy}")
     if code == errno.ENODEV:
         raise OSError(code, f"{point}: this kernel lacks EROFS: install its module erofs, or use shoalfs.open_dataset")
     if code:
@@ -130,17 +150,3 @@ def _mount(descriptor: int, name: str, point: str, flags: int, options: bytes) -
 
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(1) as thread:
         return thread.submit(call, directory).result()
-
-
-def _loop_device(image: int) -> int:
-    """A descriptor of a loop device, which is released when it is neither open nor mounted."""
-    with closed_after(os.open("/dev/loop-control", os.O_RDWR)) as control:
-        for _ in range(_LOOP_TRIES):
-            with closed_after(os.open(f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}", os.O_RDONLY)) as device:
-                try:
-                    fcntl.ioctl(device, _LOOP_CONFIGURE, _LOOP_CONFIG.pack(image, 0, _LO_FLAGS_READ_ONLY_AUTOCLEAR))
-                    return os.dup(device)
-                except OSError as error:
-                    if error.errno != errno.EBUSY:  # another program has taken it meanwhile
-                        raise
-    raise OSError(errno.EBUSY, "no loop device is free: see `losetup --list`")

@@ -3,29 +3,30 @@
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-import xxhash
-
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB, PATH_BYTES_MAX
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.datasets import stamps
 from shoalfs.client.datasets.entries import DIRECTORY_ROW
 from shoalfs.client.datasets.image import LARGE_BYTES
 from shoalfs.client.datasets.manifest import DIRECTORY, FILE, PROGRAM, SYMLINK
+from shoalfs.client.datasets.stamps import Stamper
 from shoalfs.client.datasets.walk import open_walk
 from shoalfs.client.datasets.writer import Writer
 from shoalfs.client.errors import ungrouped
 from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.system_calls import in_thread
+from shoalfs.client.mounted.write_back import write_back_below
 from shoalfs.client.status import Status
 from shoalfs.client.transfer.archive import Archives
-from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source
+from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source, Wanted
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.client.transfer.places import SCHEMES, Access, is_archive, open_bucket
 from shoalfs.host import mount_attributes, mountinfo
@@ -34,32 +35,59 @@ _BATCH_FILES: Final = 1024
 _BATCH_BYTES: Final = 8 * MIB  # the next batch reuses its memory, and is read while this one is stored
 
 
-async def add(client: AsyncClient, writer: Writer, place: str, access: Access, advance: Callable[[int], None]) -> None:
-    """Add a directory, an archive or a bucket. ``advance`` is called with the number of entries added."""
-    source: Source
+async def add(
+    client: AsyncClient,
+    writer: Writer,
+    place: str,
+    access: Access,
+    advance: Callable[[int], None],
+    *,
+    follows: bool = False,
+) -> None:
+    """Add a directory, an archive or a bucket. ``advance`` is called with the number of entries added. ``follows``:
+    add what the symlinks of a directory lead to."""
+    if follows and ("://" in place or is_archive(place)):
+        raise OSError(errno.EINVAL, "--dereference needs a directory: name it in a mount, or unpack it first", place)
+    own = (await client.stat(writer.dataset.directory)).ino
     if place.startswith(SCHEMES):
-        source = open_bucket(place, access)
+        await _add_source(writer, open_bucket(place, access), stamps.of_object, advance)
     elif is_archive(place):
-        source = Archives([place])
-    elif inside := await in_thread(partial(_path_in_cluster, place, await client.filesystem_id())):
-        await LiveTree(client, inside, writer, advance).add_all((await client.stat(writer.dataset.directory)).ino)
-        return
+        await _add_source(writer, Archives([place]), stamps.none, advance)
+    elif place.startswith("shoal://"):
+        await LiveTree(client, client_path(place), writer, advance).add_all(own)
     else:
-        source = LocalTree(place)
-        _admit(writer, b"", (await in_thread(partial(os.stat, place))).st_mode)
-    async with aclosing(source.scan(lambda directory: True)) as pages:
+        await in_thread(partial(write_back_below, place))
+        if not follows and (inside := await _path_in_cluster(client, place)):
+            await LiveTree(client, inside, writer, advance).add_all(own)
+            return
+        stamp = stamps.none if follows else await in_thread(partial(stamps.for_directory, place))
+        name, skipped = os.fsencode(os.path.basename(writer.dataset.directory)), (await _cluster_of(client), own)
+
+        def wanted(directory: bytes) -> bool:
+            return os.path.basename(directory) != name or _identity(f"{place}/{os.fsdecode(directory)}") != skipped
+
+        await _add_source(writer, LocalTree(place, follows=follows), stamp, advance, wanted)
+
+
+async def _add_source(
+    writer: Writer, source: Source, stamp: Stamper, advance: Callable[[int], None], wanted: Wanted = lambda _: True
+) -> None:
+    async with aclosing(source.scan(wanted)) as pages:
         async for page in pages:
-            await _add_page(writer, source, page)
-            advance(len(page))
+            entries = [entry for entry in page if not entry.is_dir or wanted(entry.path)]
+            await _add_page(writer, source, entries, stamp)
+            advance(len(entries))
+    if (top := await source.describe_top()) is not None:
+        _admit(writer, b"", top.mode)
 
 
-async def _add_page(writer: Writer, source: Source, page: list[Entry]) -> None:
+async def _add_page(writer: Writer, source: Source, page: list[Entry], stamp_of: Stamper) -> None:
     changed: list[tuple[Entry, int]] = []
     for directory, group in groupby(page, attrgetter("parent")):
         siblings = list(group)
-        stamps = [_stamp(one) for one in siblings]
-        others = writer.entries.keep(directory, [one.name for one in siblings], [0] * len(stamps), stamps)
-        changed += [(siblings[at], stamps[at]) for at in others]
+        states = list(map(stamp_of, siblings))
+        others = writer.entries.keep(directory, [one.name for one in siblings], [0] * len(states), states)
+        changed += [(siblings[at], states[at]) for at in others]
         for mode in {siblings[at].mode for at in set(range(len(siblings))).difference(others)}:
             _admit(writer, directory, mode)
     files = [entry for entry, _ in changed if entry.is_file and not entry.link and not entry.problem]
@@ -93,21 +121,35 @@ async def _add_entry(writer: Writer, source: Source, entry: Entry, stamp: int) -
         await writer.add_stream(entry.path, mode, source.read(entry), stamp)
 
 
-def _path_in_cluster(place: str, filesystem_id: str) -> str | None:
-    """The client's path for a directory in a mount of its cluster."""
-    if place.startswith("shoal://"):
-        return client_path(place)
-    path = os.path.realpath(place)
-    mount = mountinfo.mount_of(path, mountinfo.mounts())
-    if mount is None or not mount.is_shoal or not os.path.isdir(path):
+async def _cluster_of(client: AsyncClient) -> str:
+    return (await client.filesystem_id()).partition("-")[0]
+
+
+def _identity(path: str) -> tuple[str, int] | None:
+    """The cluster and the inode, of a path in a mount."""
+    mount = mountinfo.mount_of(os.path.realpath(path), mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
         return None
-    cluster_id = mount_attributes.read(path, mount_attributes.INODE, mount_attributes.Described).cluster_id
-    return mountinfo.path_inside(path, mount) if filesystem_id == f"{cluster_id.hex()}-{ROOT_INODE}" else None
+    found = mount_attributes.read(path, mount_attributes.INODE, mount_attributes.Described)
+    return found.cluster_id.hex(), found.inode.ino
+
+
+async def _path_in_cluster(client: AsyncClient, place: str) -> str | None:
+    """The client's path for a local directory, if the client has there all that the kernel shows."""
+    path, mounts = await in_thread(partial(os.path.realpath, place)), mountinfo.mounts()
+    mount, identity = mountinfo.mount_of(path, mounts), await in_thread(partial(_identity, path))
+    if mount is None or identity is None or mountinfo.mounts_below(path, mounts):
+        return None
+    if await client.filesystem_id() != f"{identity[0]}-{ROOT_INODE}":
+        return None
+    inside = mountinfo.path_inside(path, mount)  # wrong if the mount's subdir was renamed
+    return inside if await client.exists(inside) and (await client.stat(inside)).ino == identity[1] else None
 
 
 def _admit(writer: Writer, path: bytes, mode: int) -> int:
     """The mode in the image. All who may read an image may read all its files, so one private file makes it private."""
     if stat.S_ISLNK(mode):
+        writer.has_symlinks = True
         return SYMLINK
     needed = stat.S_IROTH | (stat.S_IXOTH if stat.S_ISDIR(mode) else 0)
     writer.is_private |= mode & needed != needed
@@ -115,30 +157,12 @@ def _admit(writer: Writer, path: bytes, mode: int) -> int:
         return DIRECTORY
     if not stat.S_ISREG(mode):
         raise OSError(errno.EINVAL, "a data set has no devices, sockets or pipes: remove it", os.fsdecode(path))
+    writer.has_files = True
     return PROGRAM if mode & stat.S_IXUSR else FILE
-
-
-def _stamp(entry: Entry) -> int:
-    return _hashes([repr((entry.path, entry.etag, entry.size_bytes, entry.mtime_ns)).encode()])[0] if entry.etag else 0
 
 
 def _state(status: Status) -> tuple[int, int, int, int]:
     return status.ino, status.data_version, status.size_bytes, status.mtime_ns
-
-
-def _live_stamp(path: bytes, status: Status) -> int:
-    return _live_stamps([path], [status])[0]
-
-
-def _live_stamps(paths: list[bytes], statuses: list[Status]) -> list[int]:
-    return _hashes(
-        b"(%r, (%d, %d, %d, %d))" % (path, one.ino, one.data_version, one.size_bytes, one.mtime_ns)
-        for path, one in zip(paths, statuses, strict=True)
-    )
-
-
-def _hashes(states: Iterable[bytes]) -> list[int]:
-    return [value >> 1 or 1 for value in map(xxhash.xxh3_64_intdigest, states)]
 
 
 class LiveTree:
@@ -151,9 +175,11 @@ class LiveTree:
         self._advance = advance
         self._batch: list[tuple[bytes, int, Status]] = []
         self._batch_bytes = 0
+        self._cluster = ""
 
     async def add_all(self, skipped: int) -> None:
         """``skipped``: the inode of the data set's own directory."""
+        self._cluster = await _cluster_of(self._client)
         _admit(self._writer, b"", (await self._client.stat(self._top)).mode)
         async with ungrouped(open_walk(self._client, self._top, caches=not self._writer.entries.has_base)) as walk:
             while listed := await walk.next_page():
@@ -171,8 +197,8 @@ class LiveTree:
         paths, statuses = [directory + name for name in found], list(found.values())
         modes = [status.mode for status in statuses]
         admitted = {mode: _admit(self._writer, paths[modes.index(mode)], mode) for mode in set(modes)}
-        stamps = _live_stamps(paths, statuses)
-        others = self._writer.entries.keep(directory[:-1], list(found), [admitted[mode] for mode in modes], stamps)
+        states = stamps.of_inodes(self._cluster, paths, statuses)
+        others = self._writer.entries.keep(directory[:-1], list(found), [admitted[mode] for mode in modes], states)
         return [(paths[at], statuses[at]) for at in others]
 
     async def _add(self, path: bytes, status: Status) -> None:
@@ -180,10 +206,10 @@ class LiveTree:
         if mode == DIRECTORY:
             writer.entries.add(path, DIRECTORY_ROW)
         elif mode == SYMLINK:
-            await writer.add(path, mode, await self._client.readlink(self._top + path), _live_stamp(path, status))
+            await writer.add(path, mode, await self._client.readlink(self._top + path), self._stamp(path, status))
         elif status.size_bytes > LARGE_BYTES:
             async with await self._client.open(self._top + path, os.O_RDONLY | os.O_NOFOLLOW) as file:
-                await writer.add_clone(path, mode, file, status.size_bytes, _live_stamp(path, status))
+                await writer.add_clone(path, mode, file, status.size_bytes, self._stamp(path, status))
                 self._check_same(path, status, await file.status())
         else:
             self._batch.append((path, mode, status))
@@ -200,7 +226,10 @@ class LiveTree:
             if isinstance(data, OSError):
                 raise data
             self._check_same(path, status, after)
-            await self._writer.add(path, mode, data, _live_stamp(path, status))
+            await self._writer.add(path, mode, data, self._stamp(path, status))
+
+    def _stamp(self, path: bytes, status: Status) -> int:
+        return stamps.of_inodes(self._cluster, [path], [status])[0]
 
     def _check_same(self, path: bytes, before: Status, after: Status | OSError) -> None:
         if isinstance(after, OSError):

@@ -18,8 +18,9 @@ from shoalfs.client.connect import Target
 from shoalfs.client.datasets import catalog
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import load_manifest, read_rows
-from shoalfs.client.datasets.manifest import BLOCK, DIRECTORY, SYMLINK, Row, error_of
+from shoalfs.client.datasets.manifest import BLOCK, DIRECTORY, LEADS_NOWHERE, SYMLINK, Row, error_of
 from shoalfs.client.datasets.order import Groups
+from shoalfs.client.left_out import warn_of_links
 from shoalfs.client.paths import Path
 from shoalfs.client.sync_client import Client, run_with
 
@@ -91,9 +92,10 @@ class Version:
 
     def files(self, pattern: str = "*") -> "Files":
         """The files, and the symlinks to files, whose paths match: as in fnmatch, ``*`` also matches slashes. They are
-        sorted by directory and name."""
+        sorted by directory and name. Warns of other symlinks behind which files might match."""
         matches = re.compile(fnmatch.translate(pattern)).match
         names, numbers = array("I"), array("I")
+        fixed, links = os.fsencode(re.split(r"[*?\[]", pattern)[0]), array("I")
         for name in self.manifest.numbers:
             mode, path = self.manifest.row(name).mode, self.manifest.path(name)
             if mode != DIRECTORY and matches(os.fsdecode(path)):
@@ -101,6 +103,15 @@ class Version:
                 if number == name or stat.S_ISREG(self.manifest.row(number).mode):
                     names.append(name)
                     numbers.append(number)
+                    continue
+            if (
+                mode == SYMLINK
+                and (path.startswith(fixed) or fixed.startswith(path + b"/"))
+                and not self._is_file(path)
+            ):
+                links.append(name)
+        if links:
+            warn_of_links(os.fsdecode(self.manifest.path(links[0])), len(links))
         if not names:
             raise FileNotFoundError(errno.ENOENT, f"{self}: no file matches {pattern!r}")
         return Files(self, names, numbers)
@@ -122,6 +133,14 @@ class Version:
 
     def _number(self, path: Path, *, follow: bool = True) -> int:
         return self.manifest.resolve(os.fsencode(path), self.read_row, follow=follow)
+
+    def _is_file(self, path: Path) -> bool:
+        try:
+            return self.stat(path).mode != DIRECTORY
+        except OSError as error:
+            if error.errno not in LEADS_NOWHERE:
+                raise
+            return False
 
     def _file_number(self, path: Path) -> int:
         number = self._number(path)

@@ -48,15 +48,17 @@ async def open_writer(
         await client.makedirs(dataset.directory)
         probe = await client.open_unnamed(dataset.directory)
     except PermissionError as error:
-        remedy = "have it made for you, or use a directory of your own as the name, such as /home/me/images:v1"
+        remedy = "use a directory of your own as the name, such as /home/me/images:v1"
+        if dataset.name != dataset.directory and not await client.exists(dataset.directory):
+            remedy += f", or have root allow short names: `install -d -m 1777 MOUNT{catalog.HOME}`"
         raise PermissionError(error.errno, f"{dataset.directory}: cannot write there: {remedy}") from None
     async with probe:
-        await _seal(probe)  # a cluster that cannot do it says so before the work
+        await seal(probe)  # a cluster that cannot do it says so before the work
         owner = (await probe.status()).uid
     if base is None and not full:
         base = await catalog.newest_of(client, dataset, owner)  # not another user's: the hashes of a base are believed
     async with AsyncExitStack() as stack:
-        stack.enter_context(_quota_explained(dataset))
+        stack.enter_context(quota_explained(dataset))
         entries = stack.enter_context(open_entries())
         image = None if base is None else await stack.enter_async_context(open_image(client, base))
         if image is not None and await _is_worth_sharing(image):
@@ -69,7 +71,7 @@ async def open_writer(
 
 
 @contextmanager
-def _quota_explained(dataset: Reference) -> Iterator[None]:
+def quota_explained(dataset: Reference) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -101,7 +103,7 @@ def _used_groups(manifest: Manifest) -> bytearray:
     return used
 
 
-async def _seal(file: AsyncFile) -> None:
+async def seal(file: AsyncFile) -> None:
     try:
         await file.set_xattr(SEAL_XATTR.decode(), b"")
     except OSError as error:
@@ -120,6 +122,7 @@ class Writer:
         self.file = file
         self.entries = entries
         self.is_private = False
+        self.has_files = self.has_symlinks = False  # as the sources have listed them
         self._client = client
         self.dataset = dataset
         self._base = base
@@ -242,7 +245,7 @@ class Writer:
         """False: another writer was quicker with the same version."""
         await self.file.sync()
         await self.file.chmod((await self.file.status()).mode & (0o400 if self.is_private else 0o444))
-        await _seal(self.file)
+        await seal(self.file)
         try:
             await self.file.link(version.image_path)
         except FileExistsError:

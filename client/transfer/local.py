@@ -277,8 +277,7 @@ def _describe(entry: Entry, path: bytes, found: os.stat_result, *, follows: bool
         return
     if entry.is_file:
         entry.size_bytes = found.st_size
-        is_settled = abs(time.time_ns() - found.st_ctime_ns) > 10**9  # else a change may leave the ctime as it is
-        entry.etag = f"{found.st_ino}:{found.st_ctime_ns}" if is_settled else None
+        entry.etag = f"{found.st_ino}:{found.st_ctime_ns}"
     entry.identity = _identity(found) if entry.is_dir or found.st_nlink > 1 else b""
     try:
         names = map(os.fsencode, os.listxattr(path, follow_symlinks=follows))

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import mmap
 import os
 import pickle  # noqa: TID251 - workers get a data set in this way
 import random
@@ -16,6 +17,7 @@ import tomllib
 from contextlib import redirect_stderr
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -25,7 +27,7 @@ from harness.frozen import freeze, require_erofs, tree_of
 from harness.users import NOBODY, run_as
 from shoalfs.__main__ import main
 from shoalfs.cli import mount_helper
-from shoalfs.client.datasets import mounting
+from shoalfs.client.datasets import loop_device, mounting
 from shoalfs.host import mountinfo, processes
 from shoalfs.process.progress import Meter
 
@@ -117,8 +119,15 @@ def test_kernel_that_mounts_only_devices_gets_a_loop_device(cluster, mnt, tree, 
 
     monkeypatch.setattr(mounting, "_mount", older)
     words = ["dataset", "mount", freeze(cluster, mnt), str(point), "--state", str(cluster.state)]
-    assert run_as(lambda: main(words), 0, 0) == 0
+    (nodes := cluster.root / "empty-dev").mkdir()  # as in a container that started before there were loop devices
+    monkeypatch.setattr(loop_device, "_NODES", str(nodes))
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", nodes], check=True)
+    try:
+        assert run_as(lambda: main(words), 0, 0) == 0
+    finally:
+        subprocess.run(["umount", "-l", nodes], check=True)
     assert os.major(point.stat().st_dev) == 7
+    assert Path(f"/sys/dev/block/7:{os.minor(point.stat().st_dev)}/loop/dio").read_text() == "1\n"
     assert run_as(lambda: tree_of(point) == tree)
 
 
@@ -287,3 +296,71 @@ def test_write_that_is_not_committed_is_in_the_next_version(cluster, mnt, tree, 
         second = freeze(cluster, mnt, "v2")
     assert dataset("diff", first, second).stdout == "changed  model\nchanged  class 3/3.jpg\n"
     assert "existed already" in dataset("create", second, mnt, "--full").stderr
+
+
+@pytest.mark.parametrize(("size", "options"), [(2_000_001, ()), (5_001, ("--o-direct",))])
+def test_mounted_version_is_read_with_o_direct(cluster, mnt, point, size, options):
+    (mnt / "weights").write_bytes(data := random.Random(1).randbytes(size))
+    cluster.run("dataset", "mount", freeze(cluster, mnt), point, *options, "--state", cluster.state)
+    with open(os.open(point / "weights", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4 << 20) as aligned:
+        assert aligned[: file.readinto(aligned)] == data
+    process = cluster.process_at(point)
+    cluster.run("umount", point)
+    assert processes.wait_end(process, 60), "the loop device keeps the image open"
+
+
+def test_links_out_of_the_source_are_followed_or_named(mnt, dataset, tmp_path):
+    (mnt / "blobs").mkdir()
+    (mnt / "blobs/1").write_bytes(b"weights")
+    (top := mnt / "snapshot").mkdir()
+    (top / "model").symlink_to("../blobs/1")
+    (top / "all").symlink_to(mnt / "blobs")
+    name = f"/{mnt.name}/snapshot/set"
+    refused = dataset("create", f"{name}:v1", top)
+    assert (refused.returncode != 0, "--dereference" in refused.stderr, os.listdir(top / "set")) == (True, True, [])
+    (top / "config").write_bytes(b"{}")
+    (top / "inside").symlink_to("config")
+    (top / "indirect").symlink_to("model")
+    for done in (dataset("create", f"{name}:v1", top), dataset("verify", f"{name}:v1")):
+        assert "3 symlinks lead out of this version or nowhere, such as all" in done.stderr
+    assert "symlink" not in dataset("create", f"{name}:v2", top, "--dereference").stderr
+    assert dataset("export", f"{name}:v2", tmp_path / "out").returncode == 0
+    expected = dict.fromkeys([b"model", b"indirect", b"all/1"], b"weights") | {b"config": b"{}", b"inside": b"{}"}
+    assert {path: data for path, (_, data) in tree_of(tmp_path / "out").items()} == expected | {b"all": b""}
+    (top / "broken").symlink_to("nothing")
+    assert dataset("create", f"{name}:v3", top, "-L").returncode
+
+
+def test_files_behind_a_link_are_left_out_with_a_warning(cluster, mnt, tree):
+    (mnt / "class 1/more").symlink_to("../class 2")
+    with shoalfs.open_dataset(freeze(cluster, mnt), cluster.point) as version:
+        assert len(version.files("class 2/*.jpg")) == 10
+        with pytest.warns(RuntimeWarning, match="'class 1/more' are left out"):
+            assert len(version.files("class 1/*.jpg")) == 10
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.parametrize("user", [0, NOBODY])
+def test_restored_version_is_verified_sealed_and_used(cluster, mnt, tree, dataset, tmp_path, user):
+    def seal():
+        os.environ.update(HOME=str(cluster.root), SHOAL_MOUNT=str(cluster.point))
+        return main(["dataset", "seal", version if user else f"/{mnt.name}/set"])
+
+    def attributes():
+        found = (mnt / "set/v1").stat()
+        return found.st_uid, found.st_gid, found.st_mode, found.st_mtime_ns, sorted(os.listdir(mnt / "set"))
+
+    version = freeze(cluster, mnt)
+    shutil.move(mnt / "set", tmp_path)
+    shutil.move(tmp_path / "set", mnt)
+    subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", mnt / "set"], check=True)
+    (mnt / "set/v1").chmod(0o440)
+    before = attributes()
+    with pytest.raises(OSError, match=r"run `shoal dataset seal`$"):
+        shoalfs.open_dataset(version, cluster.point)
+    assert "all 42 files are intact" in dataset("verify", version).stderr
+    assert run_as(seal, user, user) == 0
+    assert attributes() == before
+    with shoalfs.open_dataset(version, cluster.point) as opened:
+        assert opened.read("model") == tree[b"model"][1]
+    assert "was sealed already" in dataset("seal", version).stdout

@@ -39,6 +39,9 @@ def test_files_are_the_same_through_the_mount(fs, here, there):
     assert kinds == {f"{here}/a": ("directory", False), f"{here}/link": ("other", True)}
     assert fs.isdir(f"{here}/link")
     assert fs.info(f"{here}/a/same")["size"] == 7
+    assert fs.glob(f"{here}/link/s*") == [f"{here}/link/same"]
+    with pytest.warns(RuntimeWarning, match="/link' are left out"):
+        assert fs.glob(f"{here}/*/same") == [f"{here}/a/same"]
 
 
 def test_urls_with_and_without_a_third_slash_name_the_same_file(fs, here, cluster):
@@ -268,7 +271,8 @@ def test_frozen_version_is_a_read_only_filesystem(cluster, there):
     (there / "train/up").symlink_to("..")
     name, frozen = freeze(cluster, there), FrozenFileSystem(state=str(cluster.state))
     path = f"{name}/train/a:b.csv"
-    assert frozen.glob(f"shoal-dataset://{name}/**/*.csv") == [path]
+    with pytest.warns(RuntimeWarning, match="train/up' are left out"):
+        assert frozen.glob(f"shoal-dataset://{name}/**/*.csv") == [path]
     with frozen.open(path, "r") as file:
         assert list(file) == ["x,y\n", "1,2\n"]
     assert frozen.cat_file(path, -4) == b"1,2\n"

@@ -1,22 +1,32 @@
 """Versions of data sets in a cluster in this process: what they share, what a failure leaves, and mirrors."""
 
+import io
+import mmap
 import os
 import random
+import tarfile
 import tempfile
+import time
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
+import trio
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
 from shoalfs.base.limits import MIB
-from shoalfs.client.datasets import catalog, mirror
+from shoalfs.client.datasets import catalog, mirror, sources, stamps
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import open_image
 from shoalfs.client.datasets.manifest import BLOCK, FILE
+from shoalfs.client.datasets.sealing import seal_copy
 from shoalfs.client.datasets.sources import LiveTree
 from shoalfs.client.datasets.walk import open_walk
 from shoalfs.client.datasets.writer import open_writer
+from shoalfs.client.transfer.entries import Entry
+from shoalfs.client.transfer.places import Access
+from shoalfs.host import mountinfo
 from shoalfs.mds.model import store_format
 
 SET = Reference.parse("set")
@@ -247,3 +257,88 @@ async def test_full_temporary_directory_is_named(client, monkeypatch):
     with pytest.raises(OSError, match="set TMPDIR"):
         async with open_writer(client, SET, full=True) as writer:
             await writer.finish()
+
+
+@pytest.mark.parametrize("offset", [9, 1030, BLOCK, 3 * BLOCK, -1])
+async def test_damaged_copy_is_not_sealed_and_stays(client, offset):
+    version = (await create(client, SMALL)).version
+    copy = bytearray(await client.read(version.image_path))
+    copy[offset] ^= 1
+    await client.unlink(version.image_path)
+    await client.write(version.image_path, copy)
+    with pytest.raises(OSError, match="backup"):
+        await seal_copy(client, version, lambda count: None)
+    assert "not sealed" in (await catalog.versions(client, SET))[0].problem
+    assert (await client.read(version.image_path), len(await client.scandir(SET.directory))) == (copy, 2)
+
+
+async def test_base_from_another_cluster_hides_no_change(client, site, monkeypatch):
+    async def other_id():
+        return "ff-1"
+
+    monkeypatch.setattr(site, "filesystem_id", other_id)
+    for one, label in ((client, b"3"), (site, b"7")):
+        await one.mkdir("/tree")
+        await one.write("/tree/label", label)
+        await one.utime("/tree/label", mtime_ns=0)
+    assert sources._state(await client.stat("/tree/label")) == sources._state(await site.stat("/tree/label"))
+    version = (await freeze(client)).version
+    await site.makedirs(SET.directory)
+    await site.write(version.image_path, await client.read(version.image_path))
+    assert await seal_copy(site, version, lambda count: None)
+    assert await files_of(site, (await freeze(site)).version) == {b"label": b"7"}
+
+
+async def frozen_from(client, place):
+    async with open_writer(client, SET) as writer:
+        await sources.add(client, writer, str(place), Access(), lambda count: None)
+        return await files_of(client, (await writer.finish()).version)
+
+
+async def test_archive_with_equal_attributes_gives_its_bytes(client, tmp_path):
+    for label in (b"3", b"7"):
+        (member := tarfile.TarInfo("label")).size = 1
+        with tarfile.open(tmp_path / "shard.tar", "w") as archive:
+            archive.addfile(member, io.BytesIO(label))
+        assert await frozen_from(client, tmp_path / "shard.tar") == {b"label": label}
+
+
+@pytest.mark.parametrize("above", [None, "/dev/shm"])
+async def test_store_into_a_local_file_is_in_the_next_version(client, above, monkeypatch):
+    monkeypatch.setattr(stamps, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + 10**9))
+    with tempfile.TemporaryDirectory(dir=above) as top, tempfile.NamedTemporaryFile(dir=top) as file:
+        file.truncate(1)
+        with mmap.mmap(file.fileno(), 0) as array:
+            for label in (b"3", b"7"):
+                array[:] = label
+                await trio.sleep(0.02)  # a tick of the kernel's clock
+                assert list((await frozen_from(client, top)).values()) == [label]
+
+
+@pytest.mark.parametrize(
+    ("fstype", "ctime_ns", "is_proof"),
+    [("xfs", 1, True), ("xfs", 1 << 62, False), ("overlay", 10**9, False), ("erofs", 1, False), ("fuse.s3", 1, False)],
+)
+def test_local_file_has_a_stamp_only_with_a_real_ctime(tmp_path, monkeypatch, fstype, ctime_ns, is_proof):
+    monkeypatch.setattr(mountinfo, "mounts", lambda: [mountinfo.Mount("0:1", "/", "/", fstype, "disk")])
+    monkeypatch.setattr(stamps, "write_back", lambda path, mount: None)
+    assert bool(stamps.for_directory(str(tmp_path))(Entry(b"a", FILE, etag="1", changed_ns=ctime_ns))) == is_proof
+
+
+async def test_user_without_the_home_learns_how_it_is_made(client):
+    await client.chmod("/", 0o755)
+    with pytest.raises(PermissionError, match="install -d -m 1777 MOUNT/frozen"):
+        await create(client.as_user(1000, 1000), SMALL)
+    await client.mkdir("/frozen")
+    await client.chmod("/frozen", 0o1777)
+    assert (await create(client.as_user(1000, 1000), SMALL)).is_new
+
+
+async def test_archive_of_a_private_directory_is_a_private_version(client, tmp_path):
+    (tmp_path / "top").mkdir(0o700)
+    (tmp_path / "top/a").write_bytes(b"1")
+    (tmp_path / "top/a").chmod(0o644)
+    with tarfile.open(tmp_path / "shard.tar", "w") as archive:
+        archive.add(tmp_path / "top", ".")
+    await frozen_from(client, tmp_path / "shard.tar")
+    assert [entry.status.mode & 0o777 for entry in await client.scandir(SET.directory)] == [0o400]
