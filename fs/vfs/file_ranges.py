@@ -48,13 +48,16 @@ class FileRanges:
         mapped pages back first, so what is a hole here may have data there."""
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise PosixError(errno.EINVAL)
-        file = self._handles.file(number).file
+        handle, mappings = self._handles.file(number), self._handles.mappings
+        file = handle.file
         await self._look(file.ino)
         is_for_hole = whence == os.SEEK_HOLE
-        if self._mapped is not None and self._handles.mappings.is_mappable(file.ino):
+        if self._mapped is not None and mappings.is_mappable(file.ino):
             hole_bytes = await file.seek(offset_bytes, hole=True)
             meets_hole = hole_bytes < file.size_bytes if is_for_hole else hole_bytes == offset_bytes
-            if not meets_hole or not await self._mapped.collect(file.ino):
+            # Collecting the stores changes the file's times, and tar(1) fails if that happens while it reads.
+            is_copier = not handle.write and mappings.may_fill_holes(file.ino)
+            if not meets_hole or is_copier or not await self._mapped.collect(file.ino):
                 return file.size_bytes if is_for_hole else offset_bytes  # lseek(2) may always take a hole for data
         return await file.seek(offset_bytes, hole=is_for_hole)
 

@@ -68,7 +68,9 @@ def copy(cluster, way, source, target):
         cluster.run("dataset", "create", version, source, "--state", cluster.state)
         cluster.run("dataset", "export", version, target, "--state", cluster.state)
     elif way == "tar":
-        subprocess.run(["sh", "-c", 'mkdir "$1" && tar -ScC "$0" . | tar -xC "$1"', source, target], check=True)
+        subprocess.run(
+            ["bash", "-o", "pipefail", "-c", 'mkdir "$1" && tar -ScC "$0" . | tar -xC "$1"', source, target], check=True
+        )
     elif way == "cp":
         subprocess.run(["cp", "-r", source, target], check=True)
     else:
