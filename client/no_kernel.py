@@ -5,7 +5,8 @@ from collections.abc import Sequence
 import trio
 
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.base.thread_state import ENDED, ThreadState
+from shoalfs.fs.base.interfaces import ThreadState
+from shoalfs.fs.base.thread_state import ENDED
 
 
 class NoKernel:

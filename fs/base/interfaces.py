@@ -17,7 +17,6 @@ from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
-from shoalfs.fs.base.thread_state import ThreadState
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Target
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
@@ -157,6 +156,11 @@ class Chunks(Protocol):
     async def sync(self, target: Target, chunks: Sequence[ChunkId]) -> tuple[Receipt, ...]:
         """Write chunks that the target holds to its disk. Returns a receipt for each chunk that it has. An older
         chunkserver raises ChunkMissing if it lacks one."""
+
+
+class ThreadState(NamedTuple):
+    state: str  # R: runnable; D: waits for a lock, a page or memory; S: sleeps; X: has ended; ...
+    cpu_ticks: int
 
 
 class Kernel(Protocol):

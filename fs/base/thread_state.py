@@ -2,13 +2,9 @@
 
 import os
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-
-class ThreadState(NamedTuple):
-    state: str  # R: runnable; D: waits for a lock, a page or memory; S: sleeps; X: has ended; ...
-    cpu_ticks: int
-
+from shoalfs.fs.base.interfaces import ThreadState
 
 ENDED: Final = ThreadState("X", 0)
 UNKNOWN: Final = ThreadState("?", 0)

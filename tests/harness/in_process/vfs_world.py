@@ -17,8 +17,7 @@ from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.server import run as run_chunkserver
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.client.no_kernel import NoKernel
-from shoalfs.fs.base.interfaces import Chunks
-from shoalfs.fs.base.thread_state import ThreadState
+from shoalfs.fs.base.interfaces import Chunks, ThreadState
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
