@@ -222,6 +222,9 @@ class ChunkserverTable(_Table, frozen=True, kw_only=True):
     (docs/operations/monitoring.md). Empty: metrics are not served."""
 
 
+RECEIVERS_MAX = 64
+
+
 class MountTable(_Table, frozen=True, kw_only=True):
     """A mount. Each key is also an option of `shoal mount -o` and of fstab: `dirty-bytes=1GiB`."""
 
@@ -249,7 +252,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     memory: ByteSize | None = None
     """Limit for the total memory of the mount, at least 256MiB. It lowers `dirty_bytes`, `cache_bytes` and the sizes of
     all internal tables (docs/operations/holder.md). Not set: no limit."""
-    receivers: Annotated[int, Meta(ge=1, le=64)] | None = None
+    receivers: Annotated[int, Meta(ge=1, le=RECEIVERS_MAX)] | None = None
     """Threads that answer the kernel's requests for cached files (docs/internals/native.md). Each takes 1 MiB. Not set:
     one for every two processors, at most 8."""
     replication: Literal["fanout", "chain"] = "fanout"

@@ -39,10 +39,10 @@ class WrittenFiles:
         version, data = self._files.get(inode.ino, (0, None))
         return data if version == inode.data_version else None
 
-    def share(self, inode: Inode, withdraw: Callable[[InodeId], None]) -> bytes | None:
-        """As :meth:`get`, for a caller that keeps the bytes until ``withdraw`` is called."""
+    def share(self, inode: Inode, invalidate: Callable[[InodeId], None]) -> bytes | None:
+        """As :meth:`get`, for a caller that keeps the bytes until ``invalidate`` is called."""
         if (data := self.get(inode)) is not None:
-            self._shared[inode.ino] = withdraw
+            self._shared[inode.ino] = invalidate
         return data
 
     def unshare(self, ino: InodeId) -> None:

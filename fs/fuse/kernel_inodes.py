@@ -2,13 +2,14 @@
 
 The native extension counts those that it gives out for loaded files, and this class all others. To
 :class:`OpenHandles` it is the extension: a file that only the extension has named to the kernel is like one that the
-extension has opened once, and withdrawing it moves its references here. Nothing else is offered to the extension,
-because its other tables count no references.
+extension has opened once, and invalidating it moves its references here. No names are offered to the extension,
+because it counts no references for those.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from shoalfs.fs.native.interface import NothingNative, References, Shim
+from shoalfs.fs.native.interface import Copies, NodeNames, NothingNative, Part, References, Shim
 from shoalfs.mds.messages import Inode
 
 
@@ -26,7 +27,6 @@ class KernelInodes(NothingNative):
     def __init__(self, shim: Shim) -> None:
         self.known: dict[int, KernelInode] = {}
         self._shim = shim
-        self._unloaded: list[tuple[int, int]] = []
 
     def admit(self, inode: Inode) -> bool:
         """Whether the file may be loaded: if the kernel knows it, then as it is now."""
@@ -59,24 +59,19 @@ class KernelInodes(NothingNative):
 
     # --- as the extension's tables -----------------------------------------------------------------------------------
 
-    def withdraw(self, node: int, /) -> int:
-        return sum(map(self._take, self._shim.take_references(node)))
+    def invalidate(self, nodes: Sequence[int] | None, names: NodeNames | None, parts: Part, /) -> list[tuple[int, int]]:
+        self._shim.invalidate(nodes, names, parts)
+        # Loaded files are leased, so they need not be listed among all open files.
+        if Part.OPENS not in parts or (nodes is None and Part.LOADED not in parts):
+            return []
+        taken = (one for node in ((0,) if nodes is None else nodes) for one in self._shim.take_references(node))
+        return [(one[0], 1) for one in taken if self._take(one)]
 
-    def withdraw_all(self) -> list[tuple[int, int]]:
-        """Only what :meth:`unload_all` has left. Until then the files are leased, and need not be listed."""
-        unloaded, self._unloaded = self._unloaded, []
-        return unloaded
+    def take_shown(self) -> list[int]:
+        return self._shim.take_shown()
 
-    def unload_all(self) -> list[int]:
-        shown = self._shim.unload_all()
-        self._unloaded += [(one[0], 1) for one in self._shim.take_references(0) if self._take(one)]
-        return shown
-
-    def unload(self, node: int, /) -> None:
-        self._shim.unload(node)
-
-    def unload_name(self, parent: int, name: bytes | None, /) -> None:
-        self._shim.unload_name(parent, name)
+    def copies(self) -> Copies:
+        return self._shim.copies()
 
     def believe_until(self, boottime_s: float, /) -> None:
         self._shim.believe_until(boottime_s)

@@ -48,7 +48,6 @@ from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Suc
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.interface import NothingNative
-from shoalfs.fs.native.read_interface import NoPieces
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
@@ -174,9 +173,9 @@ async def run(
     held = None if inheritance is None else takeover.succeed(inheritance)
     shim = loader.shim
     inodes = KernelInodes(shim) if shim and options.no_open else None
-    handles = held.handles if held else OpenHandles(inodes or shim or NothingNative(), pieces=shim or NoPieces())
+    handles = held.handles if held else OpenHandles(inodes or shim or NothingNative())
     is_read_natively = shim.is_reading if shim else lambda ino: False
-    kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open)
+    kernel = KernelCache(handles.invalidator.contents, is_read_natively, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
@@ -387,6 +386,7 @@ async def _answer_kernel(
         if resumed is None:
             kernel.attach(descriptor, root.node)
         mount.handles.node_of = int if root == Root() else root.node  # the former is several times as fast
+        mount.handles.inode_of = root.inode
 
         async def begun() -> None:
             await operations.begun.wait()

@@ -3,7 +3,7 @@
 The extension reports the READs for which it had no extents (fs/native/read/read_log.h), and gets those around them.
 Nothing is remembered of an offer: what the extension lacks shows as another such READ.
 
-An offer holds while the inode is leased and no handle on this mount can write to it. :class:`OpenHandles` withdraws it
+An offer holds while the inode is leased and no handle on this mount can write to it. It is invalidated
 in the step in which that ends. A READ that was taken before is answered with the bytes of before, as by Python; its
 pages are locked until then, and are dropped afterwards (`fs/fuse/kernel_cache.py`).
 """
@@ -23,6 +23,7 @@ from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.native.interface import Part
 from shoalfs.fs.native.read_interface import Reads, Seen
 from shoalfs.mds.messages import Inode
 
@@ -32,7 +33,7 @@ PIECES_MAX: Final = 524_288  # extents: 2 TiB in chunks of 4 MiB, in 44 MiB
 
 _WINDOW_EXTENTS: Final = 1_000  # offered at a time, on average: one request to the leader
 _REFUSED_S: Final = 1.0  # until a file that could not be offered is tried again
-_FULL_S: Final = 30.0  # all offers are not withdrawn more often to make room
+_FULL_S: Final = 30.0  # all offers are not invalidated more often to make room
 _PAUSE_S: Final = 0.02  # after READs that lead to no offer
 _OFFERS_AT_ONCE: Final = 64
 
@@ -123,11 +124,11 @@ class NativeReads:
             return True
         if trio.current_time() >= self._emptied_s + _FULL_S:  # most may be of files that are no longer read
             self._emptied_s = trio.current_time()
-            self._native.withdraw_all_pieces()
+            self._core.handles.invalidator.invalidate(None, (), Part.EXTENTS)
         return self._native.offer_pieces(ino, inode.size_bytes, packed)
 
     def _unchanging(self, ino: InodeId) -> Inode | None:
-        """The inode, if its committed extents are what programs have to get, until it is withdrawn."""
+        """The inode, if its committed extents are what programs have to get, until it is invalidated."""
         core = self._core
         inode, file = core.metadata.known(ino), core.files.find(ino)
         if inode is None or not inode.extents or file is None or file.is_dirty or file.is_lost:

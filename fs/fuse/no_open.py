@@ -39,7 +39,7 @@ class KnownFiles:
 
     def _take_over(self, ino: InodeId) -> KernelInode | None:
         """Python answers for the file from now on. Returns what the kernel knows of it."""
-        self._handles.withdraw(ino)
+        self._handles.invalidator.opens(ino)
         known = self._known.get(ino)
         if known is not None and known.loaded_version is not None:
             self._pages.read_at(ino, known.loaded_version)

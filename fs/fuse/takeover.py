@@ -49,7 +49,7 @@ def can_resend(init: bytes) -> bool:
 
 def succeed(inheritance: Inheritance) -> Succession:
     assert loader.shim is not None, "the holder has checked that"
-    held = Succession(inheritance, loader.shim, loader.shim)
+    held = Succession(inheritance, loader.shim)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held
 

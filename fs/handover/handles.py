@@ -19,7 +19,6 @@ from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle, OpenHandles
 from shoalfs.fs.native.interface import Tables
-from shoalfs.fs.native.read_interface import Withdrawals
 from shoalfs.mds.messages import Credentials, Inode
 
 _NATIVE: Final = struct.Struct("=QQ")  # struct kept_open: handle, inode
@@ -82,8 +81,8 @@ class NativeOpens:
 class KeptHandles(OpenHandles):
     """``on_locks_lost`` gets the files on which locks were lost."""
 
-    def __init__(self, native: Tables, pieces: Withdrawals, records: Records, opens_fd: int, takeovers: int) -> None:
-        super().__init__(native=native, pieces=pieces, _next=first_number(takeovers))
+    def __init__(self, native: Tables, records: Records, opens_fd: int, takeovers: int) -> None:
+        super().__init__(native=native, _next=first_number(takeovers))
         self.files = Table[int, OpenFile](records, "file", int, OpenFile)
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
         self.natively = NativeOpens(opens_fd)

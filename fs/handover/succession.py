@@ -35,7 +35,6 @@ from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.native.interface import Tables
-from shoalfs.fs.native.read_interface import Withdrawals
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.parts import Handover, Parts
 from shoalfs.mds.client.session import PreviousSession
@@ -87,12 +86,12 @@ class Mounted(NamedTuple):
 class Succession(Handover):
     """See the module. ``mounted`` None: this is the first process."""
 
-    def __init__(self, inheritance: Inheritance, native: Tables, pieces: Withdrawals) -> None:
+    def __init__(self, inheritance: Inheritance, native: Tables) -> None:
         self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
         self._records = records = Records(inheritance.memory.records)
         self.requests = Requests(records)
-        self.handles = KeptHandles(native, pieces, records, inheritance.memory.opens, inheritance.takeovers)
+        self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
         self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         # Files whose close the leader may not know of. It keeps a removed file until then. Committed with the release.

@@ -19,6 +19,7 @@ from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.mds.messages import Inode
 
 Name = tuple[InodeId, bytes]
+OnInvalid = Callable[[Sequence[InodeId] | None, Sequence[tuple[InodeId, bytes | None]] | None], None]
 
 NAMES_MAX: Final = 262_144  # about 60 MB; beyond, whole directories are dropped, the oldest first
 NAMES_FILLED_MAX: Final = 2_097_152  # about 450 MB, in addition, for directories under a write lease of this mount
@@ -66,30 +67,27 @@ class Asking:
 
 
 class LeaseCache:
-    """See the module. Callbacks: ``on_gone`` gets the inodes that are no longer cached, or were replaced by other
-    versions, in the same step; ``on_all_gone`` once for all of them. ``on_name_gone`` does the same for names, also for
-    those that were known not to exist; None: all names of the directory. ``on_write_gone`` is called for each write
-    lease before it is dropped, and ``on_trimmed`` for an inode that is dropped to make room: the kernel must not keep
-    what no later invalidation would name. ``share``: of the bounds. ``on_invalid`` gets the names and
-    directories that are invalidated, whether or not they are cached here, and the inodes that are not."""
+    """See the module. ``share``: of the bounds. Callbacks, each in the step of the change:
+
+    * ``on_invalid`` gets the inodes and names that are invalidated, cached or not, or that are replaced; also inodes
+      that are evicted. None stands for all.
+    * ``on_names_evicted`` gets a directory of which names are no longer known, although they may be unchanged.
+    * ``on_write_gone`` is called for each write lease before it is dropped.
+    * ``on_trimmed`` gets an evicted inode: the kernel must not keep what no later invalidation would name."""
 
     def __init__(
         self,
-        on_gone: Callable[[Sequence[InodeId]], None] = lambda inos: None,
-        on_all_gone: Callable[[], None] = lambda: None,
-        on_name_gone: Callable[[InodeId, bytes | None], None] = lambda directory, name: None,
+        on_invalid: OnInvalid = lambda inodes, names: None,
+        on_names_evicted: Callable[[InodeId], None] = lambda directory: None,
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
         on_trimmed: Callable[[InodeId], object] = lambda ino: None,
         share: float = 1.0,
-        on_invalid: Callable[[Sequence[Name], Sequence[InodeId], Sequence[InodeId]], None] = lambda *_: None,
     ) -> None:
         self.share = share
         self.has_quotas = False  # as the leader has reported with the last write lease
         self._on_invalid = on_invalid
         self._on_trimmed = on_trimmed
-        self._on_gone = on_gone
-        self._on_name_gone = on_name_gone
-        self._on_all_gone = on_all_gone
+        self._on_names_evicted = on_names_evicted
         self._on_write_gone = on_write_gone
         self._inodes: dict[InodeId, Inode] = {}
         self.inode: Callable[[InodeId], Inode | None] = self._inodes.get
@@ -212,7 +210,7 @@ class LeaseCache:
 
     def own_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
         """As :meth:`moved_name`, of a change without a request. Replies in progress are older than it."""
-        self._on_invalid(((directory, name),), (), ())
+        self._on_invalid((), ((directory, name),))
         for asking in self._asking:
             asking.names.add((directory, name))
         names = self._names.get(directory)
@@ -235,7 +233,7 @@ class LeaseCache:
         if directory in self._complete and len(names) == len(removed):
             names.clear()
             self._names_count -= len(removed)
-            self._on_name_gone(directory, None)
+            self._on_names_evicted(directory)
         else:
             for name in removed:
                 self._put_name(directory, names, name, None)
@@ -273,14 +271,13 @@ class LeaseCache:
     ) -> None:
         """Invalidate these, also in replies to requests in progress."""
         names, inodes, directories = tuple(names), tuple(inodes), tuple(directories)
-        cached = self._inodes
-        self._on_invalid(names, [ino for ino in inodes if ino not in cached], directories)
+        self._on_invalid(inodes, (*names, *((directory, None) for directory in directories)) if directories else names)
         for asking in self._asking:
             asking.names.update(names)
             asking.inodes.update(inodes)
             asking.directories.update(directories)
-        if gone := [ino for ino in inodes if cached.pop(ino, None) is not None]:
-            self._on_gone(gone)
+        for ino in inodes:
+            self._inodes.pop(ino, None)
         for directory in directories:
             self._forget_names(directory)
         for directory, name in names:
@@ -289,14 +286,11 @@ class LeaseCache:
             if known is not None and name in known:
                 del known[name]
                 self._names_count -= 1
-                self._on_name_gone(directory, name)
-            elif doubtful is not None and name not in doubtful:
-                self._on_name_gone(directory, name)
             if doubtful is not None:
                 doubtful.add(name)
                 if len(doubtful) > DOUBTFUL_MAX:
                     del self._complete[directory]
-                    self._on_name_gone(directory, None)  # those that do not exist are no longer known
+                    self._on_names_evicted(directory)  # those that do not exist are no longer known
 
     def drop_write(self, ino: InodeId) -> None:
         """Drop the write lease on ``ino``, also if the reply to a request in progress would grant it."""
@@ -310,7 +304,7 @@ class LeaseCache:
         for asking in self._asking:
             asking.everything = True
         self._inodes.clear()
-        self._on_all_gone()  # this includes the names that led to them
+        self._on_invalid(None, None)
         self._names.clear()
         self._complete.clear()
         self._names_count = 0
@@ -329,7 +323,7 @@ class LeaseCache:
         elif known.version <= inode.version:
             self._inodes[inode.ino] = inode
             if known.version != inode.version:
-                self._on_gone((inode.ino,))
+                self._on_invalid((inode.ino,), ())
 
     def _trim_inodes(self) -> None:
         count_max = int(INODES_MAX * self.share)
@@ -340,7 +334,7 @@ class LeaseCache:
         """Except for inodes under a write lease, from which this mount answers alone."""
         for ino in list(islice((ino for ino in self._inodes if ino not in self.writes), count)):
             if self._inodes.pop(ino, None) is not None:
-                self._on_gone((ino,))
+                self._on_invalid((ino,), ())
                 self._on_trimmed(ino)
 
     def _put_name(
@@ -350,7 +344,7 @@ class LeaseCache:
         before = names.pop(name, UNKNOWN) if ino is None else names.get(name, UNKNOWN)
         was_absent = before is UNKNOWN and doubtful is not None and name not in doubtful
         if (before is not UNKNOWN and before != ino) or (was_absent and ino is not None):
-            self._on_name_gone(directory, name)
+            self._on_invalid((), ((directory, name),))
         if ino is not None or doubtful is None:
             names[name] = ino
         self._names_count += (name in names) - (before is not UNKNOWN)
@@ -382,5 +376,5 @@ class LeaseCache:
         names = self._names.pop(directory, None)
         if names is not None:
             self._names_count -= len(names)
-            self._on_name_gone(directory, None)
+            self._on_names_evicted(directory)
         self._complete.pop(directory, None)

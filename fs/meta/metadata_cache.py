@@ -25,6 +25,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.fs.meta.changing_files import ChangingFiles
+from shoalfs.fs.meta.invalidation import Recalls
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
@@ -96,12 +97,12 @@ class MetadataCache:
     ) -> None:
         self.hits = 0  # requests answered from the cache
         self.replies = RepliesInFlight(changing.kernel, handles.native, clock)
+        self.recalls = Recalls(cache, handles, changing.kernel, self.replies, changing.recalled)
         self.cached_name = cache.name
         self._entries = ListedEntries(cache, handles, self._may_keep)
         self._session = session
         self._cache = cache
         self._handles = handles
-        self._changing = changing
         self._kernel = changing.kernel
         self._get_listener = listener
         self._looked_up = looked_up
@@ -447,8 +448,7 @@ class MetadataCache:
         names, inodes = doubtful(request)
         known = (self._cache.name(*name) for name in names)
         inodes.update(InodeId(ino) for ino in known if isinstance(ino, int))
-        self._cache.drop(names, inodes)
-        self.replies.invalidate(inodes, () if isinstance(error, PosixError) else {parent for parent, _ in names})
+        self.recalls.drop(names, inodes, keeps_kernel_names=isinstance(error, PosixError))
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
@@ -461,15 +461,7 @@ class MetadataCache:
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
-        held = [ino for ino in request.inodes if self._handles.holders(ino)]
-        for ino in held:
-            self._changing.recalled(ino, self._cache.inode(ino))
-        self._cache.drop(request.names, request.inodes, request.directories)
-        directories = {directory for directory, _ in request.names}.union(request.directories)
-        overtaken = self.replies.invalidate(request.inodes, directories)
-        # A write that waits for the leader has pages locked, and may need an acknowledgement like this one.
-        if unlocked := [ino for ino in held if not self._handles.has_waiting_write(ino)]:
-            await self._kernel.wait_for_recalled_pages(unlocked)
+        overtaken = await self.recalls.recall(request)
         await self._wait_for_replies(overtaken)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
@@ -485,11 +477,7 @@ class MetadataCache:
         """The leases have ended, or may have. Returns the replies that the kernel has yet to install."""
         self._listener.revoke(None)
         self._valid = False
-        inodes = [*self._cache.inodes(), *map(InodeId, self._handles.native.unload_all())]
-        for ino in self._handles.open_inodes():
-            self._changing.recalled(ino, self._cache.inode(ino))
-        self._cache.drop_all()
-        return self.replies.invalidate(inodes, None)
+        return self.recalls.drop_all()
 
     def session_lost(self) -> None:
         """There is a new session, which has no leases."""

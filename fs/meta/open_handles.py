@@ -1,11 +1,9 @@
 """Handles: what this mount has open: file handles, and the number of handles on each inode. Pure.
 
 Files that were offered to the native extension are opened and closed there, without Python code. Either the extension
-counts the opens of an inode, or this module does: before the number is read here, the inode is withdrawn from the
-extension, which returns the opens that it has counted. Handles that the extension opens have numbers of their own
+counts the opens of an inode, or this module does: before the number is read here, the extension's count is taken over
+(`fs/meta/invalidation.py`). Handles that the extension opens have numbers of their own
 (OPENED_NATIVELY and up). Such a handle becomes a :class:`FileHandle` when something is done with it.
-
-A file that the extension has loaded (`fs/vfs/directory_loader.py`) is unloaded with any withdrawal.
 """
 
 import os
@@ -17,11 +15,10 @@ from itertools import islice
 from typing import Final
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.invalidation import Invalidator
 from shoalfs.fs.meta.mappings import Mappings
-from shoalfs.fs.native.interface import NothingNative, Shown, Tables
-from shoalfs.fs.native.read_interface import NoPieces, Withdrawals
+from shoalfs.fs.native.interface import NothingNative, Part, Shown, Tables
 
 REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTROL_BYTES_MAX holds them
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens
@@ -55,11 +52,12 @@ class OpenHandles:
 
     native: Tables = field(default_factory=NothingNative)
     node_of: Callable[[InodeId], int] = int  # the kernel's number of an inode
-    pieces: Withdrawals = field(default_factory=NoPieces)  # of files that are read natively: fs/fuse/native_reads.py
     mappings: Mappings = field(default_factory=Mappings)
+    inode_of: Callable[[int], InodeId] = InodeId
+    invalidator: Invalidator = field(init=False)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)
-    # Handles on each open inode, except for those that were opened natively and not withdrawn. Invariant: no zero
+    # Handles on each open inode, except for those that the native extension still counts. Invariant: no zero
     # entries; inodes in here are not offered.
     _held: Counter[InodeId] = field(default_factory=Counter)
     # Inodes that were reported to the leader as open here, in any way: it needs a report when they are closed. An open
@@ -74,31 +72,23 @@ class OpenHandles:
     # Open files of which a lock was lost. Invariant: each is in ``_held``.
     _lost: set[InodeId] = field(default_factory=set)
 
+    def __post_init__(self) -> None:
+        self.invalidator = Invalidator(self)
+
+    def add_native_opens(self, ino: InodeId, count: int) -> None:
+        self._held[ino] += count
+
     def offer(self, ino: InodeId, *, keep: bool = True, data: bytes | memoryview | None = None) -> bool:
         """Let the native extension open the file for reading, and close it. Everything that an open would fetch must be
-        known, and :meth:`withdraw` must be called before that changes. ``keep``: the kernel's pages of the file, if it
+        known, and the offer must be invalidated before that changes. ``keep``: the kernel's pages of the file, if it
         has any, are current. ``data``: all bytes of the file, so that the extension reads it, too; None: it does not,
         or no longer. Returns False if the file was not offered."""
         assert ino not in self._held, ino
         return self.native.offer(ino, keep, data)
 
-    def withdraw(self, *inos: InodeId) -> None:
-        """End the offers, and take over the opens that the native extension has counted."""
-        native = self.native
-        for ino in inos:
-            native.unload(ino)
-            if opens := native.withdraw(ino):
-                self._held[ino] += opens
-
-    def withdraw_all(self) -> None:
-        for node, opens in self.native.withdraw_all():
-            self.withdraw(InodeId(node))  # if it is loaded, a thread may have opened it again
-            self._held[InodeId(node)] += opens
-
     def offer_name(self, directory: InodeId, name: bytes, attributes: bytes) -> None:
         """Let the native extension look up the name, which leads to the inode with these attributes (struct fuse_attr;
-        empty: it does not exist). :meth:`withdraw_name` must be called before it leads elsewhere, and
-        :meth:`withdraw_attributes` before they change."""
+        empty: it does not exist). Each must be invalidated before it changes."""
         self.native.offer_name(self.node_of(directory), name, attributes)
 
     def offer_attributes(self, ino: InodeId, attributes: bytes) -> None:
@@ -109,56 +99,23 @@ class OpenHandles:
         """As :meth:`offer_name`, of the entries of a listing of which a kernel might cache both name and attributes."""
         self.native.offer_listed(self.node_of(directory), entries)
 
-    def withdraw_name(self, directory: InodeId, name: bytes | None) -> None:
-        """End the offer of a name (None: of all names in the directory), and of the directory's attributes, which
-        change with its names."""
-        if name is None:
-            self.native.withdraw_names(self.node_of(directory))
-        elif len(name) <= NAME_BYTES_MAX:
-            self.native.withdraw_name(self.node_of(directory), name)
-
-    def withdraw_attributes(self, ino: InodeId) -> None:
-        self.native.unload(ino)
-        self.native.withdraw_attributes(self.node_of(ino))
-
-    def forgetting(self, ino: InodeId) -> None:
-        """The kernel's pages and attributes of the inode are about to be invalidated."""
-        self.withdraw_attributes(ino)
-        self.pieces.withdraw_pieces(ino)
-
     def offer_bare(self, inos: Sequence[InodeId]) -> None:
         """These inodes are leased, and have no extended attribute and no access control list. The native extension
-        answers requests for these attributes until :meth:`gone`."""
-        self.native.offer_bare(inos)
-
-    def gone(self, *inos: InodeId) -> None:
-        """The inodes are no longer cached, or were replaced by other versions."""
-        native = self.native
-        self.withdraw(*inos)
-        for ino in inos:
-            native.withdraw_bare(ino)
-            self.pieces.withdraw_pieces(ino)
-            native.withdraw_attributes(self.node_of(ino))
-
-    def all_gone(self) -> None:
-        """No inode is cached any more."""
-        self.native.withdraw_all_bare()
-        self.pieces.withdraw_all_pieces()
-        self.native.withdraw_all_names()
-        self.withdraw_all()
+        answers requests for these attributes until they are invalidated."""
+        self.native.offer_bare([*map(self.node_of, inos)])
 
     def open_inodes(self) -> tuple[InodeId, ...]:
-        self.withdraw_all()
+        self.invalidator.invalidate(None, (), Part.OPENS)
         return tuple(self._held)
 
     def reported(self) -> tuple[InodeId, ...]:
         """The open inodes that are reported to a new leader, in one message: the newest REPORTED_MAX."""
-        self.withdraw_all()
+        self.invalidator.invalidate(None, (), Part.OPENS)
         return tuple(islice(reversed(self._held), REPORTED_MAX))
 
     def hold(self, ino: InodeId) -> None:
         """Add a handle on the inode, until :meth:`unhold`."""
-        self.withdraw(ino)
+        self.invalidator.opens(ino)
         self._held[ino] += 1
 
     def unhold(self, ino: InodeId) -> bool:
@@ -190,7 +147,7 @@ class OpenHandles:
         return ino in self._waiting_writes
 
     def holders(self, ino: InodeId) -> int:
-        self.withdraw(ino)
+        self.invalidator.opens(ino)
         return self._held.get(ino, 0)
 
     @property
@@ -235,10 +192,10 @@ class OpenHandles:
             if handle.file.ino in gone:
                 handle.lost = True
         for ino in gone:
-            self.pieces.withdraw_pieces(ino)
+            self.invalidator.contents(ino)
 
     def is_only_read(self, ino: InodeId) -> bool:
-        """Whether no handle can write to the file, and each may read it. Its pieces are withdrawn when that ends."""
+        """Whether no handle can write to the file, and each may read it. Its extents are invalidated when that ends."""
         return ino not in self._lost and ino not in self.open_for_writing()
 
     def pop_file(self, number: int) -> FileHandle:
@@ -249,8 +206,7 @@ class OpenHandles:
 
     def _put(self, number: int, handle: FileHandle) -> None:
         if handle.write:
-            self.withdraw_attributes(handle.file.ino)
-            self.pieces.withdraw_pieces(handle.file.ino)
+            self.invalidator.contents(handle.file.ino)
             if handle.read:
                 self.mappings.add_handle(handle.file.ino)
         self.drop(number)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Sequence
+from enum import IntFlag
 from mmap import mmap
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -23,7 +24,26 @@ References: TypeAlias = tuple[int, int, int, int, int, int]
 RawRequest: TypeAlias = tuple[int, int, int, int, int, int, bytes]
 """The opcode, the request's number, the node, user, group and thread, and the body."""
 
+NodeNames: TypeAlias = Sequence[tuple[int, bytes | None]]
+"""Names, each with the kernel's number of its directory. None: all names in it."""
+
+Copies: TypeAlias = tuple[list[tuple[int, int, bytes, int]], list[tuple[int, bytes, int, bool]]]
+"""Of inodes: the node, its parts, a struct fuse_attr, and the size that goes with the extents. Of names: the directory,
+the name, its node or 0, and whether that is loaded with it."""
+
 _NOTHING_SET = (None,) * 6
+
+
+class Part(IntFlag):
+    """What the extension may answer from the record of an inode (`fs/native/cache/records.h`)."""
+
+    OPENS = 1  # opens for reading, their closes, and reads of inline bytes
+    ATTRIBUTES = 2
+    XATTRS = 4  # that there are none
+    EXTENTS = 8
+    GRANTED = 16  # the attributes of a directory in which it creates files; it updates them, so they outlast names
+    LOADED = 32  # Python keeps nothing of the file, whose parts and name end together
+    ALL = 63
 
 
 class Made(NamedTuple):
@@ -74,20 +94,21 @@ class Made(NamedTuple):
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
 
 
-class Opens(Protocol):
-    """``opens.c``."""
+class Records(Protocol):
+    """The records of inodes and names (`fs/native/cache/records.h`). An offer holds until it is invalidated."""
+
+    def invalidate(self, nodes: Sequence[int] | None, names: NodeNames | None, parts: Part, /) -> list[tuple[int, int]]:
+        """End these ``parts`` of the inodes, and the names with the ATTRIBUTES of their directories, in one step. None
+        stands for all, but for loaded files only with LOADED, or with OPENS if they are open. Returns when no earlier
+        reply about them is left to write: the files whose handles Python counts from now on, with their numbers."""
+
+    def copies(self) -> Copies:
+        """All records, for `fs/vfs/cache_check.py`."""
 
     def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
         """From now on the extension opens the inode for reading, flushes and closes it. keep: the kernel's cached pages
         of it are current. data: all its contents, as bytes or a memoryview, so that the extension answers its reads
-        too; None releases earlier data. False if the table is full."""
-
-    def withdraw(self, node: int, /) -> int:
-        """End the offer. Returns the number of handles that the extension has opened and that are still open; Python
-        owns them from now on."""
-
-    def withdraw_all(self) -> list[tuple[int, int]]:
-        """As withdraw(), for every inode. Returns the open inodes, each with its number of handles."""
+        too; None releases earlier data. False if the file is loaded, or there is no room."""
 
     def just_opened(self) -> list[int]:
         """Inodes that the extension has opened since the last call, except with O_NOATIME; each once, in no order."""
@@ -95,14 +116,9 @@ class Opens(Protocol):
     def any_open(self) -> bool:
         """Whether a handle that the extension has opened is still open."""
 
-
-class Names(Protocol):
-    """``names.c``: names, and the attributes of inodes."""
-
     def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
         """From now on the name refers to the inode with these attributes (a struct fuse_attr), or does not exist if
-        they are empty. The extension answers its lookups until the name or the attributes are withdrawn; only once if
-        the kernel caches names. False if there is no memory."""
+        they are empty. False if there is no memory."""
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         """Set the attributes of the inode, a struct fuse_attr."""
@@ -111,56 +127,24 @@ class Names(Protocol):
         """Offer name and attributes of each entry for which the kernel may cache both. entries: as for
         pack_entries()."""
 
-    def withdraw_name(self, parent: int, name: bytes, /) -> None:
-        """Python answers for the name again, and for the attributes of its directory, which change with it."""
-
-    def withdraw_names(self, parent: int, /) -> None:
-        """As withdraw_name(), for every name in the directory."""
-
-    def withdraw_attributes(self, node: int, /) -> None:
-        """Python answers for the inode's attributes again."""
-
-    def withdraw_all_names(self) -> None:
-        """Withdraw every name, and the attributes of every inode."""
-
-
-class Bare(Protocol):
-    """``bare.c``: inodes without extended attributes."""
-
     def offer_bare(self, nodes: Sequence[int], /) -> None:
         """Report from now on that these inodes have no extended attributes and no access control list."""
 
-    def withdraw_bare(self, node: int, /) -> None:
-        """Python answers for the inode's extended attributes again."""
+    def unread_files(self, before_s: int, /) -> bytearray:
+        """The loaded files with an earlier access time, as an array of 64-bit numbers."""
 
-    def withdraw_all_bare(self) -> None:
-        """As withdraw_bare(), for every inode."""
-
-
-class Unloading(Protocol):
-    """``loaded.c`` and ``loaded_requests.c``, for the parts that keep loaded files current."""
-
-    def unload(self, node: int, /) -> None:
-        """Python answers for the file again. Its opens stay counted: see withdraw()."""
-
-    def unload_name(self, parent: int, name: bytes | None, /) -> None:
-        """As unload(), by name; None: all files of the directory."""
-
-    def unload_unread(self, before_s: int, /) -> None:
-        """Unload the files with an earlier access time."""
-
-    def unload_all(self) -> list[int]:
-        """Unload every file. Returns the inodes whose attributes the kernel may have cached while they were loaded."""
+    def take_shown(self) -> list[int]:
+        """Files that are no longer loaded, and whose attributes the kernel may still cache from that time."""
 
     def opened_file(self, node: int, /) -> OpenedFile | None:
         """None if the file is not loaded."""
 
-    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
-        """If the file is loaded."""
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> bool:
+        """False if the file is not loaded."""
 
 
 class Loading(Protocol):
-    """The same, for the part that loads them."""
+    """``loaded.c`` and ``loaded_replies.c``."""
 
     def load(
         self,
@@ -196,9 +180,12 @@ class Loading(Protocol):
         ``parent`` 0: each name has its own in place of the cookie. Returns the number of items, and parent, name, item
         and inline bytes of those that were left out or are unusual. Raises ValueError."""
 
-    def unload_idle(self, idle_s: float, bytes_max: int, /) -> int:
-        """Of directories that were not used for so long, unload the files whose inline bytes are here; and all files,
-        as long as the table takes more than bytes_max. Returns the bytes that it takes now."""
+    def idle_files(self, idle_s: float, bytes_max: int, /) -> bytearray:
+        """What to evict, as an array of 64-bit numbers. Of directories that were not used for so long: the files whose
+        inline bytes are here; and all files, as long as the rest would take more than bytes_max."""
+
+    def loaded_bytes(self) -> int:
+        """The memory that the loaded files take."""
 
     def prefetch_loaded(self, parent: int, name: bytes, /) -> bool:
         """Fetch the chunks of a small file that is about to be read. False: it is not loaded."""
@@ -220,7 +207,7 @@ class Threads(Protocol):
         """Whether the thread is known to have sent a synchronous request since that value of the counter."""
 
     def entries_sent(self, within_s: float, /) -> bytes:
-        """Each thread whose last request was answered here with an entry in this time: see `entries_in_flight.py`."""
+        """Each thread whose last request was answered here with an entry in this time: see `replies_in_flight.py`."""
 
 
 class Creates(Protocol):
@@ -241,9 +228,9 @@ class Creates(Protocol):
     def make_no_more(self, node: int, /) -> None:
         """End the grant of this directory. The caller must take over the files created there."""
 
-    def describe(self, node: int, attributes: bytes | None, /) -> None:
+    def describe(self, node: int, attributes: bytes, /) -> None:
         """Set the attributes of a granted directory, a struct fuse_attr with all changes that Python knows. The
-        extension adds its own creates. None: they are unknown, and Python answers."""
+        extension adds its own creates."""
 
     def give_numbers(self, first: int, count: int, /) -> None:
         """Provide inode numbers for new files. They replace the unused ones."""
@@ -262,7 +249,7 @@ class Creates(Protocol):
         time."""
 
 
-class Tables(Opens, Names, Bare, Unloading, Threads, Protocol):
+class Tables(Records, Threads, Protocol):
     """What is answered without Python because it was offered before."""
 
     def believe_until(self, boottime_s: float, /) -> None:
@@ -330,16 +317,17 @@ class Shim(Tables, Active, Reads, Protocol):
         """As idle(), but inside a task. True: a request waits for pyfuse3. False: the event loop has work."""
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None:
-        """Set how long the kernel may cache the extension's replies, within the leases. 0: it must cache no name, and
-        none is offered."""
+        """Set how long the kernel may cache the extension's replies, within the leases. 0: not at all."""
 
     def refuse_opens(self) -> None:
         """Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle
         of a READ, LSEEK or FSYNC is then derived from the inode number."""
 
-    def drop_references(self, node: int, count: int, /) -> int: ...
+    def drop_references(self, node: int, count: int, /) -> int:
+        """The kernel has forgotten so many references. Returns how many of them were not counted here."""
 
-    def take_references(self, node: int, /) -> list[References]: ...
+    def take_references(self, node: int, /) -> list[References]:
+        """Of a file that is no longer loaded; 0: of all such files."""
 
     def keep_opens(self, memory: mmap, /) -> None:
         """From now on, record each handle that the extension opens in this mapping."""
@@ -377,16 +365,22 @@ class Shim(Tables, Active, Reads, Protocol):
 class NothingNative(Tables):
     """Where there is no native extension: nothing is taken."""
 
+    def invalidate(self, nodes: Sequence[int] | None, names: NodeNames | None, parts: Part, /) -> list[tuple[int, int]]:
+        return []
+
+    def copies(self) -> Copies:
+        return [], []
+
+    def unread_files(self, before_s: int, /) -> bytearray:
+        return bytearray()
+
+    def take_shown(self) -> list[int]:
+        return []
+
     def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
         return False
 
     def just_opened(self) -> list[int]:
-        return []
-
-    def withdraw(self, node: int, /) -> int:
-        return 0
-
-    def withdraw_all(self) -> list[tuple[int, int]]:
         return []
 
     def any_open(self) -> bool:
@@ -404,25 +398,7 @@ class NothingNative(Tables):
     def offer_listed(self, parent: int, entries: list[Shown], /) -> None:
         pass
 
-    def withdraw_name(self, parent: int, name: bytes, /) -> None:
-        pass
-
-    def withdraw_names(self, parent: int, /) -> None:
-        pass
-
-    def withdraw_attributes(self, node: int, /) -> None:
-        pass
-
-    def withdraw_all_names(self) -> None:
-        pass
-
     def offer_bare(self, nodes: Sequence[int], /) -> None:
-        pass
-
-    def withdraw_bare(self, node: int, /) -> None:
-        pass
-
-    def withdraw_all_bare(self) -> None:
         pass
 
     def listen_to(self, thread: int, /) -> int:
@@ -434,20 +410,8 @@ class NothingNative(Tables):
     def has_asked(self, thread: int, since: int, /) -> bool:
         return False
 
-    def unload(self, node: int, /) -> None:
-        pass
-
-    def unload_name(self, parent: int, name: bytes | None, /) -> None:
-        pass
-
-    def unload_unread(self, before_s: int, /) -> None:
-        pass
-
-    def unload_all(self) -> list[int]:
-        return []
-
     def opened_file(self, node: int, /) -> OpenedFile | None:
         return None
 
-    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
-        pass
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> bool:
+        return False

@@ -240,7 +240,7 @@ def flock_owner_released(body: bytes) -> int | None:
 
 _ENTRY = struct.Struct("=QQQQII")
 _HANDLE: Final = struct.Struct("=Q8x")  # fuse_open_out without flags, and the beginning of fuse_release_in
-_ATTRIBUTES = struct.Struct("=QQQQQQIIIIIIIIII")
+ATTR = struct.Struct("=QQQQQQIIIIIIIIII")
 _OPEN = struct.Struct("=QII")
 _OFFSET = struct.Struct("=Q")
 _WRITTEN = struct.Struct("=II")
@@ -265,7 +265,7 @@ def _device(rdev: int) -> tuple[int, int]:
 
 def attributes(inode: Inode) -> bytes:
     """struct fuse_attr."""
-    return _ATTRIBUTES.pack(
+    return ATTR.pack(
         inode.ino,
         inode.size_bytes,
         -(-inode.used_bytes // SECTOR_BYTES),

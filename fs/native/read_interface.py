@@ -16,15 +16,7 @@ class Seen(NamedTuple):
     is_offered: bool
 
 
-class Withdrawals(Protocol):
-    def withdraw_pieces(self, node: int, /) -> None:
-        """No further READ of the file is taken. Those in progress go on: see is_reading()."""
-
-    def withdraw_all_pieces(self) -> None:
-        """As withdraw_pieces() of every file."""
-
-
-class Reads(Withdrawals, Protocol):
+class Reads(Protocol):
     def begin_reads(self, engine: Engine, extents: int, returned: int, seen: int, /) -> None:
         """Pass READs to this engine, and keep at most so many offered extents. Two eventfds are signalled until the
         session ends: returned when a READ waits to be served again, seen when seen_reads() has entries."""
@@ -46,13 +38,3 @@ class Reads(Withdrawals, Protocol):
 
     def read_counts(self) -> tuple[int, int, int]:
         """Of the READs that were taken here: how many were answered, their bytes, and how many were returned."""
-
-
-class NoPieces(Withdrawals):
-    """Where there is no native extension."""
-
-    def withdraw_pieces(self, node: int, /) -> None:
-        pass
-
-    def withdraw_all_pieces(self) -> None:
-        pass

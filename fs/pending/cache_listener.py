@@ -36,8 +36,8 @@ class CacheListener:
         names: LocalNames,
     ) -> None:
         self.view = native.view
+        self.peek = view.with_own_changes  # as ``view``, without taking over the native extension's files
         self.revoke = native.revoke
-        self.changed = native.changed
         self.shown = steps.shown
         self.settle = commits.settle
         self.keep_times = creates.keep_times

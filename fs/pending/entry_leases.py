@@ -166,7 +166,7 @@ class EntryLeases:
     def _release_due(self) -> None:
         count = sum(1 for _ in takewhile(trio.current_time().__ge__, self._until_s.values()))
         due = list(islice(self._until_s, count))
-        self._handles.withdraw(*due)  # which counts the opens of the native extension
+        self._handles.invalidator.opens(*due)  # which counts the opens of the native extension
         busy = self._in_use(due)
         self._keep(busy)
         for ino in due:

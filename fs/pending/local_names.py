@@ -321,12 +321,12 @@ class LocalNames:
                 self._native.may_exist(directory, name)
         for inode in changed:
             if not inode.nlink:
-                self._cache.drop(inodes=(inode.ino,))  # which withdraws it from the native extension
+                self._cache.drop(inodes=(inode.ino,))  # which also invalidates it in the native extension
                 self._cache.drop_write(inode.ino)
             elif inode.is_dir:
                 self._native.stepped(inode)
             else:
-                self._handles.gone(inode.ino)
+                self._handles.invalidator.invalidate((inode.ino,))
         for directory in {directory for directory, _ in names}:
             self._directories.stepped_in(directory)
 

@@ -29,7 +29,7 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import Creates, Made
+from shoalfs.fs.native.interface import Creates, Made, Part
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
@@ -210,14 +210,14 @@ class NativeCreates:
 
     def describe(self, directory: m.Inode) -> None:
         """The directory is leased with these attributes, and :meth:`take` was called. The native extension uses them,
-        with the pending files, until :meth:`changed`."""
+        with the pending files, until the inode is invalidated."""
         node = self._handles.node_of(directory.ino)
         if node in self._granted:
             self._native.describe(node, wire.attributes(self._view.with_own_changes(directory)))
 
     def stepped(self, directory: m.Inode) -> None:
         """As :meth:`describe`, granted or not: a step has changed the attributes, and the kernel asks for them next."""
-        self._handles.withdraw_attributes(directory.ino)
+        self._handles.invalidator.attributes(directory.ino)
         if self._handles.node_of(directory.ino) in self._granted:
             self.describe(directory)
         elif self._is_enabled and directory.size_bytes:  # else it is about to be removed
@@ -228,11 +228,9 @@ class NativeCreates:
         if self._granted and (closed := self._native.take_closed(sys.maxsize, 0)):
             self._adopt(closed)
 
-    def changed(self, *inos: InodeId) -> None:
-        """The inodes are no longer cached, or were replaced by other versions."""
-        for node in map(self._handles.node_of, inos):
-            if node in self._granted:
-                self._native.describe(node, None)
+    def changed(self, directory: InodeId) -> None:
+        """Python has added a file to the directory, which the extension's attributes of it lack."""
+        self._handles.invalidator.invalidate((directory,), (), Part.GRANTED)
 
     def _taken(self, node: int, over: bool) -> None:
         """A request is about to be carried out for which these files have to be taken over. ``over``: no more may be

@@ -575,8 +575,7 @@ class Sender:
         self._metadata.invalidate_doubtful(request, error)
         self._cache.drop_write(ino)
         self._hooks.revoke_native()  # the native extension may have attributes that include this file
-        self._handles.native.withdraw_all_names()
-        self._kernel.forget_names()
+        self._metadata.recalls.drop_answers()
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
 

@@ -55,7 +55,7 @@ class UnlinkRun:
             inode = steps.shown(inode)
         if inode.nlink != 1 or S_ISDIR(inode.mode) or self._is_dirty(ino) or self._handles.holders(ino):
             return None
-        self._handles.native.withdraw_attributes(ino)  # without these it does not answer for the name either
+        self._handles.invalidator.attributes(ino)  # without these it does not answer for the name either
         self._at_ns = at_ns = max(time_ns(), self._at_ns, inode.ctime_ns)
         removed[name] = replace(inode, nlink=0, ctime_ns=at_ns)
         return at_ns

@@ -86,8 +86,8 @@ class AccessTimes:
             return False
         if (unsent := self._unsent.get(ino)) is not None and unsent.before_ns == atime_ns:
             return False
-        self._handles.native.withdraw_attributes(ino)
-        self._handles.native.set_loaded_atime(ino, now_ns)
+        if not self._handles.native.set_loaded_atime(ino, now_ns):
+            self._handles.invalidator.attributes(ino)
         self._unsent[ino] = m.ReadFile(ino, atime_ns, now_ns)
         return True
 
@@ -112,7 +112,7 @@ class AccessTimes:
 
     def set_by_hand(self, ino: InodeId) -> None:
         """A program has set the access time."""
-        self._handles.withdraw_attributes(ino)
+        self._handles.invalidator.attributes(ino)
         self._unsent.pop(ino, None)
 
     async def run(self) -> None:
@@ -223,7 +223,7 @@ class AccessTimes:
     def forget_old(self) -> None:
         """Invalidate inodes that, as far as this mount knows, were not read for a day."""
         cache, before_ns = self._cache, self._now_ns() - DAY_NS
-        self._handles.native.unload_unread(before_ns // _SECOND_NS)
+        self._handles.invalidator.evict_loaded(self._handles.native.unread_files(before_ns // _SECOND_NS))
         old = []
         for ino in cache.inodes():
             inode = cache.inode(ino)

@@ -83,7 +83,7 @@ class Attributes:
             return self.seen(changed)
         file = self._file_table.find(request.ino)
         if request.size_bytes is not None:
-            self._handles.withdraw(request.ino)  # from now on reads must return the new content
+            self._handles.invalidator.opens(request.ino)  # from now on reads must return the new content
         if file is None:
             return await self.change(m.Op.SETATTR, request)
         return await file.setattr(request)

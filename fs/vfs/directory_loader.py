@@ -2,7 +2,7 @@
 
 From then on the extension looks them up, opens and reads them without Python (fs/native/cache/loaded.h), and Python
 keeps nothing of them. The leader keeps one bit for the lease on each (`mds/leases/compact_leases.py`), and recalls it
-as any other. :class:`LeaseCache` and :class:`OpenHandles` unload a file in the step in which they invalidate or use it.
+as any other. A file is unloaded in the step in which Python invalidates or uses it (`fs/meta/invalidation.py`).
 The extension parses the replies. Python decodes only the files of which it knows something, and those with holes,
 fragments or times before 1970.
 
@@ -126,7 +126,7 @@ class DirectoryLoader(FileScans):
                 nursery.start_soon(self._work)
             while True:
                 await trio.sleep(_IDLE_S)
-                self._native.unload_idle(_IDLE_S, self._bytes_max)
+                self._make_room(self._bytes_max)
 
     async def _work(self) -> Never:
         while True:
@@ -136,7 +136,7 @@ class DirectoryLoader(FileScans):
             number = next(iter(self._queue))
             directory = self._queue.pop(number)
             try:
-                while directory.misses > 0 and self._has_room(self._bytes_max * 15 // 16):
+                while directory.misses > 0 and self._make_room(self._bytes_max * 15 // 16):
                     await self._load_page(number, directory)
             except ShoalError as error:
                 log.debug("directory %d was not loaded: %s", number, error)  # the next open gets the error
@@ -146,8 +146,10 @@ class DirectoryLoader(FileScans):
                 _end_pass(directory)
             directory.is_queued = False
 
-    def _has_room(self, bytes_max: int) -> bool:
-        return self._native.unload_idle(_IDLE_S, bytes_max) <= bytes_max
+    def _make_room(self, bytes_max: int) -> bool:
+        """Evict idle files. Returns whether the rest fits."""
+        self._core.handles.invalidator.evict_loaded(self._native.idle_files(_IDLE_S, bytes_max))
+        return self._native.loaded_bytes() <= bytes_max
 
     async def _load_page(self, number: InodeId, directory: _Directory) -> None:
         """As root: the kernel checks permissions before it looks a name up, and nothing else shows these names."""
@@ -171,7 +173,7 @@ class DirectoryLoader(FileScans):
         how many files were added."""
         metadata, counters, added = self._core.metadata, self._core.files.counters, 0
         parent = min(directories) if len(directories) == 1 else 0
-        while inos and self._has_room(self._bytes_max):
+        while inos and self._make_room(self._bytes_max):
             request = m.FetchFiles(metadata.session, tuple(inos[:FETCH_BATCH_MAX]), is_compact=True)
             fetched, payload = await metadata.read(packed_replies.FETCH_FILES, request)
             counters["scanned_requests"] += 1

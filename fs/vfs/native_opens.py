@@ -35,7 +35,7 @@ class NativeOpens:
         if not self._pages.still_good(inode):
             return
         if file is None:
-            if (data := self._file_table.written.share(inode, self._handles.withdraw)) is not None:
+            if (data := self._file_table.written.share(inode, self._handles.invalidator.opens)) is not None:
                 self._handles.offer(ino, data=data)
         elif file.is_dirty or file.is_mixed or not file.is_complete(inode):
             return

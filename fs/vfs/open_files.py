@@ -200,7 +200,7 @@ class OpenFiles:
     async def adopt(self, number: int, ino: InodeId) -> FileData:
         """Take over a handle that the native extension has opened, because something is to be done with it. Returns the
         current data of the file."""
-        self._handles.withdraw(ino)
+        self._handles.invalidator.opens(ino)
         inode = self._attributes.newest(await self._attributes.getattr(ino))
         if not self._handles.has(number) and self._metadata.known(ino) is not None and not self._has_bytes(inode):
             self._scans.missed(ino, is_open=True)

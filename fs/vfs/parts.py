@@ -5,9 +5,9 @@ Python client, tests without a kernel, and the simulations use this class.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+import os
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import repeat
 
 import trio
 
@@ -23,7 +23,7 @@ from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.fetched_files import FetchedFiles
-from shoalfs.fs.meta.lease_table import LeaseCache, Name
+from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
@@ -32,6 +32,7 @@ from shoalfs.fs.native.interface import Active
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.cache_check import SWITCH, CacheCheck
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.name_scans import NameScans
@@ -152,21 +153,11 @@ class Parts:
     ) -> Core:
         share = options.budget.share
 
-        def gone(inos: Sequence[InodeId]) -> None:
-            handles.gone(*inos)
-            self.pending.listener.changed(*inos)
-
         def revoke(ino: InodeId) -> None:
             self.pending.listener.revoke(ino)
 
-        def unload(names: Sequence[Name], inodes: Sequence[InodeId], directories: Sequence[InodeId]) -> None:
-            for directory, name in (*names, *zip(directories, repeat(None))) if directories else names:
-                handles.native.unload_name(handles.node_of(directory), name)
-            if inodes:
-                handles.withdraw(*inodes)
-
         cache = LeaseCache(
-            gone, handles.all_gone, handles.withdraw_name, revoke, kernel.forget_attributes, share, unload
+            handles.invalidator.invalidate, handles.invalidator.evict_names, revoke, kernel.forget_attributes, share
         )
         changing = ChangingFiles(kernel, handles, lambda ino: self.core.files.find(ino))
         metadata = MetadataCache(
@@ -191,7 +182,7 @@ class Parts:
         )
         releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent)
         # Without opens, the recorded version alone decides whether the pages of a file may be used.
-        without_opens = PageVersions(kernel.forget_pages, handles.pieces.withdraw_pieces)
+        without_opens = PageVersions(kernel.forget_pages, handles.invalidator.contents)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
         fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
         return Core(session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing)
@@ -209,6 +200,10 @@ class Parts:
             for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
             nursery.start_soon(self._name_scans.run)
+            if os.environ.get(SWITCH) == "1":
+                check = CacheCheck(core, lambda inode: self.vfs.attributes.view(self.pending.listener.peek(inode)))
+                core.metadata.recalls.check = check.compare
+                nursery.start_soon(check.run)
             if self._has_page_cache:
                 nursery.start_soon(self.vfs.attributes.poll_unleased)
             if self._access_times is not None:

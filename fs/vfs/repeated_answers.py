@@ -1,15 +1,9 @@
 """RepeatedAnswers: lets the native extension repeat the last reply to the kernel about a name or an inode.
 
 A kernel before Linux 6.16 may cache no names (`fs/fuse/kernel_cache.py`), so it looks up each part of a path at each
-use. What it could cache otherwise, the native extension caches in its place (`fs/native/cache/names.h`). It is
-withdrawn before this mount would answer differently:
-
-* `fs/meta/lease_table.py` withdraws names and inodes in the step in which it drops or replaces them, and therefore
-  before a recall is acknowledged;
-* the attributes of a directory are withdrawn with each of its names that changes, which covers local creates;
-* `fs/meta/open_handles.py` withdraws a file when it is opened for writing, and a file is not offered while it is open.
-  So it has no uncommitted bytes, and the leader knows it;
-* `fs/vfs/access_times.py` withdraws a file when it shows a new access time.
+use. What it could cache otherwise, the native extension caches in its place (`fs/native/cache/names.h`). The table
+in docs/internals/native.md says when that ends. A file is not offered while it is open: so it has no uncommitted bytes,
+and the leader knows it.
 """
 
 from shoalfs.base.ids import InodeId

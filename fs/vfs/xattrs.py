@@ -20,7 +20,7 @@ _LAYOUT = b"trusted.shoal."  # attributes that the metadata service derives from
 
 def _may_be_absent(name: bytes) -> bool:
     """Whether an inode without attributes results in ENODATA: the metadata service has other errors for invalid names.
-    fs/native/cache/bare.c has the same rule."""
+    fs/native/cache/names.c has the same rule."""
     return name.startswith(_NAMESPACES) and not name.startswith(_LAYOUT) and not name.endswith(b".")
 
 

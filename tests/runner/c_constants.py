@@ -33,10 +33,13 @@ SHARED = {
     "chunkserver.store.record": "RECORD_MAGIC=MAGIC RECORD_FORMAT=FORMAT RECORD=State",
     "fs.base.fetch_ioctl": "FETCH_IOCTL=_FETCH",
     "fs.engine.interface": "COUNTER=COUNTERS",
+    "fs.meta.open_handles": "OPENED_NATIVELY",
+    "fs.native.interface": "PART=Part",
     "fs.native.protocol": "SECTOR_BYTES BLOCK_SIZE_BYTES",
     "fs.pending.native_creates": "GRANTS_MAX=_GRANTS_MAX",
     "mds.messages.reads": "FETCHED=Fetched DIR_ENTRY=DirEntry",
     "mds.messages.records": "INODE=Inode EXTENT=Extent",
+    "process.config": "RECEIVERS_MAX",
     "transport.carriers.payloads": "JOB=Kind",
     "transport.wire.frame": "FRAME_MAGIC=MAGIC FRAME_VERSION FRAME_HEADER_BYTES=HEADER_BYTES FRAME=Kind",
 }

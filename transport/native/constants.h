@@ -77,6 +77,17 @@
 #define COUNTER_NODE_CACHE_BYTES 5
 #define COUNTER_COUNT 6
 
+/* fs/meta/open_handles.py */
+#define OPENED_NATIVELY 0x8000000000000000u
+
+/* fs/native/interface.py */
+#define PART_OPENS 1
+#define PART_ATTRIBUTES 2
+#define PART_XATTRS 4
+#define PART_EXTENTS 8
+#define PART_GRANTED 16
+#define PART_LOADED 32
+
 /* fs/native/protocol.py */
 #define SECTOR_BYTES 512
 #define BLOCK_SIZE_BYTES 65536
@@ -140,6 +151,9 @@
 #define EXTENT_FIELD_FRAGMENTS 6
 #define EXTENT_FIELD_DATA 7
 #define EXTENT_FIELD_COUNT 8
+
+/* process/config.py */
+#define RECEIVERS_MAX 64
 
 /* transport/carriers/payloads.py */
 #define JOB_HASH 0

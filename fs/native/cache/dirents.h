@@ -8,13 +8,39 @@
 
 #include <Python.h>
 
-#include <linux/fuse.h>
-#include <stdbool.h>
+#include "core/request.h"
+#include "transport/native/msgpack.h"
+#include "transport/native/threads.h"
 
-/* For READDIR, READDIRPLUS and RELEASEDIR. Returns false if Python has to answer. */
-bool list_here(const struct fuse_in_header *header, const void *body, size_t size);
+#define NAME_PAGES 16 /* a handle's number chooses one, so a directory that stays open cannot keep it from others */
 
-/* Call when the session ends. */
-void dirents_end(void);
+/* The ``count`` entries that follow the cookie ``after``. */
+struct entries {
+    struct unpacker names;
+    const unsigned char *kinds;
+    size_t count;
+    uint64_t after;
+};
 
-extern PyMethodDef dirents_methods[]; /* the functions that Python calls */
+/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it
+ * ended. A page without a handle is dropped. Its buffers are released with the next listing, which has the
+ * interpreter's lock. */
+struct name_page {
+    uint64_t handle;
+    struct entries entries, rest;
+    bool eof;
+    Py_buffer names, kinds;
+};
+
+struct dirents {
+    struct mutex lock; /* only listings take it */
+    struct name_page pages[NAME_PAGES];
+    char packed[128 * 1024];
+};
+
+handler answer_readdir; /* also sees READDIRPLUS and RELEASEDIR */
+
+/* Call when the receivers have ended. */
+void dirents_end(struct dirents *dirents);
+
+extern PyMethodDef dirents_methods[];

@@ -3,7 +3,6 @@
 #include <sys/stat.h>
 
 #include "core/lease_clock.h"
-#include "core/name_table.h"
 
 /* The fields of an Inode (mds/messages/records.py) that the kernel receives. */
 enum {
@@ -175,5 +174,5 @@ static PyObject *pack_entries(PyObject *Py_UNUSED(self), PyObject *args)
 
 PyMethodDef entries_methods[] = {
     {"pack_entries", pack_entries, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };

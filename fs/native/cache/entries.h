@@ -9,8 +9,6 @@
 
 #include "transport/native/constants.h"
 
-#define NS 1000000000LL
-
 struct listed_entry {
     const char *name; /* valid as long as the Python object that it came from */
     size_t length;
@@ -25,4 +23,4 @@ bool attributes_parse(PyObject *inode, struct fuse_attr *attr);
 /* Parses one entry of pack_entries(). False: an exception is set. */
 bool entry_parse(PyObject *given, struct listed_entry *entry);
 
-extern PyMethodDef entries_methods[]; /* the functions that Python calls */
+extern PyMethodDef entries_methods[];

@@ -19,11 +19,6 @@ struct kept_open {
     uint64_t node;
 };
 
-bool opens_are_kept(void);
-bool keep_open(uint64_t handle, uint64_t node); /* false: its slot is in use */
-bool drop_kept_open(uint64_t handle); /* false: it is not recorded */
-
-/* Call when the session ends. The lock is held. */
-void kept_opens_end(void);
-
-extern PyMethodDef kept_opens_methods[]; /* the functions that Python calls */
+/* Both need the records' lock. */
+bool keep_open(const Py_buffer *memory, uint64_t handle, uint64_t node); /* false: its slot is in use */
+bool drop_kept_open(const Py_buffer *memory, uint64_t handle); /* false: it is not recorded */

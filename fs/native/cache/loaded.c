@@ -1,286 +1,317 @@
 #include "cache/loaded.h"
 
 #include "cache/entries.h"
-#include "core/lease_clock.h"
-#include "core/node_table.h"
-#include "core/receivers.h"
+#include "core/session.h"
 
-#define OVERHEAD_BYTES 96 /* of a record: its slots in the tables, and the allocator's header */
+#define LOADED_EXTENTS_MAX 255
+#define AHEAD_FILES_MAX 32
+#define AHEAD_FILE_BYTES_MAX (1u << 20)
 
-struct slot {
-    uint64_t node;
-    void *record;
-};
-
-static struct {
-    struct name_table names;
-    struct node_table files, directories;
-    TAILQ_HEAD(, loaded_directory) order; /* the least recently used first */
-    size_t bytes;
-} table = {
-    .files = {.entry_size = sizeof(struct slot), .count_max = SIZE_MAX},
-    .directories = {.entry_size = sizeof(struct slot), .count_max = SIZE_MAX},
-    .order = TAILQ_HEAD_INITIALIZER(table.order),
-};
-
-static void *record_of(const struct node_table *nodes, uint64_t node)
+/* Replaces what was offered of the inode. Its opens stay counted. */
+static void publish(struct session *session, struct inode_record *file, struct name_record *name,
+                    struct extent *extents, const struct fetched *fetched)
 {
-    const struct slot *slot = node_table_find(nodes, node);
+    struct records *records = &session->records;
+    struct extent *old_extents = file->extents;
+    struct blob *old_data;
 
-    return slot ? slot->record : NULL;
+    records->offered_extents -= file->extents_count;
+    mutex_lock(&records->lock);
+    old_data = inode_swap_data(records, file, NULL);
+    if (!(file->parts & PART_OPENS))
+        file->keep = fetched->keep;
+    file->attr = fetched->attr;
+    file->data_version = fetched->data_version;
+    file->extents = extents;
+    file->extents_count = (uint32_t)fetched->extents_count;
+    file->loaded_as = name;
+    file->parts = PART_LOADED | PART_OPENS | PART_ATTRIBUTES | PART_EXTENTS | (fetched->is_bare ? PART_XATTRS : 0);
+    name->node = file->node;
+    name->in_cache = fetched->in_cache;
+    mutex_unlock(&records->lock);
+    records->loaded_bytes += loaded_record_bytes(file);
+    if (old_data)
+        sections_wait_for(&session->replying, file->node); /* so that this thread has the last reference */
+    blob_put(old_data);
+    free(old_extents);
 }
 
-struct loaded *loaded_find(uint64_t node)
+/* NULL: another file is loaded under this name, or there is no memory. */
+static struct inode_record *add_file(struct session *session, const struct fetched *fetched)
 {
-    return record_of(&table.files, node);
-}
+    struct records *records = &session->records;
+    struct name_record *name = name_find(records, fetched->parent, fetched->name, fetched->length);
+    struct inode_record *file = inode_find(records, fetched->attr.ino);
+    struct extent *extents = NULL;
 
-struct loaded *loaded_find_name(uint64_t parent, const char *bytes, size_t length)
-{
-    return (struct loaded *)name_table_find(&table.names, parent, bytes, length);
-}
-
-static struct loaded_directory *directory_of(const struct loaded *file)
-{
-    return record_of(&table.directories, file->key.parent);
-}
-
-struct loaded_directory *loaded_use(const struct loaded *file)
-{
-    struct loaded_directory *directory = directory_of(file);
-
-    directory->used_s = lease_now_s();
-    TAILQ_REMOVE(&table.order, directory, in_order);
-    TAILQ_INSERT_TAIL(&table.order, directory, in_order);
-    return directory;
-}
-
-static size_t record_bytes(size_t extents, size_t name_bytes)
-{
-    return sizeof(struct loaded) + extents * sizeof(struct extent) + name_bytes;
-}
-
-void loaded_drop_data(struct loaded *file)
-{
-    if (file->data) {
-        table.bytes -= file->attr.size;
-        directory_of(file)->data_bytes -= file->attr.size;
-        free(file->data);
-        file->data = NULL;
-    }
-}
-
-static void drop_if_empty(struct loaded_directory *directory)
-{
-    if (TAILQ_EMPTY(&directory->files)) {
-        node_table_take_out(&table.directories, node_table_find(&table.directories, directory->node));
-        TAILQ_REMOVE(&table.order, directory, in_order);
-        table.bytes -= sizeof *directory + OVERHEAD_BYTES;
-        free(directory);
-    }
-}
-
-/* Takes NULL, too. */
-static void drop(struct loaded *file)
-{
-    struct loaded_directory *directory;
-
-    if (!file)
-        return;
-    receivers_flush();
-    directory = directory_of(file);
-    loaded_drop_data(file);
-    name_table_remove(&table.names, &file->key);
-    node_table_take_out(&table.files, node_table_find(&table.files, file->attr.ino));
-    TAILQ_REMOVE(&directory->files, file, in_directory);
-    table.bytes -= record_bytes(file->extents_count, file->key.length) + OVERHEAD_BYTES;
-    free(file);
-    drop_if_empty(directory);
-}
-
-/* Drops the files that have inline bytes (if ``with_data``), and those that were last read before this time. That may
- * free the directory. */
-static void drop_in(struct loaded_directory *directory, bool with_data, int64_t read_before_s)
-{
-    for (struct loaded *file = directory ? TAILQ_FIRST(&directory->files) : NULL, *next; file; file = next) {
-        next = TAILQ_NEXT(file, in_directory);
-        if ((with_data && file->data) || (int64_t)file->attr.atime < read_before_s)
-            drop(file);
-    }
-}
-
-void loaded_end(void)
-{
-    while (!TAILQ_EMPTY(&table.order))
-        drop_in(TAILQ_FIRST(&table.order), true, INT64_MAX);
-    name_table_clear(&table.names, NULL);
-    node_table_clear(&table.files);
-    node_table_clear(&table.directories);
-}
-
-static struct loaded_directory *add_directory(uint64_t node)
-{
-    struct loaded_directory *directory = record_of(&table.directories, node);
-    struct slot *slot;
-
-    if (directory || !(directory = calloc(1, sizeof *directory)))
-        return directory;
-    if (!(slot = node_table_put(&table.directories, node))) {
-        free(directory);
+    if (name && name->is_loaded)
         return NULL;
+    if (name)
+        name_remove(records, name);
+    name = name_add(records, fetched->parent, fetched->name, fetched->length, true);
+    if (!name)
+        return NULL;
+    if (fetched->extents_count) {
+        extents = malloc(fetched->extents_count * sizeof *extents);
+        if (!extents)
+            goto undo;
+        memcpy(extents, fetched->extents, fetched->extents_count * sizeof *extents);
     }
-    directory->node = node;
-    TAILQ_INIT(&directory->files);
-    TAILQ_INSERT_TAIL(&table.order, directory, in_order);
-    table.bytes += sizeof *directory + OVERHEAD_BYTES;
-    return slot->record = directory;
-}
+    if (!file)
+        file = inode_add(records, fetched->attr.ino);
+    if (!file)
+        goto undo;
+    publish(session, file, name, extents, fetched);
+    return file;
 
-/* Neither its name nor its inode may be there. NULL: there is no memory. */
-static struct loaded *add(const struct loaded *fields, const void *extents)
-{
-    size_t bytes = record_bytes(fields->extents_count, fields->key.length);
-    struct loaded_directory *directory = add_directory(fields->key.parent);
-    struct loaded *file = directory ? malloc(bytes) : NULL;
-    struct slot *slot = file ? node_table_put(&table.files, fields->attr.ino) : NULL;
-
-    if (slot) {
-        *file = *fields;
-        memcpy(file->extents, extents, file->extents_count * sizeof *file->extents);
-        file->key.bytes = memcpy(file->extents + file->extents_count, fields->key.bytes, fields->key.length);
-        if (name_table_add(&table.names, &file->key)) {
-            TAILQ_INSERT_TAIL(&directory->files, file, in_directory);
-            table.bytes += bytes + OVERHEAD_BYTES;
-            return slot->record = file;
-        }
-        node_table_take_out(&table.files, slot);
-    }
-    free(file);
-    if (directory)
-        drop_if_empty(directory);
+undo:
+    free(extents);
+    name_remove(records, name);
     return NULL;
 }
 
-void loaded_put(const struct loaded *fields, const void *extents, const char *data, size_t size)
+void loaded_put(struct session *session, const struct fetched *fetched)
 {
-    struct loaded *file = loaded_find(fields->attr.ino);
-    struct loaded_directory *directory;
+    struct records *records = &session->records;
+    struct inode_record *file = inode_with(records, fetched->attr.ino, PART_LOADED);
+    double now_s = lease_now_s();
+    struct blob *data = NULL;
 
-    if (!file &&
-        (loaded_find_name(fields->key.parent, fields->key.bytes, fields->key.length) || !(file = add(fields, extents))))
+    if (!file)
+        file = add_file(session, fetched);
+    if (!file)
         return;
-    directory = loaded_use(file);
-    if (size && size == file->attr.size && fields->data_version == file->data_version && !file->data &&
-        (file->data = malloc(size))) {
-        memcpy(file->data, data, size);
-        table.bytes += size;
-        directory->data_bytes += size;
+    if (!file->data && fetched->data_bytes && fetched->data_bytes == file->attr.size &&
+        fetched->data_version == file->data_version)
+        data = blob_copy(fetched->data, fetched->data_bytes);
+    mutex_lock(&records->lock);
+    if (data)
+        inode_swap_data(records, file, data);
+    file->loaded_as->is_valid = true;
+    directory_use(records, file, now_s);
+    mutex_unlock(&records->lock);
+}
+
+/* Adds the chunks of a small file that the kernel has not cached. */
+static void add_ranges(const struct records *records, struct name_record *name, struct ranges *ranges)
+{
+    const struct inode_record *file = name->is_prefetched ? NULL : inode_with(records, name->node, PART_LOADED);
+
+    assert_held(&records->lock);
+    if (!file)
+        return;
+    if (!file->keep && file->attr.size <= AHEAD_FILE_BYTES_MAX)
+        contents_ranges(&(struct contents){file->attr.size, file->extents, file->extents_count}, 0, file->attr.size,
+                        ranges);
+    name->is_prefetched = true;
+}
+
+/* A program that goes through a directory in the order of its listing, as tar(1) does, gets the next files fetched. */
+void loaded_opened(struct session *session, struct request *request, const struct inode_record *file)
+{
+    struct directory *directory = directory_use(&session->records, file, request->now_s);
+    struct name_record *name = file->loaded_as;
+    const struct name_record *before = TAILQ_PREV(name, name_list, in_directory);
+
+    if (!file->keep)
+        session->counts.first_opens++;
+    directory->streak = before && before->node == directory->last_opened ? directory->streak + 1 : 0;
+    directory->last_opened = file->node;
+    if (directory->streak > AHEAD_FILES_MAX / 2 && directory->streak % (AHEAD_FILES_MAX / 4))
+        return; /* several at a time share a request */
+    for (unsigned i = 0; i < 2 * directory->streak && i < AHEAD_FILES_MAX; i++) {
+        name = TAILQ_NEXT(name, in_directory);
+        if (!name || request->ahead.count > AHEAD_FILES_MAX)
+            break;
+        add_ranges(&session->records, name, &request->ahead);
     }
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *load(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *load(PyObject *module, PyObject *args)
 {
-    unsigned long long parent, data_version;
+    struct fetched file = {0};
     int keep, is_bare, in_cache;
-    const char *name, *data;
-    Py_ssize_t length, size;
     PyObject *inode, *extents;
-    struct loaded fields = {0};
-    size_t count;
 
-    if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &parent, &name, &length, &inode, &data_version, &keep, &is_bare,
-                          &in_cache, &data, &size, &extents) ||
-        !attributes_parse(inode, &fields.attr))
+    if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &file.parent, &file.name, &file.length, &inode, &file.data_version,
+                          &keep, &is_bare, &in_cache, &file.data, &file.data_bytes, &extents) ||
+        !attributes_parse(inode, &file.attr))
         return NULL;
-    count = (size_t)PyBytes_GET_SIZE(extents) / sizeof(struct extent);
-    if (length > NAME_BYTES_MAX || !extents_are_valid(PyBytes_AS_STRING(extents), (size_t)PyBytes_GET_SIZE(extents)))
+    file.extents = (const struct extent *)PyBytes_AS_STRING(extents);
+    file.extents_count = (size_t)PyBytes_GET_SIZE(extents) / sizeof(struct extent);
+    if (file.length > NAME_BYTES_MAX || !extents_are_valid(file.extents, (size_t)PyBytes_GET_SIZE(extents)))
         return PyErr_Format(PyExc_ValueError, "a name, and extents in order");
-    fields.key = (struct named){parent, (size_t)length, name};
-    fields.data_version = data_version;
-    fields.extents_count = (uint8_t)count;
-    fields.keep = keep;
-    fields.is_bare = is_bare;
-    fields.in_cache = in_cache;
-    if (count <= UINT8_MAX)
-        loaded_put(&fields, PyBytes_AS_STRING(extents), data, (size_t)size);
+    file.keep = keep;
+    file.is_bare = is_bare;
+    file.in_cache = in_cache;
+    if (file.extents_count <= LOADED_EXTENTS_MAX)
+        loaded_put(session_of(module), &file);
     Py_RETURN_NONE;
 }
 
-static PyObject *unload(PyObject *Py_UNUSED(self), PyObject *args)
+/* To a bytearray, since there may be a million. After a failure ``*nodes`` is NULL. */
+static void append_node(PyObject **nodes, uint64_t node)
 {
-    unsigned long long node;
+    Py_ssize_t size = PyByteArray_GET_SIZE(*nodes);
 
-    if (!PyArg_ParseTuple(args, "K", &node))
-        return NULL;
-    drop(loaded_find(node));
-    Py_RETURN_NONE;
-}
-
-static PyObject *unload_name(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long parent;
-    const char *name;
-    Py_ssize_t length;
-
-    if (!PyArg_ParseTuple(args, "Kz#", &parent, &name, &length))
-        return NULL;
-    if (name)
-        drop(loaded_find_name(parent, name, (size_t)length));
+    if (PyByteArray_Resize(*nodes, size + (Py_ssize_t)sizeof node))
+        Py_CLEAR(*nodes);
     else
-        drop_in(record_of(&table.directories, parent), true, INT64_MAX);
-    Py_RETURN_NONE;
+        memcpy(PyByteArray_AS_STRING(*nodes) + size, &node, sizeof node);
 }
 
-static PyObject *unload_unread(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *unread_files(PyObject *module, PyObject *args)
 {
+    const struct records *records = &session_of(module)->records;
     long long before_s;
+    PyObject *nodes;
 
     if (!PyArg_ParseTuple(args, "L", &before_s))
         return NULL;
-    for (struct loaded_directory *directory = TAILQ_FIRST(&table.order), *next; directory; directory = next) {
-        next = TAILQ_NEXT(directory, in_order);
-        drop_in(directory, false, before_s);
-    }
-    Py_RETURN_NONE;
+    nodes = PyByteArray_FromStringAndSize(NULL, 0);
+    for (const struct inode_record *file = NULL; nodes && (file = inode_next(records, file));)
+        if (file->loaded_as && (int64_t)file->attr.atime < before_s)
+            append_node(&nodes, file->node);
+    return nodes;
 }
 
-static PyObject *unload_idle(PyObject *Py_UNUSED(self), PyObject *args)
+/* Handlers reorder the list. If one moves this directory to its end, the walk just ends early. */
+static const struct directory *used_after(struct records *records, const struct directory *directory)
 {
+    mutex_lock(&records->lock);
+    directory = directory ? TAILQ_NEXT(directory, in_order) : TAILQ_FIRST(&records->order);
+    mutex_unlock(&records->lock);
+    return directory;
+}
+
+/* Appends all its loaded files, or those with bytes. Returns the memory that they take. */
+static size_t append_files(PyObject **nodes, const struct records *records, const struct directory *directory, bool all)
+{
+    size_t bytes = directory->data_bytes;
+    const struct name_record *name;
+
+    if (!all && !bytes)
+        return 0;
+    TAILQ_FOREACH (name, &directory->loaded, in_directory) {
+        const struct inode_record *file = inode_find(records, name->node);
+
+        if (*nodes && (all || file->data)) {
+            append_node(nodes, file->node);
+            bytes += loaded_record_bytes(file);
+        }
+    }
+    return bytes;
+}
+
+static PyObject *idle_files(PyObject *module, PyObject *args)
+{
+    struct records *records = &session_of(module)->records;
+    const struct directory *directory = NULL;
     double idle_s, now_s = lease_now_s();
-    unsigned long long bytes_max;
-    struct loaded_directory *directory, *next;
+    unsigned long long bytes_max, freed = 0;
+    PyObject *nodes;
 
     if (!PyArg_ParseTuple(args, "dK", &idle_s, &bytes_max))
         return NULL;
-    for (directory = TAILQ_FIRST(&table.order); directory && now_s - directory->used_s >= idle_s; directory = next) {
-        next = TAILQ_NEXT(directory, in_order);
-        if (table.bytes > bytes_max || directory->data_bytes)
-            drop_in(directory, true, table.bytes > bytes_max ? INT64_MAX : INT64_MIN);
-    }
-    return PyLong_FromSize_t(table.bytes);
+    nodes = PyByteArray_FromStringAndSize(NULL, 0);
+    while ((directory = used_after(records, directory)) && now_s - directory->used_s >= idle_s)
+        freed += append_files(&nodes, records, directory, records->loaded_bytes > bytes_max + freed);
+    return nodes;
 }
 
-static PyObject *loaded_name(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *loaded_bytes(PyObject *module, PyObject *Py_UNUSED(args))
 {
+    return PyLong_FromSize_t(session_of(module)->records.loaded_bytes);
+}
+
+static PyObject *loaded_name(PyObject *module, PyObject *args)
+{
+    const struct inode_record *file;
     unsigned long long node;
-    const struct loaded *file;
 
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
-    if (!(file = loaded_find(node)))
+    file = inode_with(&session_of(module)->records, node, PART_LOADED);
+    if (!file)
         Py_RETURN_NONE;
-    return Py_BuildValue("Ky#I", (unsigned long long)file->key.parent, file->key.bytes, (Py_ssize_t)file->key.length,
-                         file->attr.nlink);
+    return Py_BuildValue("Ky#I", (unsigned long long)file->loaded_as->parent, file->loaded_as->bytes,
+                         (Py_ssize_t)file->loaded_as->length, file->attr.nlink);
+}
+
+static PyObject *prefetch_loaded(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    struct name_record *name;
+    unsigned long long parent;
+    struct ranges ranges;
+    const char *bytes;
+    Py_ssize_t length;
+
+    if (!PyArg_ParseTuple(args, "Ky#", &parent, &bytes, &length))
+        return NULL;
+    name = name_find(&session->records, parent, bytes, (size_t)length);
+    if (!name || !name->is_loaded)
+        Py_RETURN_FALSE;
+    ranges.count = 0;
+    mutex_lock(&session->records.lock);
+    add_ranges(&session->records, name, &ranges);
+    mutex_unlock(&session->records.lock);
+    ranges_prefetch(&ranges, session->reads.engine);
+    Py_RETURN_TRUE;
+}
+
+static PyObject *opened_file(PyObject *module, PyObject *args)
+{
+    const struct inode_record *file;
+    unsigned long long node;
+    PyObject *version;
+
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    file = inode_with(&session_of(module)->records, node, PART_LOADED);
+    if (!file)
+        Py_RETURN_NONE;
+    version = file->keep ? PyLong_FromUnsignedLongLong(file->data_version) : Py_NewRef(Py_None);
+    return Py_BuildValue("NLIIi", version, (long long)file->attr.atime, file->attr.atimensec, file->extents_count,
+                         file->loaded_as->in_cache);
+}
+
+static PyObject *set_loaded_atime(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    unsigned long long node, atime_ns;
+    struct inode_record *file;
+
+    if (!PyArg_ParseTuple(args, "KK", &node, &atime_ns))
+        return NULL;
+    file = inode_with(&session->records, node, PART_LOADED);
+    if (!file)
+        Py_RETURN_FALSE;
+    mutex_lock(&session->records.lock);
+    file->attr.atime = atime_ns / NS;
+    file->attr.atimensec = atime_ns % NS;
+    mutex_unlock(&session->records.lock);
+    Py_RETURN_TRUE;
+}
+
+static PyObject *loaded_counts(PyObject *module, PyObject *Py_UNUSED(args))
+{
+    const struct session *session = session_of(module);
+
+    return Py_BuildValue("KK", atomic_load(&session->counts.loaded_lookups), atomic_load(&session->counts.first_opens));
 }
 
 PyMethodDef loaded_methods[] = {
-    {"loaded_name", loaded_name, METH_VARARGS, NULL},
     {"load", load, METH_VARARGS, NULL},
-    {"unload", unload, METH_VARARGS, NULL},
-    {"unload_name", unload_name, METH_VARARGS, NULL},
-    {"unload_unread", unload_unread, METH_VARARGS, NULL},
-    {"unload_idle", unload_idle, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {"unread_files", unread_files, METH_VARARGS, NULL},
+    {"idle_files", idle_files, METH_VARARGS, NULL},
+    {"loaded_bytes", loaded_bytes, METH_NOARGS, NULL},
+    {"loaded_name", loaded_name, METH_VARARGS, NULL},
+    {"prefetch_loaded", prefetch_loaded, METH_VARARGS, NULL},
+    {"opened_file", opened_file, METH_VARARGS, NULL},
+    {"set_loaded_atime", set_loaded_atime, METH_VARARGS, NULL},
+    {"loaded_counts", loaded_counts, METH_NOARGS, NULL},
+    {0},
 };

@@ -1,305 +1,104 @@
 #include "cache/names.h"
 
-#include <stdlib.h>
-#include <string.h>
+#include "core/session.h"
 
-#include "cache/entries.h"
-#include "create/granted.h"
-#include "core/lease_clock.h"
-#include "core/name_table.h"
-#include "cache/node_attributes.h"
-#include "core/node_table.h"
-#include "core/reply.h"
+#define SHOWN_MARGIN_S 2 /* for rounding, and because the kernel counts from when the program runs again */
 
-struct offered_name {
-    struct named key;
-    uint64_t node; /* the inode of the name; 0: the name does not exist */
-    bool used; /* since make_room() last visited it */
-    struct offered_name *next, *previous; /* in the same directory, in no order */
-    char bytes[];
-};
-
-struct directory {
-    uint64_t node;
-    struct offered_name *first;
-};
-
-/* Invariant: each name in the table is in the list of its directory, and no list is empty. */
-static struct {
-    struct name_table table;
-    struct node_table directories;
-    size_t hand; /* where make_room() continues */
-    uint64_t answered;
-} names = {.directories = {.entry_size = sizeof(struct directory), .count_max = OFFERED_NAMES_MAX}};
-
-static struct offered_name *find(uint64_t parent, const char *bytes, size_t length)
+/* The inode, if the kernel may get its attributes. */
+static struct inode_record *show(struct session *session, const struct request *request, uint64_t node)
 {
-    return (struct offered_name *)name_table_find(&names.table, parent, bytes, length);
+    struct inode_record *inode = request->left_s > 0 ? inode_with(&session->records, node, ANY_ATTRIBUTES) : NULL;
+    double until_s = request->now_s + request->left_s + SHOWN_MARGIN_S;
+
+    assert_held(&session->records.lock);
+    if (inode && inode->parts & PART_LOADED && until_s > inode->shown_until_s)
+        inode->shown_until_s = (uint32_t)Py_MIN(until_s, UINT32_MAX);
+    return inode;
 }
 
-static void forget(struct offered_name *name)
+bool answer_lookup(struct session *session, struct request *request)
 {
-    name_table_remove(&names.table, &name->key);
-    if (name->next)
-        name->next->previous = name->previous;
-    if (name->previous) {
-        name->previous->next = name->next;
+    size_t length = strnlen(request->body, request->size);
+    struct name_record *name = name_find(&session->records, request->header.nodeid, request->body, length);
+    struct inode_record *inode;
+
+    if (!name || !name->is_valid || length == request->size || request->left_s <= 0)
+        return false;
+    inode = show(session, request, name->node);
+    if (name->node && !inode)
+        return false;
+    if (inode && session->opens.are_refused) {
+        if (!name->is_loaded || inode->opens == UINT_MAX)
+            return false;
+        inode->opens++;
+    }
+    if (name->is_loaded) {
+        session->counts.loaded_lookups++;
     } else {
-        struct directory *directory = node_table_find(&names.directories, name->key.parent);
-
-        directory->first = name->next;
-        if (!directory->first)
-            node_table_take_out(&names.directories, directory);
+        session->counts.lookups++;
+        name->is_used = true;
     }
-    free(name);
+    return reply_entry(request, &session->leases, inode ? &inode->attr : NULL);
 }
 
-static void forget_all_in(uint64_t parent)
+bool answer_getattr(struct session *session, struct request *request)
 {
-    struct directory *directory;
+    const struct inode_record *inode = show(session, request, request->header.nodeid);
 
-    while ((directory = node_table_find(&names.directories, parent)))
-        forget(directory->first);
+    return inode && reply_attributes(request, &session->leases, &inode->attr);
 }
 
-static void let_go(struct named *key)
+static bool begins(const char *name, const char *with)
 {
-    free(key);
+    return !strncmp(name, with, strlen(with));
 }
 
-void names_end(void)
+/* Whether an inode without stored attributes lacks this one. The other names are derived from the inode, or are
+ * invalid. The same rule as in fs/vfs/xattrs.py. */
+static bool may_be_absent(const char *name)
 {
-    name_table_clear(&names.table, let_go);
-    node_table_clear(&names.directories);
-    node_attributes_withdraw_all();
-}
-
-/* Second chance (Tanenbaum, Modern Operating Systems, 3.4.4): a name that was used stays for another round. */
-static void make_room(void)
-{
-    while (names.table.count >= OFFERED_NAMES_MAX) {
-        struct offered_name *next = (struct offered_name *)name_table_next(&names.table, &names.hand);
-
-        if (next->used)
-            next->used = false;
-        else
-            forget(next);
-    }
-}
-
-/* Without memory the name is not offered. */
-static bool offer(uint64_t parent, const char *bytes, size_t length, uint64_t node)
-{
-    struct offered_name *name = find(parent, bytes, length);
-    struct directory *directory;
-
-    if (name) {
-        name->node = node;
+    if (!strcmp(name, "system.posix_acl_access") || !strcmp(name, "system.posix_acl_default"))
         return true;
-    }
-    make_room();
-    directory = node_table_put(&names.directories, parent);
-    name = directory ? malloc(sizeof *name + length) : NULL;
-    if (name) {
-        *name = (struct offered_name){.node = node, .next = directory->first};
-        memcpy(name->bytes, bytes, length);
-        name->key = (struct named){.parent = parent, .length = length, .bytes = name->bytes};
-        if (name_table_add(&names.table, &name->key)) {
-            if (directory->first)
-                directory->first->previous = name;
-            directory->first = name;
-            return true;
-        }
-        free(name);
-    }
-    if (directory && !directory->first)
-        node_table_take_out(&names.directories, directory);
-    return false;
-}
-
-/* The attributes of a directory change with each file that is created in it locally. NULL: Python has to be asked. */
-static struct fuse_attr *attributes_now(uint64_t node)
-{
-    struct grant *grant = granted_find(node);
-
-    if (!grant)
-        return node_attributes_find(node);
-    return grant->described && !grant->over ? &grant->attr : NULL;
-}
-
-bool lookup_here(const struct fuse_in_header *header, const void *body, size_t size)
-{
-    const char *bytes = body, *end = names.table.count ? memchr(body, 0, size) : NULL;
-    struct offered_name *name = end ? find(header->nodeid, bytes, (size_t)(end - bytes)) : NULL;
-    const struct fuse_attr *attr = name && name->node ? attributes_now(name->node) : NULL;
-    struct fuse_entry_out answer = {0};
-    double left_s;
-
-    if (!name || (name->node && !attr) || (left_s = lease_left_s()) <= 0)
+    if (!begins(name, "user.") && !begins(name, "security.") && !begins(name, "trusted."))
         return false;
-    if (attr)
-        answer.attr = *attr;
-    answer.nodeid = name->node;
-    set_entry_validity(header, &answer, left_s);
-    send_reply(header->unique, 0, &answer, sizeof answer);
-    names.answered++;
-    name->used = true;
-    if (kernel_keeps_names())
-        forget(name);
-    return true;
+    return !begins(name, "trusted.shoal.") && name[strlen(name) - 1] != '.';
 }
 
-bool stat_here(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
+bool answer_xattr(struct session *session, struct request *request)
 {
-    const struct fuse_attr *attr = attributes_now(header->nodeid);
-    struct fuse_attr_out answer = {0};
-    double left_s = attr ? lease_left_s() : 0;
+    struct fuse_getxattr_in asked;
 
-    if (left_s <= 0)
+    if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0 ||
+        !inode_with(&session->records, request->header.nodeid, PART_XATTRS))
         return false;
-    set_attr_validity(&answer, left_s);
-    answer.attr = *attr;
-    send_reply(header->unique, 0, &answer, sizeof answer);
-    return true;
-}
+    if (request->header.opcode == FUSE_GETXATTR) {
+        const char *name = request->body + sizeof asked;
 
-void names_forget(uint64_t parent, const char *bytes, size_t length)
-{
-    struct offered_name *name = find(parent, bytes, length);
-
-    if (name)
-        forget(name);
-}
-
-void names_count_unlinked(uint64_t parent, uint64_t at_ns)
-{
-    struct fuse_attr *attr = attributes_now(parent);
-
-    if (attr) {
-        attr->size--;
-        attr->mtime = attr->ctime = at_ns / NS;
-        attr->mtimensec = attr->ctimensec = at_ns % NS;
+        if (!memchr(name, 0, request->size - sizeof asked) || !may_be_absent(name))
+            return false;
+        reply_error(request, ENODATA);
+    } else {
+        /* With the size 0, the caller asks for the length of the list. */
+        reply_with(request, &request->reply.xattr, asked.size ? 0 : sizeof request->reply.xattr);
     }
+    session->counts.xattrs++;
+    return true;
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-/* A directory's attributes change with each file that is created in it locally: describe() has them. */
-static void offer_attr(uint64_t node, const struct fuse_attr *attr)
+static PyObject *looked_up(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    if (!granted_find(node))
-        node_attributes_offer(node, attr);
+    return PyLong_FromUnsignedLongLong(session_of(module)->counts.lookups);
 }
 
-static PyObject *offer_name(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *found_bare(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    unsigned long long parent;
-    const char *bytes, *attributes;
-    Py_ssize_t length, size;
-    struct fuse_attr attr = {0};
-
-    if (!PyArg_ParseTuple(args, "Ky#y#", &parent, &bytes, &length, &attributes, &size))
-        return NULL;
-    if ((size && size != sizeof attr) || !length || length > NAME_BYTES_MAX || memchr(bytes, 0, (size_t)length))
-        return PyErr_Format(PyExc_ValueError, "a name, and a struct fuse_attr or nothing");
-    memcpy(&attr, attributes, (size_t)size);
-    if (!offer(parent, bytes, (size_t)length, attr.ino))
-        Py_RETURN_FALSE;
-    if (attr.ino)
-        offer_attr(attr.ino, &attr);
-    Py_RETURN_TRUE;
-}
-
-static PyObject *offer_attributes(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long node;
-    const char *attributes;
-    Py_ssize_t size;
-    struct fuse_attr attr;
-
-    if (!PyArg_ParseTuple(args, "Ky#", &node, &attributes, &size))
-        return NULL;
-    if (size != sizeof attr)
-        return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
-    memcpy(&attr, attributes, sizeof attr);
-    offer_attr(node, &attr);
-    Py_RETURN_NONE;
-}
-
-static PyObject *offer_listed(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long parent;
-    PyObject *entries;
-
-    if (!PyArg_ParseTuple(args, "KO!", &parent, &PyList_Type, &entries))
-        return NULL;
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(entries) && !PyErr_Occurred(); i++) {
-        PyObject *given = Py_NewRef(PyList_GET_ITEM(entries, i));
-        struct listed_entry entry;
-
-        if (entry_parse(given, &entry) && entry.keeps_name && entry.keeps_attributes &&
-            offer(parent, entry.name, entry.length, entry.attr.ino))
-            offer_attr(entry.attr.ino, &entry.attr);
-        Py_DECREF(given);
-    }
-    if (PyErr_Occurred())
-        return NULL;
-    Py_RETURN_NONE;
-}
-
-static PyObject *withdraw_name(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long parent;
-    const char *bytes;
-    Py_ssize_t length;
-
-    if (!PyArg_ParseTuple(args, "Ky#", &parent, &bytes, &length))
-        return NULL;
-    names_forget(parent, bytes, (size_t)length);
-    node_attributes_withdraw(parent);
-    Py_RETURN_NONE;
-}
-
-static PyObject *withdraw_names(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long parent;
-
-    if (!PyArg_ParseTuple(args, "K", &parent))
-        return NULL;
-    forget_all_in(parent);
-    node_attributes_withdraw(parent);
-    Py_RETURN_NONE;
-}
-
-static PyObject *withdraw_attributes(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long node;
-
-    if (!PyArg_ParseTuple(args, "K", &node))
-        return NULL;
-    node_attributes_withdraw(node);
-    Py_RETURN_NONE;
-}
-
-static PyObject *withdraw_all_names(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
-{
-    names_end();
-    Py_RETURN_NONE;
-}
-
-static PyObject *looked_up(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
-{
-    return PyLong_FromUnsignedLongLong(names.answered);
+    return PyLong_FromUnsignedLongLong(session_of(module)->counts.xattrs);
 }
 
 PyMethodDef names_methods[] = {
-    {"offer_name", offer_name, METH_VARARGS, NULL},
-    {"offer_attributes", offer_attributes, METH_VARARGS, NULL},
-    {"offer_listed", offer_listed, METH_VARARGS, NULL},
-    {"withdraw_name", withdraw_name, METH_VARARGS, NULL},
-    {"withdraw_names", withdraw_names, METH_VARARGS, NULL},
-    {"withdraw_attributes", withdraw_attributes, METH_VARARGS, NULL},
-    {"withdraw_all_names", withdraw_all_names, METH_NOARGS, NULL},
     {"looked_up", looked_up, METH_NOARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {"found_bare", found_bare, METH_NOARGS, NULL},
+    {0},
 };

@@ -1,337 +1,199 @@
-#include "cache/opens.h"
+#include "core/session.h"
 
-#include <errno.h>
 #include <fcntl.h>
-#include <stdint.h>
-#include <string.h>
 
-#include "cache/kept_opens.h"
 #include "cache/loaded.h"
-#include "core/lease_clock.h"
-#include "core/node_table.h"
-#include "core/reply.h"
-#include "core/requests.h"
+#include "core/lists.h"
 
-#define OPENED_HERE \
-    ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
-
-#define OPEN_TABLE_MAX 262144 /* inodes; further ones are not added */
-#define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(); further ones are dropped */
-
-struct open_entry {
-    uint64_t node; /* 0: free */
-    uint32_t opens;
-    bool keep; /* the kernel's cached pages are current; see note_use() */
-    bool is_transient; /* of a loaded file (loaded.h): it ends with the last RELEASE */
-    uint32_t opened_in; /* the round in which it was opened last (just_opened()); 0: never */
-    const char *data; /* all bytes of the file; NULL: they are not here */
-    size_t size;
-    PyObject *owner; /* of the data; the code that removes the entry, or its data, releases it */
-};
-
-static struct node_table table = {.entry_size = sizeof(struct open_entry), .count_max = OPEN_TABLE_MAX};
-
-static struct {
-    uint64_t opened; /* opens so far; the next handle is derived from it */
-    uint64_t held; /* Invariant: the sum of the opens in the table */
-    bool refused; /* no process may open anything */
-    uint64_t just_opened[JUST_OPENED_MAX]; /* inodes, each once */
-    size_t just_opened_count;
-    uint32_t round; /* incremented by each call of just_opened() */
-} opens = {.round = 1};
-
-/* The inode's entry, new or existing; NULL if the table is full or there is no memory. */
-static struct open_entry *put(uint64_t node, bool keep)
+static void list_as_opened(struct opens *opens, struct inode_record *file)
 {
-    struct open_entry *entry = node_table_find(&table, node);
+    struct opened_list *list = &opens->lists[opens->filling];
 
-    if (!entry && (entry = node_table_put(&table, node)))
-        entry->keep = keep;
-    return entry;
+    if (!file->is_listed && list->count < JUST_OPENED_MAX) {
+        file->is_listed = true;
+        list->nodes[list->count++] = file->node;
+    }
 }
 
-static void end_if_transient(struct open_entry *entry)
+bool answer_open(struct session *session, struct request *request)
 {
-    if (entry->is_transient && !entry->opens)
-        node_table_take_out(&table, entry);
-}
-
-static bool open_entry(struct open_entry *entry, const struct fuse_in_header *header, const void *body, size_t size)
-{
+    struct inode_record *file = inode_with(&session->records, request->header.nodeid, PART_OPENS);
+    struct opens *opens = &session->opens;
+    uint64_t handle = OPENED_NATIVELY | (opens->opened + 1);
     struct fuse_open_in asked;
-    struct fuse_open_out opened = {.fh = OPENED_HERE | (opens.opened + 1)};
 
-    if (entry->opens == UINT32_MAX || size < sizeof asked || lease_left_s() <= 0)
+    assert_held(&session->records.lock);
+    if (!file || file->opens == UINT_MAX || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
-    memcpy(&asked, body, sizeof asked);
     if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
         return false;
-    if (opens_are_kept()) {
-        opened.fh = OPENED_HERE | header->unique;
-        if (header->unique & UNIQUE_RESENT || !keep_open(opened.fh, header->nodeid))
+    if (opens->kept.buf) {
+        handle = OPENED_NATIVELY | request->header.unique;
+        if (request->header.unique & UNIQUE_RESENT || !keep_open(&opens->kept, handle, file->node))
             return false;
     }
-    opened.open_flags = entry->keep ? FOPEN_KEEP_CACHE : 0;
-    if (!send_reply(header->unique, 0, &opened,
-                    sizeof opened)) { /* otherwise the caller no longer waits for the reply */
-        entry->opens++;
-        opens.held++;
-        opens.opened++;
-        if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round &&
-            opens.just_opened_count < JUST_OPENED_MAX) {
-            entry->opened_in = opens.round;
-            opens.just_opened[opens.just_opened_count++] = entry->node;
-        }
-    } else if (opens_are_kept()) {
-        drop_kept_open(opened.fh);
-    }
+    if (file->loaded_as && !file->opens)
+        loaded_opened(session, request, file);
+    file->opens++;
+    opens->held++;
+    opens->opened++;
+    if (!(asked.flags & O_NOATIME))
+        list_as_opened(opens, file);
+    request->reply.open = (struct fuse_open_out){.fh = handle, .open_flags = file->keep ? FOPEN_KEEP_CACHE : 0};
+    return reply_with(request, &request->reply.open, sizeof request->reply.open);
+}
+
+/* Whether the record counts this handle. An opener without FOPEN_KEEP_CACHE drops the kernel's pages only when it next
+ * runs, so they are current from the first use of a handle on. */
+static bool use_handle(const struct session *session, struct inode_record *file, uint64_t handle)
+{
+    assert_held(&session->records.lock);
+    if (!(handle & OPENED_NATIVELY) || !file->opens || session->opens.are_refused)
+        return false;
+    file->keep = true;
     return true;
 }
 
-bool open_here(const struct fuse_in_header *header, const void *body, size_t size)
+/* Nothing was written or locked through a handle that is still counted here. */
+bool answer_close(struct session *session, struct request *request)
 {
-    struct open_entry *entry = node_table_find(&table, header->nodeid);
-    struct loaded *file = entry ? NULL : loaded_find(header->nodeid);
-    bool is_answered;
+    struct inode_record *file = inode_with(&session->records, request->header.nodeid, PART_OPENS);
+    struct opens *opens = &session->opens;
+    uint64_t handle; /* the first field of both requests */
 
-    if (!file)
-        return entry && open_entry(entry, header, body, size);
-    if (!(entry = put(header->nodeid, file->keep)))
+    if (!file || !request_argument(request, &handle, sizeof handle) || !use_handle(session, file, handle))
         return false;
-    entry->is_transient = true;
-    entry->opened_in = file->opened_in;
-    is_answered = open_entry(entry, header, body, size);
-    file->opened_in = entry->opened_in;
-    if (entry->opens)
-        loaded_opened(file);
-    end_if_transient(entry);
-    return is_answered;
-}
-
-/* An opener without FOPEN_KEEP_CACHE drops the pages only when it next runs. It has, once a handle is used. */
-static void note_use(struct open_entry *entry)
-{
-    struct loaded *file = loaded_find(entry->node);
-
-    entry->keep = true;
-    if (file)
-        file->keep = true;
-}
-
-bool note_read(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
-{
-    struct open_entry *entry = node_table_find(&table, header->nodeid);
-
-    if (entry && entry->opens)
-        note_use(entry);
-    return false;
-}
-
-/* FLUSH and RELEASE. Nothing was written or locked through a handle of a file that is still offered. */
-bool close_here(const struct fuse_in_header *header, const void *body, size_t size)
-{
-    struct open_entry *entry = node_table_find(&table, header->nodeid);
-    uint64_t handle;
-
-    if (!entry || size < sizeof handle)
-        return false;
-    memcpy(&handle, body, sizeof handle); /* the first field of both requests */
-    if (!(handle & OPENED_HERE) || !entry->opens)
-        return false;
-    note_use(entry);
-    if (header->opcode == FUSE_RELEASE) {
-        if (opens_are_kept() && !drop_kept_open(handle))
+    if (request->header.opcode == FUSE_RELEASE) {
+        if (opens->kept.buf && !drop_kept_open(&opens->kept, handle))
             return false; /* a predecessor has released it, so it is not counted here */
-        entry->opens--;
-        opens.held--;
-        end_if_transient(entry);
+        assert(opens->held >= file->opens);
+        file->opens--;
+        opens->held--;
     }
-    send_reply(header->unique, 0, NULL, 0);
-    return true;
+    return reply_with(request, NULL, 0);
 }
 
-/* For a file whose bytes are here. */
-bool read_here(const struct fuse_in_header *header, const void *body, size_t size)
+static bool read_inline(struct records *records, struct request *request, struct inode_record *file,
+                        const struct fuse_read_in *asked)
 {
-    struct open_entry *entry = node_table_find(&table, header->nodeid);
-    struct fuse_read_in asked;
-    size_t start, count;
+    struct blob *data = file->data;
+    size_t start = Py_MIN(asked->offset, data->size);
+    size_t count = Py_MIN(asked->size, data->size - start);
 
-    if (!entry || !entry->data || !entry->opens || size < sizeof asked || lease_left_s() <= 0)
-        return false;
-    memcpy(&asked, body, sizeof asked);
-    if (!(asked.fh & OPENED_HERE))
-        return false;
-    start = asked.offset < entry->size ? (size_t)asked.offset : entry->size;
-    count = entry->size - start < asked.size ? entry->size - start : asked.size;
-    send_reply(header->unique, 0, entry->data + start, count);
-    return true;
-}
-
-bool refuse_here(const struct fuse_in_header *header)
-{
-    if (!opens.refused)
-        return false;
-    if (header->opcode == FUSE_OPEN || header->opcode == FUSE_FLUSH)
-        send_reply(header->unique, ENOSYS, NULL, 0);
-    else if (request_kind(header->opcode)->changes) /* mount(8) has made it writable: a remount sends no request */
-        send_reply(header->unique, EROFS, NULL, 0);
+    if (file->loaded_as && start + count == data->size)
+        request->reply.blob = inode_swap_data(records, file, NULL); /* the kernel caches them from now on */
     else
+        request->reply.blob = blob_get(data);
+    return reply_with(request, data->bytes + start, count);
+}
+
+bool answer_read(struct session *session, struct request *request)
+{
+    struct inode_record *file = inode_with(&session->records, request->header.nodeid, PART_OPENS);
+    struct fuse_read_in asked;
+
+    if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
-    return true;
+    if (file && (use_handle(session, file, asked.fh) || file->loaded_as)) {
+        if (session->opens.are_refused && !asked.offset) {
+            loaded_opened(session, request, file);
+            file->keep = true;
+        }
+        if (file->data)
+            return read_inline(&session->records, request, file, &asked);
+        if (file->loaded_as && !file->attr.size)
+            return reply_with(request, NULL, 0);
+    }
+    return read_from_chunks(session, request, &asked);
 }
 
-bool opens_are_refused(void)
+bool refuse_without_opens(struct session *session, struct request *request)
 {
-    return opens.refused;
+    if (!session->opens.are_refused)
+        return false;
+    if (request->header.opcode == FUSE_OPEN || request->header.opcode == FUSE_FLUSH)
+        return reply_error(request, ENOSYS);
+    /* mount(8) may have made it writable: a remount sends no request. */
+    return request->kind->changes && reply_error(request, EROFS);
 }
 
-void name_by_inode(const struct fuse_in_header *header, void *body, size_t size)
+void name_by_inode(const struct opens *opens, const struct request *request, void *body)
 {
-    uint64_t handle = OPENED_HERE | header->nodeid;
-    bool is_named = header->opcode == FUSE_READ || header->opcode == FUSE_LSEEK || header->opcode == FUSE_FSYNC;
+    uint64_t handle = OPENED_NATIVELY | request->header.nodeid;
+    uint32_t opcode = request->header.opcode;
+    bool is_named = opcode == FUSE_READ || opcode == FUSE_LSEEK || opcode == FUSE_FSYNC;
 
-    if (opens.refused && is_named && size >= sizeof handle)
+    if (opens->are_refused && is_named && request->size >= sizeof handle)
         memcpy(body, &handle, sizeof handle); /* the first field of each of them */
 }
 
-/* The interpreter's lock is held. */
-static void clear(void)
+void opens_end(struct opens *opens)
 {
-    for (struct open_entry *entry = NULL; (entry = node_table_next(&table, entry));)
-        Py_XDECREF(entry->owner);
-    node_table_clear(&table);
-    opens.held = 0;
-}
-
-void opens_end(void)
-{
-    opens.refused = false;
-    clear();
-    opens.just_opened_count = 0;
+    PyBuffer_Release(&opens->kept);
+    opens->kept.buf = NULL;
+    opens->are_refused = false;
+    opens->held = 0;
+    opens->lists[opens->filling].count = 0;
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-/* The object's bytes, which keep their address and contents as long as the returned owner lives. For a memoryview
- * the owner is a new view, since other code may release the one that was given. */
-static PyObject *own(PyObject *data, const char **bytes, size_t *size)
+static PyObject *just_opened(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    PyObject *view;
-
-    if (PyBytes_Check(data)) {
-        *bytes = PyBytes_AS_STRING(data);
-        *size = (size_t)PyBytes_GET_SIZE(data);
-        return Py_NewRef(data);
-    }
-    if (!PyMemoryView_Check(data) || !PyMemoryView_GET_BUFFER(data)->readonly ||
-        !PyBuffer_IsContiguous(PyMemoryView_GET_BUFFER(data), 'C')) {
-        PyErr_SetString(PyExc_TypeError, "data: bytes, a contiguous memoryview that is only read, or None");
-        return NULL;
-    }
-    view = PyMemoryView_FromObject(data);
-    if (view) {
-        *bytes = PyMemoryView_GET_BUFFER(view)->buf;
-        *size = (size_t)PyMemoryView_GET_BUFFER(view)->len;
-    }
-    return view;
-}
-
-static PyObject *offer_open(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long node;
-    int keep;
-    PyObject *data = Py_None, *owner = NULL;
-    const char *bytes = NULL;
-    size_t size = 0;
-    struct open_entry *entry;
-
-    if (!PyArg_ParseTuple(args, "Kp|O", &node, &keep, &data))
-        return NULL;
-    if (data != Py_None && !(owner = own(data, &bytes, &size)))
-        return NULL;
-    entry = put(node, keep);
-    if (!entry) {
-        Py_XDECREF(owner);
-        Py_RETURN_FALSE;
-    }
-    Py_XDECREF(entry->owner);
-    entry->owner = owner;
-    entry->data = bytes;
-    entry->size = size;
-    entry->is_transient = false;
-    Py_RETURN_TRUE;
-}
-
-static PyObject *withdraw(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    unsigned long long node;
-    struct open_entry *found, taken = {0};
-
-    if (!PyArg_ParseTuple(args, "K", &node))
-        return NULL;
-    if ((found = node_table_find(&table, node))) {
-        taken = *found;
-        node_table_take_out(&table, found);
-    }
-    opens.held -= taken.opens;
-    Py_XDECREF(taken.owner);
-    return PyLong_FromUnsignedLong(taken.opens);
-}
-
-static PyObject *withdraw_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
-{
+    struct session *session = session_of(module);
+    struct opened_list *filled = &session->opens.lists[session->opens.filling];
     PyObject *list = PyList_New(0);
 
-    for (struct open_entry *entry = NULL; list && (entry = node_table_next(&table, entry));) {
-        PyObject *pair = entry->opens ? Py_BuildValue("KI", (unsigned long long)entry->node, entry->opens) : NULL;
+    mutex_lock(&session->records.lock);
+    session->opens.filling ^= 1;
+    mutex_unlock(&session->records.lock);
+    for (size_t i = 0; i < filled->count; i++) {
+        struct inode_record *file = inode_find(&session->records, filled->nodes[i]);
 
-        if (entry->opens && (!pair || PyList_Append(list, pair)))
-            Py_CLEAR(list); /* and nothing is withdrawn */
-        Py_XDECREF(pair);
+        if (file)
+            file->is_listed = false;
+        list_append(&list, PyLong_FromUnsignedLongLong(filled->nodes[i]));
     }
-    if (list)
-        clear();
+    filled->count = 0;
     return list;
 }
 
-static PyObject *just_opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *keep_opens(PyObject *module, PyObject *args)
 {
-    PyObject *list = PyList_New((Py_ssize_t)opens.just_opened_count);
+    struct session *session = session_of(module);
+    Py_buffer given, before = session->opens.kept;
 
-    for (size_t i = 0; list && i < opens.just_opened_count; i++) {
-        PyObject *node = PyLong_FromUnsignedLongLong(opens.just_opened[i]);
-
-        if (node)
-            PyList_SET_ITEM(list, (Py_ssize_t)i, node);
-        else
-            Py_CLEAR(list);
+    if (!PyArg_ParseTuple(args, "w*", &given))
+        return NULL;
+    if ((size_t)given.len < sizeof(struct kept_open) || (uintptr_t)given.buf % _Alignof(struct kept_open)) {
+        PyBuffer_Release(&given);
+        return PyErr_Format(PyExc_ValueError, "memory: an aligned array of at least one handle");
     }
-    opens.just_opened_count = 0;
-    if (!++opens.round)
-        opens.round = 1;
-    return list;
+    mutex_lock(&session->records.lock);
+    session->opens.kept = given;
+    mutex_unlock(&session->records.lock);
+    PyBuffer_Release(&before);
+    Py_RETURN_NONE;
 }
 
-static PyObject *any_open(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *any_open(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    return PyBool_FromLong(opens.held != 0);
+    return PyBool_FromLong(session_of(module)->opens.held != 0);
 }
 
-static PyObject *opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *opened(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    return PyLong_FromUnsignedLongLong(opens.opened);
+    return PyLong_FromUnsignedLongLong(session_of(module)->opens.opened);
 }
 
-static PyObject *refuse_opens(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *refuse_opens(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    opens.refused = true;
+    session_of(module)->opens.are_refused = true;
     Py_RETURN_NONE;
 }
 
 PyMethodDef opens_methods[] = {
-    {"offer", offer_open, METH_VARARGS, NULL},         {"withdraw", withdraw, METH_VARARGS, NULL},
-    {"withdraw_all", withdraw_all, METH_NOARGS, NULL}, {"just_opened", just_opened, METH_NOARGS, NULL},
+    {"just_opened", just_opened, METH_NOARGS, NULL},   {"keep_opens", keep_opens, METH_VARARGS, NULL},
     {"any_open", any_open, METH_NOARGS, NULL},         {"opened", opened, METH_NOARGS, NULL},
-    {"refuse_opens", refuse_opens, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL},
+    {"refuse_opens", refuse_opens, METH_NOARGS, NULL}, {0},
 };

@@ -1,36 +1,45 @@
 /*
- * Answers OPEN, READ, FLUSH and RELEASE of files that Python has offered.
+ * Answers OPEN, READ, FLUSH and RELEASE from the records.
  *
- * Python offers an inode when it has everything that an open needs, and has no handle on the inode itself. Before any
- * of that becomes invalid Python withdraws the inode (fs/meta/open_handles.py, docs/internals/leases.md), and takes
- * over the opens that were counted here. So each inode belongs to one side: while it is in this table, only the table
- * knows how often it is open. If Python offers the bytes of the file too, READ is answered from them. The table holds a
- * reference to the bytes, and releases it only while it holds the interpreter's lock.
+ * Python offers PART_OPENS when it has everything that an open needs, and has no handle on the inode itself. While a
+ * record has that part, only the record knows how often the file is open. Its invalidation gives the count to Python.
  */
 #pragma once
 
 #include <Python.h>
 
-#include <linux/fuse.h>
-#include <stdbool.h>
-#include <stddef.h>
+#include <stdatomic.h>
 
-/* Return false if Python has to answer the request. */
-bool open_here(const struct fuse_in_header *header, const void *body, size_t size);
-bool close_here(const struct fuse_in_header *header, const void *body, size_t size); /* FLUSH and RELEASE */
-bool note_read(const struct fuse_in_header *header, const void *body, size_t size); /* never answers */
-bool read_here(const struct fuse_in_header *header, const void *body, size_t size);
+#include "cache/kept_opens.h"
+#include "core/request.h"
+
+#define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(); further ones are dropped */
+
+/* What is not atomic is under the records' lock. */
+struct opens {
+    atomic_ullong opened; /* opens so far; the next handle is derived from it */
+    atomic_ullong held; /* Invariant: the sum of the records' opens, unless opens are refused */
+    atomic_bool are_refused;
+    Py_buffer kept; /* kept_opens.h; buf NULL: handles are not recorded */
+    struct opened_list {
+        size_t count;
+        uint64_t nodes[JUST_OPENED_MAX];
+    } lists[2]; /* handlers fill one while Python reads the other */
+    unsigned filling;
+};
+
+handler answer_open, answer_read;
+handler answer_close; /* FLUSH and RELEASE */
 
 /*
  * For mounts with `ro,nolock` (docs/internals/leases.md, "Mounts without open requests"): OPEN and FLUSH are answered
  * with ENOSYS, so the kernel does not send them again. Its READ requests then have no handle; name_by_inode() writes
- * one into the request, made of the inode's number.
+ * one into the request's ``body``, made of the inode's number. Neither needs the lock.
  */
-bool refuse_here(const struct fuse_in_header *header); /* false: the request is valid, and not answered yet */
-bool opens_are_refused(void);
-void name_by_inode(const struct fuse_in_header *header, void *body, size_t size);
+handler refuse_without_opens;
+void name_by_inode(const struct opens *opens, const struct request *request, void *body);
 
-/* Call when the session ends. */
-void opens_end(void);
+/* Call when the receivers have ended. */
+void opens_end(struct opens *opens);
 
-extern PyMethodDef opens_methods[]; /* the functions that Python calls */
+extern PyMethodDef opens_methods[];

@@ -1,112 +1,154 @@
-#include "core/askers.h"
+#include "core/session.h"
 
-#include "core/lease_clock.h"
-
-#define WAYS 8 /* a thread's record is one of so many, which bounds each search */
-#define IN_FLIGHT_S 30.0
+#define WAYS 8 /* a thread's record is one of so many */
+#define IN_FLIGHT_S 30.0 /* the record of an older reply may be evicted */
 #define OF_SETATTR ((uint64_t)1 << 63)
 
-static struct asker {
-    uint32_t thread; /* the thread id in the kernel's requests; 0: the record is free */
-    bool is_setattr;
-    uint64_t asked; /* the counter at its last request; 0: none yet */
-    uint64_t node; /* of the reply to that request; 0: none is in flight */
-    double sent_s;
-} askers[ASKERS_MAX];
-static uint64_t moment; /* incremented for each recorded request */
-
-static struct asker *set_of(uint32_t thread)
+void askers_init(struct askers *askers)
 {
-    return &askers[thread % (ASKERS_MAX / WAYS) * WAYS];
+    for (size_t i = 0; i < ASKER_STRIPES; i++)
+        mutex_init(&askers->stripes[i].lock);
 }
 
-static struct asker *find(uint32_t thread)
+static struct asker_stripe *lock_stripe(struct askers *askers, uint32_t thread)
 {
-    for (struct asker *asker = set_of(thread); thread && asker < set_of(thread) + WAYS; asker++)
-        if (asker->thread == thread)
-            return asker;
+    struct asker_stripe *stripe = &askers->stripes[thread % ASKER_STRIPES];
+
+    mutex_lock(&stripe->lock);
+    return stripe;
+}
+
+static struct asker *ways_of(struct asker_stripe *stripe, uint32_t thread)
+{
+    assert_held(&stripe->lock);
+    return &stripe->all[thread / ASKER_STRIPES * WAYS % ASKERS_IN_STRIPE];
+}
+
+static struct asker *find(struct asker_stripe *stripe, uint32_t thread)
+{
+    struct asker *ways = ways_of(stripe, thread);
+
+    for (size_t i = 0; thread && i < WAYS; i++)
+        if (ways[i].thread == thread)
+            return &ways[i];
     return NULL;
 }
 
-void asker_heard(const struct fuse_in_header *header)
+/* NULL: the thread is in another PID namespace, or all its ways have replies in flight. */
+static struct asker *find_or_add(struct asker_stripe *stripe, uint32_t thread, double now_s)
 {
-    struct asker *asker = find(header->pid);
+    struct asker *ways = ways_of(stripe, thread), *chosen = find(stripe, thread);
+
+    if (chosen || !thread)
+        return chosen;
+    for (size_t i = 0; i < WAYS; i++) {
+        bool is_in_flight = ways[i].node && now_s - ways[i].sent_s <= IN_FLIGHT_S;
+
+        if (!is_in_flight && (!chosen || ways[i].sent_s < chosen->sent_s))
+            chosen = &ways[i];
+    }
+    if (chosen)
+        *chosen = (struct asker){.thread = thread, .sent_s = now_s};
+    return chosen;
+}
+
+void asker_heard(struct askers *askers, uint32_t thread)
+{
+    if (!thread)
+        return;
+
+    struct asker_stripe *stripe = lock_stripe(askers, thread);
+    struct asker *asker = find(stripe, thread);
 
     if (asker) {
-        asker->asked = ++moment;
+        asker->asked = ++askers->moment;
         asker->node = 0;
     }
+    mutex_unlock(&stripe->lock);
 }
 
-static struct asker *record_of(uint32_t thread)
+bool asker_gets(struct askers *askers, const struct request *request, uint64_t node)
 {
-    struct asker *oldest = find(thread);
-    double now_s = lease_now_s();
+    struct asker_stripe *stripe = lock_stripe(askers, request->header.pid);
+    struct asker *asker = find_or_add(stripe, request->header.pid, request->now_s);
 
-    if (oldest || !thread)
-        return oldest;
-    for (struct asker *asker = set_of(thread); asker < set_of(thread) + WAYS; asker++)
-        if ((!asker->node || now_s - asker->sent_s > IN_FLIGHT_S) && (!oldest || asker->sent_s < oldest->sent_s))
-            oldest = asker;
-    if (oldest)
-        *oldest = (struct asker){.thread = thread, .sent_s = now_s};
-    return oldest;
+    if (asker) {
+        asker->is_setattr = request->header.opcode == FUSE_SETATTR;
+        asker->node = node;
+        asker->sent_s = request->now_s;
+        stripe->sent_s = Py_MAX(stripe->sent_s, request->now_s);
+    }
+    mutex_unlock(&stripe->lock);
+    return asker != NULL;
 }
 
-bool asker_gets(const struct fuse_in_header *header, uint64_t node)
+void askers_end(struct askers *askers)
 {
-    struct asker *asker = record_of(header->pid);
-
-    if (asker)
-        *asker = (struct asker){asker->thread, header->opcode == FUSE_SETATTR, asker->asked, node, lease_now_s()};
-    return asker;
-}
-
-void askers_end(void)
-{
-    memset(askers, 0, sizeof askers);
+    for (size_t i = 0; i < ASKER_STRIPES; i++)
+        memset(askers->stripes[i].all, 0, sizeof askers->stripes[i].all);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *listen_to(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *listen_to(PyObject *module, PyObject *args)
 {
-    unsigned int thread;
+    double now_s = lease_now_s();
+    struct asker_stripe *stripe;
+    unsigned thread;
 
     if (!PyArg_ParseTuple(args, "I", &thread))
         return NULL;
-    if (thread)
-        record_of(thread);
-    return PyLong_FromUnsignedLongLong(moment);
+    stripe = lock_stripe(&session_of(module)->askers, thread);
+    find_or_add(stripe, thread, now_s);
+    mutex_unlock(&stripe->lock);
+    return PyLong_FromUnsignedLongLong(session_of(module)->askers.moment);
 }
 
-static PyObject *has_asked(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *has_asked(PyObject *module, PyObject *args)
 {
-    unsigned int thread;
-    unsigned long long since;
-    struct asker *asker;
+    struct asker_stripe *stripe;
+    const struct asker *asker;
+    unsigned long long since, asked;
+    unsigned thread;
 
     if (!PyArg_ParseTuple(args, "IK", &thread, &since))
         return NULL;
-    asker = find(thread);
-    return PyBool_FromLong(asker && asker->asked > since);
+    stripe = lock_stripe(&session_of(module)->askers, thread);
+    asker = find(stripe, thread);
+    asked = asker ? asker->asked : 0;
+    mutex_unlock(&stripe->lock);
+    return PyBool_FromLong(asked > since);
 }
 
-static PyObject *entries_sent(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *entries_sent(PyObject *module, PyObject *args)
 {
+    struct sent {
+        uint64_t thread;
+        double age_s;
+        uint64_t node;
+    } sent[ASKERS_IN_STRIPE];
     double within_s, now_s = lease_now_s();
-    PyObject *found = PyArg_ParseTuple(args, "d", &within_s) ? PyBytes_FromStringAndSize(NULL, 0) : NULL;
+    PyObject *found;
 
-    for (struct asker *asker = askers; found && asker < askers + ASKERS_MAX; asker++)
-        if (asker->node && now_s - asker->sent_s < within_s) {
-            struct {
-                uint64_t thread;
-                double age_s;
-                uint64_t node;
-            } one = {asker->thread | (asker->is_setattr ? OF_SETATTR : 0), now_s - asker->sent_s, asker->node};
+    if (!PyArg_ParseTuple(args, "d", &within_s))
+        return NULL;
+    found = PyBytes_FromStringAndSize(NULL, 0);
+    for (uint32_t number = 0; found && number < ASKER_STRIPES; number++) {
+        struct asker_stripe *stripe = lock_stripe(&session_of(module)->askers, number);
+        bool has_recent = now_s - stripe->sent_s < within_s;
+        size_t count = 0;
 
-            PyBytes_ConcatAndDel(&found, PyBytes_FromStringAndSize((const char *)&one, sizeof one));
+        for (size_t i = 0; has_recent && i < ASKERS_IN_STRIPE; i++) {
+            const struct asker *asker = &stripe->all[i];
+            double age_s = now_s - asker->sent_s;
+
+            if (asker->node && age_s < within_s)
+                sent[count++] = (struct sent){asker->thread | (asker->is_setattr ? OF_SETATTR : 0), age_s, asker->node};
         }
+        mutex_unlock(&stripe->lock);
+        if (count)
+            PyBytes_ConcatAndDel(&found, PyBytes_FromStringAndSize((char *)sent, (Py_ssize_t)(count * sizeof *sent)));
+    }
     return found;
 }
 
@@ -114,5 +156,5 @@ PyMethodDef askers_methods[] = {
     {"entries_sent", entries_sent, METH_VARARGS, NULL},
     {"listen_to", listen_to, METH_VARARGS, NULL},
     {"has_asked", has_asked, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };

@@ -1,24 +1,46 @@
 /*
- * Records when threads of programs last sent a request. A thread that sends another request has received, and the
- * kernel has processed, the reply to its previous one. Python uses that in fs/meta/listings_in_flight.py and
- * fs/fuse/entries_in_flight.py.
+ * The replies that the kernel may not have installed yet, by thread. It installs a reply when the thread that has asked
+ * runs next, and so before that thread sends another request (docs/internals/native.md).
+ *
+ * Any thread may call these functions. A thread id chooses a stripe with a lock of its own, and a few records in that.
  */
 #pragma once
 
 #include <Python.h>
 
-#include <linux/fuse.h>
-#include <stdbool.h>
+#include "core/request.h"
+#include "transport/native/threads.h"
 
-#define ASKERS_MAX 16384 /* threads */
+#define ASKER_STRIPES 64
+#define ASKERS_IN_STRIPE 256
 
-/* Call for every synchronous request (requests.h). */
-void asker_heard(const struct fuse_in_header *header);
+struct asker {
+    uint32_t thread; /* the thread id in the kernel's requests; 0: the record is free */
+    bool is_setattr;
+    uint64_t asked; /* the moment at its last request; 0: none yet */
+    uint64_t node; /* of the reply to that request; 0: none is in flight */
+    double sent_s;
+};
 
-/* Call before a reply from which the kernel may build this inode. False: it is not tracked, and must not be cached. */
-bool asker_gets(const struct fuse_in_header *header, uint64_t node);
+struct askers {
+    atomic_ullong moment; /* incremented for each recorded request */
+    struct asker_stripe {
+        struct mutex lock;
+        double sent_s; /* of its latest reply */
+        struct asker all[ASKERS_IN_STRIPE];
+    } stripes[ASKER_STRIPES];
+};
 
-/* Call when the session ends. */
-void askers_end(void);
+void askers_init(struct askers *askers);
 
-extern PyMethodDef askers_methods[]; /* the functions that Python calls */
+/* Call for every request that its thread waits for. */
+void asker_heard(struct askers *askers, uint32_t thread);
+
+/* Call before a reply that an invalidation of this inode would not make the kernel discard. False: it cannot be
+ * tracked, so the kernel must not cache its attributes. */
+bool asker_gets(struct askers *askers, const struct request *request, uint64_t node);
+
+/* Call when the receivers have ended. */
+void askers_end(struct askers *askers);
+
+extern PyMethodDef askers_methods[];

@@ -9,9 +9,9 @@
  *
  * It uses only what is the same in all releases of libfuse from 3.10 on, so that one source serves all distributions.
  *
- * As in pyfuse3, a process has one session and one thread of Python that serves it. The tables have a lock
- * (receivers.h). A request's buffer is valid until fuse_session_process_buf() returns, so whatever outlives that is
- * copied. Every length that the kernel sends is checked against the number of bytes received.
+ * As in pyfuse3, a process has one session and one thread of Python that serves it. A request's buffer is valid until
+ * fuse_session_process_buf() returns, so whatever outlives that is copied. Every length that the kernel sends is
+ * checked against the number of bytes received.
  *
  * Messages: linux/fuse.h. Interposition: dlsym(3), RTLD_NEXT.
  */
@@ -23,26 +23,15 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "core/askers.h"
-#include "cache/bare.h"
-#include "cache/dirents.h"
 #include "cache/entries.h"
-#include "core/handshake.h"
-#include "cache/kept_opens.h"
-#include "core/lease_clock.h"
+#include "cache/invalidate.h"
 #include "cache/loaded.h"
-#include "create/made_files.h"
-#include "create/made_handover.h"
-#include "create/makes.h"
 #include "cache/names.h"
-#include "cache/opens.h"
-#include "read/reads.h"
-#include "core/locked_functions.h"
-#include "core/receivers.h"
-#include "core/reply.h"
+#include "cache/offers.h"
+#include "core/handshake.h"
 #include "core/requests.h"
-#include "core/serve.h"
-#include "core/trace.h"
+#include "core/session.h"
+#include "create/made_handover.h"
 
 #define OPCODES 128
 #define BODY_KEPT 64 /* longest fixed part that is read later: fuse_write_in, fuse_lk_in */
@@ -54,37 +43,37 @@
 
 typedef int (*receive_function)(struct fuse_session *, struct fuse_buf *);
 
+/* The extension's only variable state. It is static because the calls that libfuse would get carry no context. */
 static struct {
+    struct session session;
     process_function process; /* libfuse's own */
     receive_function receive;
     PyObject *take; /* owned; NULL: no request goes to Python as raw bytes */
     bool taken[OPCODES];
-    int fd; /* the session's descriptor, owned by libfuse; -1 before INIT and after detach() */
     struct handshake terms;
 
     struct fuse_in_header last; /* the request that was given to libfuse last; len 0: none */
     unsigned char body[BODY_KEPT];
     size_t body_size;
-} shim = {.fd = -1};
+} shim;
 
-/* Handles INIT. False: the extension intercepts nothing in this session. The lock is held. */
-static bool begin_session(struct fuse_session *session, const struct fuse_buf *buffer)
+/* Handles INIT. False: the extension intercepts nothing in this session. The GIL is held. */
+static bool begin_session(struct session *session, struct fuse_session *fuse, const struct fuse_buf *buffer)
 {
-    if (!shake_hands(&shim.terms, shim.process, session, buffer)) {
+    if (!shake_hands(&shim.terms, shim.process, fuse, buffer)) {
         PyErr_SetFromErrno(PyExc_OSError);
         PyErr_WriteUnraisable(shim.take);
         return false;
     }
-    shim.fd = fuse_session_fd(session);
-    reply_over(shim.fd);
+    session->device.fd = fuse_session_fd(fuse);
     if (shim.terms.write_max >= WRITE_MAX_LEAST)
-        serve_begin(shim.fd, shim.terms.write_max + BEFORE_DATA);
+        serve_begin(session, shim.terms.write_max + BEFORE_DATA);
     return true;
 }
 
 static bool is_taken(const struct fuse_in_header *header)
 {
-    return header->opcode < OPCODES && shim.taken[header->opcode] && shim.take && shim.fd >= 0;
+    return header->opcode < OPCODES && shim.taken[header->opcode] && shim.take && shim.session.device.fd >= 0;
 }
 
 static PyObject *fields_of(const struct fuse_in_header *header, const void *body, size_t size)
@@ -94,7 +83,7 @@ static PyObject *fields_of(const struct fuse_in_header *header, const void *body
                          (Py_ssize_t)size);
 }
 
-/* Offers the request to Python. True: reply() will answer it, or it was answered here. The lock is held. */
+/* Offers the request to Python. True: reply() will answer it, or it was answered here. The GIL is held. */
 static bool offer(const struct fuse_in_header *header, const void *body, size_t size)
 {
     PyObject *answer = PyObject_CallFunction(shim.take, "N", fields_of(header, body, size)); /* a tuple is unpacked */
@@ -104,55 +93,46 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     if (taken >= 0)
         return taken;
     PyErr_WriteUnraisable(shim.take);
-    send_reply(header->unique, EIO, NULL, 0);
+    send_reply(&shim.session.device, header->unique, EIO, NULL, 0);
     return true;
 }
 
-/* False: Python has to answer, and has taken over the new files that the request concerns. The lock is held. */
-static bool answer_or_hand_over(const struct fuse_buf *buffer, const struct fuse_in_header *header)
+/* False: it is for libfuse. Python first takes over the new files that the request concerns. */
+static bool dispatch(struct session *session, struct request *request, const void *message)
 {
-    bool is_answered;
-
-    tables_lock();
-    is_answered =
-        shim.fd >= 0 && !serve_has_declined(buffer->mem) &&
-        (answer_concurrently(buffer->mem, buffer->size) || answer_for_new_files(buffer->mem, buffer->size, false));
-    if (!is_answered)
-        hand_over_concerned(header, (const char *)buffer->mem + sizeof *header, buffer->size - sizeof *header);
-    tables_unlock();
-    return is_answered;
+    if (session->device.fd >= 0 && !serve_has_declined(session, message) &&
+        (answer_concurrently(session, request) || answer_for_new_files(session, request, false)))
+        return true;
+    hand_over_concerned(session, request);
+    return is_taken(&request->header) && offer(&request->header, request->body, request->size);
 }
 
 /* Overrides libfuse's function of this name. */
-__attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *session,
+__attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *fuse,
                                                                      const struct fuse_buf *buffer)
 {
-    struct fuse_in_header header;
+    struct session *session = &shim.session;
+    struct request request;
     PyGILState_STATE lock = PyGILState_Ensure();
     bool done = false;
 
     shim.last.len = 0;
     /* A request that is still in a pipe is a large write, which libfuse handles. */
-    if (!(buffer->flags & FUSE_BUF_IS_FD) && buffer->size >= sizeof header) {
-        const char *body = (const char *)buffer->mem + sizeof header;
-        size_t size = buffer->size - sizeof header;
-
-        memcpy(&header, buffer->mem, sizeof header);
-        name_by_inode(&header, (char *)buffer->mem + sizeof header, size);
-        shim.last = header;
-        shim.body_size = size < BODY_KEPT ? size : BODY_KEPT;
-        memcpy(shim.body, body, shim.body_size);
-        if (header.opcode == FUSE_INIT)
-            done = begin_session(session, buffer);
-        else if (answer_or_hand_over(buffer, &header))
-            done = true;
-        else if (is_taken(&header))
-            done = offer(&header, body, size);
+    if (!(buffer->flags & FUSE_BUF_IS_FD) && request_parse(session, &request, buffer->mem, buffer->size)) {
+        name_by_inode(&session->opens, &request, (char *)buffer->mem + sizeof request.header);
+        shim.last = request.header;
+        shim.body_size = Py_MIN(request.size, BODY_KEPT);
+        memcpy(shim.body, request.body, shim.body_size);
+        if (request.header.opcode == FUSE_INIT)
+            done = begin_session(session, fuse, buffer);
+        else
+            done = dispatch(session, &request, buffer->mem);
     }
     PyGILState_Release(lock);
     if (!done)
-        shim.process(session, buffer);
-    serve_take_back((void **)&buffer->mem); /* the caller's own, which it gives to fuse_session_receive_buf() next */
+        shim.process(fuse, buffer);
+    /* The buffer is the caller's own, which it gives to fuse_session_receive_buf() next. */
+    serve_take_back(session, (void **)&buffer->mem);
 }
 
 /*
@@ -162,16 +142,16 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
  * descriptor is non-blocking, or the whole process would stall until the next request. pyfuse3 takes EINTR, and not
  * EAGAIN, to mean that there was no request.
  */
-__attribute__((visibility("default"))) int fuse_session_receive_buf(struct fuse_session *session,
-                                                                    struct fuse_buf *buffer)
+__attribute__((visibility("default"))) int fuse_session_receive_buf(struct fuse_session *fuse, struct fuse_buf *buffer)
 {
+    struct session *session = &shim.session;
     ssize_t count;
 
-    if (!serve_is_able() || fuse_session_fd(session) != shim.fd) {
-        int received = shim.receive(session, buffer);
+    if (!serve_is_able(&session->serving) || fuse_session_fd(fuse) != session->device.fd) {
+        int received = shim.receive(fuse, buffer);
         return received == -EAGAIN ? -EINTR : received;
     }
-    count = serve_receive(&buffer->mem);
+    count = serve_receive(session, &buffer->mem);
     if (count > 0) {
         buffer->size = (size_t)count;
         buffer->flags = 0;
@@ -208,39 +188,25 @@ static PyObject *install(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *detach(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *detach(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    serve_end();
-    reads_end();
-    shim.fd = -1;
-    reply_over(-1);
+    session_end(session_of(module));
     shim.terms.granted = 0;
     shim.last.len = 0;
-    makes_end();
-    made_handover_end();
-    opens_end();
-    kept_opens_end();
-    names_end();
-    loaded_end();
-    loaded_requests_end();
-    references_end();
-    lease_clock_end();
-    bare_end();
-    dirents_end();
-    askers_end();
     Py_CLEAR(shim.take);
     Py_RETURN_NONE;
 }
 
-static PyObject *reply(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *reply(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned long long unique;
     int error, failure;
     Py_buffer body;
 
     if (!PyArg_ParseTuple(args, "Kiy*", &unique, &error, &body))
         return NULL;
-    failure = send_reply(unique, error, body.buf, (size_t)body.len);
+    failure = send_reply(&session->device, unique, error, body.buf, (size_t)body.len);
     PyBuffer_Release(&body);
     if (!failure)
         Py_RETURN_TRUE;
@@ -258,37 +224,42 @@ static PyObject *current(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
                          (unsigned long long)shim.last.nodeid, (const char *)shim.body, (Py_ssize_t)shim.body_size);
 }
 
-static PyObject *granted(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *granted(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    if (shim.fd < 0)
+    struct session *session = session_of(module);
+
+    if (session->device.fd < 0)
         Py_RETURN_NONE;
     return PyLong_FromUnsignedLongLong(shim.terms.granted);
 }
 
-static PyObject *serve(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *serve(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     int limit;
 
     if (!PyArg_ParseTuple(args, "i", &limit))
         return NULL;
-    return PyLong_FromLong(serve_some(limit));
+    return PyLong_FromLong(serve_some(session, limit));
 }
 
-static PyObject *idle(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *idle(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     int events, wake;
     double timeout_s;
 
     if (!PyArg_ParseTuple(args, "iid", &events, &wake, &timeout_s))
         return NULL;
     Py_BEGIN_ALLOW_THREADS
-    serve_idle(events, wake, timeout_s);
+    serve_idle(session, events, wake, timeout_s);
     Py_END_ALLOW_THREADS
     Py_RETURN_NONE;
 }
 
-static PyObject *linger(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *linger(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     int events;
     double timeout_s;
     bool is_there;
@@ -296,13 +267,14 @@ static PyObject *linger(PyObject *Py_UNUSED(self), PyObject *args)
     if (!PyArg_ParseTuple(args, "id", &events, &timeout_s))
         return NULL;
     Py_BEGIN_ALLOW_THREADS
-    is_there = serve_linger(events, timeout_s);
+    is_there = serve_linger(session, events, timeout_s);
     Py_END_ALLOW_THREADS
     return PyBool_FromLong(is_there);
 }
 
-static PyObject *reply_and_peek(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *reply_and_peek(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     const struct fuse_in_header *next;
     unsigned long long unique, node, unlinked_ns;
     const char *body;
@@ -312,27 +284,28 @@ static PyObject *reply_and_peek(PyObject *Py_UNUSED(self), PyObject *args)
     if (!PyArg_ParseTuple(args, "Ky#KK", &unique, &body, &length, &node, &unlinked_ns))
         return NULL;
     Py_BEGIN_ALLOW_THREADS
-    tables_lock();
     if (unlinked_ns)
-        names_count_unlinked(node, unlinked_ns);
-    tables_unlock();
+        inode_count_entry(&session->records, node, -1, unlinked_ns);
     if (node)
-        notify_attributes(node);
-    send_reply(unique, 0, body, (size_t)length);
-    next = serve_next(unique, NEXT_REQUEST_S, &size);
+        notify_attributes(&session->device, node);
+    send_reply(&session->device, unique, 0, body, (size_t)length);
+    next = serve_next(session, unique, NEXT_REQUEST_S, &size);
     Py_END_ALLOW_THREADS
-    if (!next || !is_taken(next) || size > BEFORE_DATA || made_files.count || lease_left_s() <= 0)
+    if (!next || !is_taken(next) || size > BEFORE_DATA || session->makes.files.count ||
+        lease_now_s() >= session->leases.until_s)
         Py_RETURN_NONE;
     return fields_of(next, next + 1, size);
 }
 
-static PyObject *use_threads(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *use_threads(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned count;
 
     if (!PyArg_ParseTuple(args, "I", &count))
         return NULL;
-    serve_in_threads(count);
+    if (session->serving.memory)
+        receivers_begin(session, count);
     Py_RETURN_NONE;
 }
 
@@ -347,22 +320,28 @@ static PyMethodDef methods[] = {
     {"serve", serve, METH_VARARGS, NULL},
     {"idle", idle, METH_VARARGS, NULL},
     {"linger", linger, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };
 
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_fuse_shim", .m_size = -1,
-                                        .m_methods = methods};
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "_fuse_shim",
+    .m_size = sizeof(struct session *),
+    .m_methods = methods,
+};
 
+/* A second import, as under another name, gets the same session. */
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
-        askers_methods,          bare_methods,          dirents_methods,    entries_methods,
-        kept_opens_methods,      lease_clock_methods,   loaded_methods,     loaded_replies_methods,
-        loaded_requests_methods, made_handover_methods, makes_methods,      names_methods,
-        opens_methods,           reads_methods,         references_methods, trace_methods,
+        askers_methods, dirents_methods,        entries_methods,       invalidate_methods, lease_clock_methods,
+        loaded_methods, loaded_replies_methods, made_handover_methods, makes_methods,      names_methods,
+        offers_methods, opens_methods,          reads_methods,         trace_methods,      unloaded_methods,
     };
     PyObject *module;
 
+    if (!shim.process)
+        session_init(&shim.session);
     shim.process = (process_function)dlsym(RTLD_NEXT, "fuse_session_process_buf");
     shim.receive = (receive_function)dlsym(RTLD_NEXT, "fuse_session_receive_buf");
     if (!shim.process || !shim.receive) {
@@ -370,8 +349,10 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         return NULL;
     }
     module = PyModule_Create(&definition);
+    if (module)
+        *(struct session **)PyModule_GetState(module) = &shim.session;
     for (size_t i = 0; module && i < sizeof parts / sizeof *parts; i++)
-        if (!add_locked_functions(module, parts[i]))
+        if (PyModule_AddFunctions(module, parts[i]))
             Py_CLEAR(module);
     return module;
 }

@@ -7,8 +7,9 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "transport/native/constants.h"
+
 #define REPLY_MOST 4096 /* longer than any reply to INIT */
-#define IO_BYTES_MAX (1U << 20) /* FUSE_IO_BYTES_MAX of base/limits.py */
 
 /* The upper half of the flags has no name in the headers of older distributions. */
 #define FLAGS2_ASKED 16 /* offset in struct fuse_init_in */
@@ -60,10 +61,10 @@ static void edit_init(struct handshake *terms, uint64_t offered, unsigned char *
         body.congestion_threshold = terms->background / 4 * 3;
     }
     /* libfuse allows 256 pages or more, which are 16 MiB where a page has 64 KiB. */
-    if (body.max_write > IO_BYTES_MAX)
-        body.max_write = IO_BYTES_MAX;
-    if (body.max_pages > IO_BYTES_MAX / (unsigned)getpagesize())
-        body.max_pages = (uint16_t)(IO_BYTES_MAX / (unsigned)getpagesize());
+    if (body.max_write > FUSE_IO_BYTES_MAX)
+        body.max_write = FUSE_IO_BYTES_MAX;
+    if (body.max_pages > FUSE_IO_BYTES_MAX / (unsigned)getpagesize())
+        body.max_pages = (uint16_t)(FUSE_IO_BYTES_MAX / (unsigned)getpagesize());
     terms->write_max = body.max_write;
     memcpy(reply + sizeof header, &body, kept);
 }

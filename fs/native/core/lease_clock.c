@@ -1,30 +1,14 @@
-#include "core/lease_clock.h"
+#include "core/session.h"
 
-#include <stdint.h>
 #include <time.h>
-
-#include "core/askers.h"
-
-static struct {
-    double until_s; /* CLOCK_BOOTTIME */
-    double entry_s, attr_s; /* the longest time for which the kernel may cache a reply */
-} leases;
 
 double lease_now_s(void)
 {
     struct timespec now;
 
-    return clock_gettime(CLOCK_BOOTTIME, &now) ? leases.until_s : (double)now.tv_sec + (double)now.tv_nsec / 1e9;
-}
-
-double lease_left_s(void)
-{
-    return leases.until_s - lease_now_s();
-}
-
-bool kernel_keeps_names(void)
-{
-    return leases.entry_s > 0;
+    if (clock_gettime(CLOCK_BOOTTIME, &now))
+        return INFINITY; /* every lease has expired */
+    return (double)now.tv_sec + (double)now.tv_nsec / 1e9;
 }
 
 void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds)
@@ -33,41 +17,60 @@ void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds)
     *nanoseconds = (uint32_t)((valid_s - (double)*seconds) * 1e9);
 }
 
-void set_entry_validity(const struct fuse_in_header *header, struct fuse_entry_out *answer, double left_s)
+static double within_leases(const struct request *request, double valid_s)
 {
-    split_seconds(Py_MIN(leases.entry_s, left_s), &answer->entry_valid, &answer->entry_valid_nsec);
-    if (!answer->nodeid || asker_gets(header, answer->nodeid))
-        split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
+    assert(request->left_s > 0);
+    return Py_MIN(valid_s, request->left_s);
 }
 
-void set_attr_validity(struct fuse_attr_out *answer, double left_s)
+bool reply_entry(struct request *request, const struct lease_clock *leases, const struct fuse_attr *attr)
 {
-    split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
+    struct fuse_entry_out *entry = &request->reply.entry;
+
+    if (attr) {
+        entry->attr = *attr;
+        entry->nodeid = attr->ino;
+        request->reply.entry_node = attr->ino;
+    }
+    split_seconds(within_leases(request, leases->entry_s), &entry->entry_valid, &entry->entry_valid_nsec);
+    split_seconds(within_leases(request, leases->attr_s), &entry->attr_valid, &entry->attr_valid_nsec);
+    return reply_with(request, entry, sizeof *entry);
 }
 
-void lease_clock_end(void)
+bool reply_attributes(struct request *request, const struct lease_clock *leases, const struct fuse_attr *attr)
 {
-    leases.until_s = leases.entry_s = leases.attr_s = 0;
+    struct fuse_attr_out *answer = &request->reply.attr;
+
+    answer->attr = *attr;
+    split_seconds(within_leases(request, leases->attr_s), &answer->attr_valid, &answer->attr_valid_nsec);
+    return reply_with(request, answer, sizeof *answer);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *believe_until(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *believe_until(PyObject *module, PyObject *args)
 {
-    if (!PyArg_ParseTuple(args, "d", &leases.until_s))
+    double until_s;
+
+    if (!PyArg_ParseTuple(args, "d", &until_s))
         return NULL;
+    session_of(module)->leases.until_s = until_s;
     Py_RETURN_NONE;
 }
 
-static PyObject *keep_names(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *keep_names(PyObject *module, PyObject *args)
 {
-    if (!PyArg_ParseTuple(args, "dd", &leases.entry_s, &leases.attr_s))
+    double entry_s, attr_s;
+
+    if (!PyArg_ParseTuple(args, "dd", &entry_s, &attr_s))
         return NULL;
+    session_of(module)->leases.entry_s = entry_s;
+    session_of(module)->leases.attr_s = attr_s;
     Py_RETURN_NONE;
 }
 
 PyMethodDef lease_clock_methods[] = {
     {"believe_until", believe_until, METH_VARARGS, NULL},
     {"keep_names", keep_names, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };

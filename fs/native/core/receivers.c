@@ -1,148 +1,147 @@
-#include "core/receivers.h"
+#include "core/session.h"
 
-#include <errno.h>
-#include <stdatomic.h>
-#include <stdlib.h>
-#include <string.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
-#include <sys/queue.h>
-#include <unistd.h>
 
-#include "core/reply.h"
 #include "core/requests.h"
-#include "core/serve.h"
-#include "transport/native/threads.h"
 
-/* A concurrent request adds one to the score, and any other takes PENALTY. So the threads receive from two in three on.
- */
+/* A request that C answers adds one to the score, and any other takes PENALTY. So the threads start when C answers more
+ * than two thirds. */
 #define SCORE_TO_BEGIN 64
 #define SCORE_MAX 256
 #define PENALTY 2
 #define QUEUED_BYTES_MAX (4u << 20)
 
 struct queued {
-    STAILQ_ENTRY(queued) in_queue;
+    TAILQ_ENTRY(queued) in_queue;
+    uint64_t rank; /* in the kernel's order */
+    uint64_t arrival;
     size_t size;
     char message[];
 };
 
-struct receiver {
-    pthread_t thread;
-    pthread_mutex_t replying; /* held while it has decided a reply with attributes, and not written it */
-    int events; /* its own epoll: a request wakes only the first receiver that sleeps */
-    void *message;
-};
-
-static pthread_mutex_t lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP;
-static pthread_cond_t activated = PTHREAD_COND_INITIALIZER;
-
-static struct {
-    int fd, wake, end; /* the session's descriptor, and two eventfds */
-    size_t size;
-    unsigned count, wanted;
-    struct receiver all[RECEIVERS_MAX];
-    atomic_bool is_active;
-    bool has_woken, is_ending;
-    int score;
-    STAILQ_HEAD(, queued) queue;
-    size_t queued_bytes;
-} receivers = {.wake = -1, .end = -1, .queue = STAILQ_HEAD_INITIALIZER(receivers.queue)};
-
-void tables_lock(void)
+void receivers_init(struct receivers *receivers)
 {
-    pthread_mutex_lock(&lock);
+    mutex_init(&receivers->lock);
+    pthread_cond_init(&receivers->activated, NULL);
+    TAILQ_INIT(&receivers->queue);
+    receivers->wake = -1;
+    receivers->end = -1;
 }
 
-void tables_unlock(void)
+/* Returns the new score. */
+static int add_to_score(struct receivers *receivers, bool is_concurrent)
 {
-    pthread_mutex_unlock(&lock);
+    int before = receivers->score, after;
+
+    do
+        after = is_concurrent ? Py_MIN(before + 1, SCORE_MAX) : Py_MAX(before - PENALTY, 0);
+    while (after != before && !atomic_compare_exchange_weak(&receivers->score, &before, after));
+    return after;
 }
 
-static void add_to_score(bool is_concurrent)
+static void wake_python(struct receivers *receivers)
 {
-    int score = receivers.score + (is_concurrent ? 1 : -PENALTY);
-
-    receivers.score = score < 0 ? 0 : score > SCORE_MAX ? SCORE_MAX : score;
+    assert_held(&receivers->lock);
+    if (!receivers->has_woken)
+        receivers->has_woken = !eventfd_write(receivers->wake, 1);
 }
 
-static void wake_python(void)
+static void deactivate(struct receivers *receivers)
 {
-    if (!receivers.has_woken)
-        receivers.has_woken = !eventfd_write(receivers.wake, 1);
+    mutex_lock(&receivers->lock);
+    receivers->is_active = false;
+    receivers->score = 0;
+    wake_python(receivers);
+    mutex_unlock(&receivers->lock);
 }
 
-static void deactivate(void)
+static void enqueue(const struct receiver *me, const struct request *request)
 {
-    receivers.is_active = false;
-    receivers.score = 0;
-    wake_python();
-}
-
-static void enqueue(const void *message, size_t size)
-{
-    struct queued *queued = malloc(sizeof *queued + size);
+    struct receivers *receivers = &me->session->receivers;
+    size_t size = sizeof request->header + request->size;
+    struct queued *queued = malloc(sizeof *queued + size), *before;
+    bool is_full;
 
     if (!queued) {
-        refuse_request(message, size, ENOMEM);
+        refuse_request(&me->session->device, me->message, size, ENOMEM);
         return;
     }
+    /* Resent requests come first. An INTERRUPT has the number of its request, plus one. */
+    queued->rank = request->header.unique ^ UNIQUE_RESENT;
     queued->size = size;
-    memcpy(queued->message, message, size);
-    STAILQ_INSERT_TAIL(&receivers.queue, queued, in_queue);
-    receivers.queued_bytes += size;
-    wake_python();
+    memcpy(queued->message, me->message, size);
+
+    mutex_lock(&receivers->lock);
+    queued->arrival = ++receivers->arrivals;
+    TAILQ_FOREACH_REVERSE (before, &receivers->queue, queued_list, in_queue)
+        if (before->rank <= queued->rank)
+            break;
+    if (before)
+        TAILQ_INSERT_AFTER(&receivers->queue, before, queued, in_queue);
+    else
+        TAILQ_INSERT_HEAD(&receivers->queue, queued, in_queue);
+    receivers->queued_bytes += size;
+    is_full = receivers->queued_bytes > QUEUED_BYTES_MAX;
+    wake_python(receivers);
+    mutex_unlock(&receivers->lock);
+
+    if (!add_to_score(receivers, false) || is_full)
+        deactivate(receivers);
 }
 
 /* False: there is no request. */
-static bool receive(void *message)
+static bool receive(const struct receiver *me)
 {
-    ssize_t count = read(receivers.fd, message, receivers.size);
+    struct session *session = me->session;
+    struct request request;
+    bool is_answered;
+    ssize_t size;
 
-    if (count > 0) {
-        bool is_answered = answer_concurrently(message, (size_t)count);
-
-        add_to_score(is_answered);
-        if (!is_answered)
-            enqueue(message, (size_t)count);
-        if (!receivers.score || receivers.queued_bytes > QUEUED_BYTES_MAX)
-            deactivate();
-    } else if (count < 0 && errno == EAGAIN) {
+    section_enter(me->deciding, 0, 0);
+    size = session->receivers.is_active ? device_read(&session->device, me->message) : 0;
+    if (size <= 0 || !request_parse(session, &request, me->message, (size_t)size)) {
+        section_leave(&session->deciding, me->deciding);
+        if (size)
+            deactivate(&session->receivers); /* Python's thread meets the same error, and ends the session */
         return false;
-    } else if (count == 0 || (errno != EINTR && errno != ENOENT)) {
-        deactivate(); /* Python's thread meets the same error, and ends the session */
     }
+    is_answered = request_decide(session, &request, me->replying);
+    if (!is_answered)
+        enqueue(me, &request);
+    section_leave(&session->deciding, me->deciding);
+
+    if (!request_complete(session, &request))
+        enqueue(me, &request); /* a READ, which needs no order */
+    else if (is_answered)
+        add_to_score(&session->receivers, true);
+    section_leave(&session->replying, me->replying);
     return true;
+}
+
+/* False: the session ends. */
+static bool wait_until_active(struct receivers *receivers)
+{
+    bool is_ending;
+
+    mutex_lock(&receivers->lock);
+    while (!receivers->is_active && !receivers->is_ending)
+        mutex_wait(&receivers->lock, &receivers->activated);
+    is_ending = receivers->is_ending;
+    mutex_unlock(&receivers->lock);
+    return !is_ending;
 }
 
 static void *work(void *argument)
 {
-    struct receiver *me = argument;
-    struct deferred_reply reply = {0};
+    const struct receiver *me = argument;
+    struct receivers *receivers = &me->session->receivers;
     struct epoll_event event;
 
     pthread_setname_np(pthread_self(), "shoal-fuse");
-    reply_defer_to(&reply);
-    tables_lock();
-    while (!receivers.is_ending) {
-        bool has_received, has_attributes;
-
-        if (!receivers.is_active) {
-            pthread_cond_wait(&activated, &lock);
-            continue;
-        }
-        has_received = receive(me->message);
-        if ((has_attributes = reply.unique && reply.size >= sizeof(struct fuse_attr)))
-            pthread_mutex_lock(&me->replying);
-        tables_unlock();
-        reply_send_deferred();
-        if (has_attributes)
-            pthread_mutex_unlock(&me->replying);
-        if (!has_received)
+    while (receivers->is_active || wait_until_active(receivers))
+        if (!receive(me) && receivers->is_active)
             epoll_wait(me->events, &event, 1, -1);
-        tables_lock();
-    }
-    tables_unlock();
     return NULL;
 }
 
@@ -153,111 +152,137 @@ static void free_receiver(struct receiver *receiver)
     free(receiver->message);
 }
 
+static bool watch(const struct receiver *receiver, int fd, uint32_t events)
+{
+    return !epoll_ctl(receiver->events, EPOLL_CTL_ADD, fd, &(struct epoll_event){.events = events});
+}
+
 /* As far as the process's limits allow. */
-static void start_threads(void)
+static void start_threads(struct session *session)
 {
-    for (; receivers.wanted; receivers.wanted--) {
-        struct receiver *one = &receivers.all[receivers.count];
+    struct receivers *receivers = &session->receivers;
 
-        pthread_mutex_init(&one->replying, NULL);
+    for (; receivers->wanted; receivers->wanted--) {
+        struct receiver *one = &receivers->all[receivers->count];
+
+        one->session = session;
+        one->deciding = &session->deciding.of[receivers->count];
+        one->replying = &session->replying.of[receivers->count];
         one->events = epoll_create1(EPOLL_CLOEXEC);
-        one->message = serve_new_buffer(receivers.size);
-        if (!one->message ||
-            epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.fd,
-                      &(struct epoll_event){.events = EPOLLIN | EPOLLEXCLUSIVE}) ||
-            epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.end, &(struct epoll_event){.events = EPOLLIN}) ||
-            thread_start(&one->thread, 0, work, one))
-            free_receiver(one);
+        one->message = device_new_buffer(&session->device);
+        if (one->message && watch(one, session->device.fd, EPOLLIN | EPOLLEXCLUSIVE) &&
+            watch(one, receivers->end, EPOLLIN) && !thread_start(&one->thread, 0, work, one))
+            receivers->count++;
         else
-            receivers.count++;
+            free_receiver(one);
     }
+    session->deciding.count = receivers->count;
+    session->replying.count = receivers->count;
 }
 
-void receivers_count(bool is_concurrent)
+void receivers_count(struct session *session, bool is_concurrent)
 {
-    add_to_score(is_concurrent);
-    if (receivers.score < SCORE_TO_BEGIN)
+    struct receivers *receivers = &session->receivers;
+
+    if (add_to_score(receivers, is_concurrent) < SCORE_TO_BEGIN)
         return;
-    if (receivers.wanted)
-        start_threads();
-    receivers.is_active = receivers.count > 0;
-    pthread_cond_broadcast(&activated);
+    start_threads(session);
+    mutex_lock(&receivers->lock);
+    receivers->is_active = receivers->count > 0;
+    pthread_cond_broadcast(&receivers->activated);
+    mutex_unlock(&receivers->lock);
 }
 
-void receivers_flush(void)
+int receivers_descriptor(const struct receivers *receivers)
 {
-    for (struct receiver *one = receivers.all; one < receivers.all + receivers.count; one++) {
-        pthread_mutex_lock(&one->replying);
-        pthread_mutex_unlock(&one->replying);
-    }
+    return receivers->count ? receivers->wake : -1;
 }
 
-bool receivers_are_active(void)
+static struct queued *dequeue(struct session *session)
 {
-    return receivers.is_active;
-}
-
-int receivers_descriptor(void)
-{
-    return receivers.count ? receivers.wake : -1;
-}
-
-static struct queued *dequeue(void)
-{
-    struct queued *queued = STAILQ_FIRST(&receivers.queue);
+    struct receivers *receivers = &session->receivers;
+    struct queued *queued;
     eventfd_t count;
 
-    if (queued) {
-        STAILQ_REMOVE_HEAD(&receivers.queue, in_queue);
-        receivers.queued_bytes -= queued->size;
-    } else if (receivers.has_woken) {
-        receivers.has_woken = eventfd_read(receivers.wake, &count) != 0;
+    mutex_lock(&receivers->lock);
+    queued = TAILQ_FIRST(&receivers->queue);
+    if (queued && queued->arrival > receivers->ordered) {
+        receivers->ordered = receivers->arrivals;
+        mutex_unlock(&receivers->lock);
+        sections_wait(&session->deciding);
+        mutex_lock(&receivers->lock);
+        queued = TAILQ_FIRST(&receivers->queue); /* the same, or the first of its predecessors */
     }
+    if (queued) {
+        TAILQ_REMOVE(&receivers->queue, queued, in_queue);
+        receivers->queued_bytes -= queued->size;
+    } else if (receivers->has_woken) {
+        receivers->has_woken = eventfd_read(receivers->wake, &count) != 0;
+    }
+    mutex_unlock(&receivers->lock);
     return queued;
 }
 
-size_t receivers_take(void *message)
+size_t receivers_take(struct session *session, void *message, bool *may_read)
 {
-    struct queued *queued = dequeue();
-    size_t size = queued ? queued->size : 0;
+    struct queued *queued;
+    size_t size;
 
-    if (queued)
-        memcpy(message, queued->message, size);
+    /* Only this thread activates them. So after the wait, none reads. */
+    *may_read = !session->receivers.is_active;
+    if (*may_read)
+        sections_wait(&session->deciding);
+    queued = dequeue(session);
+    if (!queued)
+        return 0;
+    size = queued->size;
+    memcpy(message, queued->message, size);
     free(queued);
     return size;
 }
 
-void receivers_begin(int fd, size_t size, unsigned count)
+void receivers_begin(struct session *session, unsigned count)
 {
-    receivers_end();
-    receivers.fd = fd;
-    receivers.size = size;
-    receivers.wake = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-    receivers.end = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-    if (receivers.wake >= 0 && receivers.end >= 0)
-        receivers.wanted = count < RECEIVERS_MAX ? count : RECEIVERS_MAX;
+    struct receivers *receivers = &session->receivers;
+
+    receivers_end(session);
+    receivers->wake = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
+    receivers->end = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
+    if (receivers->wake >= 0 && receivers->end >= 0)
+        receivers->wanted = Py_MIN(count, RECEIVERS_MAX);
 }
 
-void receivers_end(void)
+static void close_event(int *fd)
 {
-    tables_lock();
-    receivers.is_ending = true;
-    pthread_cond_broadcast(&activated);
-    tables_unlock();
-    if (receivers.count)
-        eventfd_write(receivers.end, 1);
-    while (receivers.count) {
-        pthread_join(receivers.all[--receivers.count].thread, NULL);
-        free_receiver(&receivers.all[receivers.count]);
+    if (*fd >= 0)
+        close(*fd);
+    *fd = -1;
+}
+
+void receivers_end(struct session *session)
+{
+    struct receivers *receivers = &session->receivers;
+    struct queued *queued;
+
+    mutex_lock(&receivers->lock);
+    receivers->is_ending = true;
+    receivers->is_active = false;
+    pthread_cond_broadcast(&receivers->activated);
+    mutex_unlock(&receivers->lock);
+    if (receivers->count)
+        eventfd_write(receivers->end, 1);
+    for (unsigned i = 0; i < receivers->count; i++) {
+        pthread_join(receivers->all[i].thread, NULL);
+        free_receiver(&receivers->all[i]);
     }
-    for (struct queued *queued; (queued = dequeue()); free(queued))
-        refuse_request(queued->message, queued->size, EIO);
-    if (receivers.wake >= 0)
-        close(receivers.wake);
-    if (receivers.end >= 0)
-        close(receivers.end);
-    receivers.wake = receivers.end = -1;
-    receivers.wanted = 0;
-    receivers.score = 0;
-    receivers.is_active = receivers.is_ending = false;
+    while ((queued = dequeue(session))) {
+        refuse_request(&session->device, queued->message, queued->size, EIO);
+        free(queued);
+    }
+    close_event(&receivers->wake);
+    close_event(&receivers->end);
+    receivers->count = 0;
+    receivers->wanted = 0;
+    receivers->score = 0;
+    receivers->is_ending = false;
 }

@@ -1,39 +1,55 @@
 /*
  * Threads that receive the kernel's requests instead of Python's thread, while most are reads of leased files. They
- * answer those that have a concurrent handler (requests.h), also while Python is busy, and queue the others for
- * Python's thread. When these become many, that thread receives again, which saves each of them a wake-up.
+ * answer what they can, also while Python is busy, and queue the rest for Python's thread. When those become many, that
+ * thread receives again, which saves each of them a wake-up.
  *
- * One lock protects all tables of the extension. A request is read and decided under it, so the queue has the kernel's
- * order. A small reply is written after it is released.
+ * Python needs the kernel's order: an INTERRUPT after its request, a RELEASE before the next lock. The threads read
+ * without a lock, so the queue is sorted by the kernel's numbers. And Python takes a request only when all reads that
+ * had begun before it was queued are decided, because only those can have returned an earlier one.
  */
 #pragma once
 
-#include <stdbool.h>
-#include <stddef.h>
+#include <sys/queue.h>
 
-#define RECEIVERS_MAX 64
+#include "core/sections.h"
 
-/* Recursive. A thread that holds it without the interpreter's lock never waits for that. */
-void tables_lock(void);
-void tables_unlock(void);
+struct session;
 
-/* The rest is for Python's thread. These two must be called without the lock. */
+struct receiver {
+    struct session *session;
+    struct section *deciding, *replying;
+    pthread_t thread;
+    int events; /* its own epoll: a request wakes only the first receiver that sleeps */
+    void *message;
+};
 
-/* Allows so many threads for requests of at most ``size`` bytes from ``fd``. They are started when they are first
- * needed. */
-void receivers_begin(int fd, size_t size, unsigned count);
+struct receivers {
+    int wake, end; /* eventfds, for Python's thread and for the receivers */
+    unsigned count, wanted;
+    struct receiver all[RECEIVERS_MAX];
+    atomic_bool is_active;
+    atomic_int score;
+
+    struct mutex lock; /* of the rest; a request that a receiver answers does not take it */
+    pthread_cond_t activated;
+    bool has_woken, is_ending;
+    TAILQ_HEAD(queued_list, queued) queue;
+    size_t queued_bytes;
+    uint64_t arrivals, ordered; /* requests ever queued; how many of the first have all their predecessors queued */
+};
+
+/* All are for Python's thread. */
+
+void receivers_init(struct receivers *receivers);
+/* Allows so many threads. They are started when they are first needed. */
+void receivers_begin(struct session *session, unsigned count);
 /* Waits until the threads have ended, and answers what is queued with EIO. */
-void receivers_end(void);
+void receivers_end(struct session *session);
 
-/* Waits for the replies that were decided and not written yet, so that an invalidation which follows cannot overtake
- * them. */
-void receivers_flush(void);
-/* Whether they receive now. Needs no lock. */
-bool receivers_are_active(void);
-/* Readable while a request is queued, and after the threads have stopped receiving; -1: there are none. Needs no lock.
- */
-int receivers_descriptor(void);
-/* Moves the first queued request to ``message``. Returns its size; 0: there is none. */
-size_t receivers_take(void *message);
+/* Readable while a request is queued, and after the threads have stopped receiving; -1: there are none. */
+int receivers_descriptor(const struct receivers *receivers);
+/* Moves the first queued request to ``message``, and returns its size. 0: there is none, and ``*may_read`` says whether
+ * the caller may read from the kernel itself. */
+size_t receivers_take(struct session *session, void *message, bool *may_read);
 /* Python's thread has received a request, which the threads could have answered or not. */
-void receivers_count(bool is_concurrent);
+void receivers_count(struct session *session, bool is_concurrent);

@@ -1,59 +1,73 @@
-#include "core/trace.h"
 #include "core/reply.h"
 
 #include <errno.h>
 #include <string.h>
+#include <unistd.h>
 
-#include <linux/fuse.h>
+#include "transport/native/constants.h"
 
-static int descriptor = -1;
-static _Thread_local struct deferred_reply *deferred;
-
-void reply_over(int fd)
+/*
+ * Have all pages of a buffer mapped. The kernel does not fault pages in for a process that is being killed, and fails
+ * the request that it was copying (fuse_copy_fill() in fs/fuse/dev.c): that one could not be sent again to a successor.
+ */
+void *device_new_buffer(const struct device *device)
 {
-    descriptor = fd;
+    void *memory = malloc(device->request_bytes);
+    volatile char *bytes = memory;
+
+    if (!memory)
+        return NULL;
+    for (size_t at = 0; at < device->request_bytes; at += PAGE_BYTES)
+        bytes[at] = 0;
+    bytes[device->request_bytes - 1] = 0;
+    return memory;
 }
 
-static int send_all(uint64_t unique, int error, const struct iovec *body, size_t count)
+ssize_t device_read(const struct device *device, void *buffer)
+{
+    ssize_t size;
+
+    assert_not_held(device->forbidden);
+    do
+        size = read(device->fd, buffer, device->request_bytes);
+    while (size < 0 && (errno == EINTR || errno == ENOENT)); /* ENOENT: the caller was killed meanwhile */
+    if (size < 0 && errno == EAGAIN)
+        return 0;
+    return size > 0 ? size : -1;
+}
+
+int send_parts(struct device *device, uint64_t unique, int error, const struct iovec *body, size_t count)
 {
     struct fuse_out_header header = {.len = sizeof header, .error = -error, .unique = unique};
-    struct iovec parts[1 + REPLY_PARTS_MAX] = {{&header, sizeof header}};
+    struct iovec parts[1 + REPLY_PARTS_MAX];
 
-    if (descriptor < 0)
+    assert_not_held(device->forbidden);
+    assert(count <= REPLY_PARTS_MAX);
+    if (device->fd < 0)
         return ENOTCONN;
+    parts[0] = (struct iovec){&header, sizeof header};
     for (size_t i = 0; i < count; i++) {
         parts[1 + i] = body[i];
         header.len += body[i].iov_len;
     }
-    trace_reply(unique, header.len - sizeof header);
-    return writev(descriptor, parts, 1 + (int)count) < 0 ? errno : 0;
+    trace_reply(&device->trace, unique, header.len - sizeof header);
+    return writev(device->fd, parts, 1 + (int)count) < 0 ? errno : 0;
 }
 
-int send_reply(uint64_t unique, int error, const void *body, size_t size)
+int send_reply(struct device *device, uint64_t unique, int error, const void *body, size_t size)
 {
-    if (deferred && !deferred->unique && size <= sizeof deferred->body) {
-        deferred->unique = unique;
-        deferred->error = error;
-        if ((deferred->size = size))
-            memcpy(deferred->body, body, size);
-        return 0;
-    }
-    return send_all(unique, error, &(struct iovec){(void *)body, size}, size ? 1 : 0);
+    return send_parts(device, unique, error, &(struct iovec){(void *)body, size}, size ? 1 : 0);
 }
 
-void notify_attributes(uint64_t node)
+/* A notification has its code in place of the negated errno. It fails if the kernel has nothing to discard. */
+void notify_attributes(struct device *device, uint64_t node)
 {
     struct fuse_notify_inval_inode_out body = {.ino = node, .off = -1};
 
-    send_all(0, -FUSE_NOTIFY_INVAL_INODE, &(struct iovec){&body, sizeof body}, 1);
+    send_reply(device, 0, -FUSE_NOTIFY_INVAL_INODE, &body, sizeof body);
 }
 
-int send_parts(uint64_t unique, const struct iovec *body, size_t count)
-{
-    return send_all(unique, 0, body, count);
-}
-
-void refuse_request(const void *message, size_t size, int error)
+void refuse_request(struct device *device, const void *message, size_t size, int error)
 {
     struct fuse_in_header header;
 
@@ -61,17 +75,5 @@ void refuse_request(const void *message, size_t size, int error)
         return;
     memcpy(&header, message, sizeof header);
     if (header.opcode != FUSE_FORGET && header.opcode != FUSE_BATCH_FORGET && header.opcode != FUSE_INTERRUPT)
-        send_reply(header.unique, error, NULL, 0);
-}
-
-void reply_defer_to(struct deferred_reply *reply)
-{
-    deferred = reply;
-}
-
-void reply_send_deferred(void)
-{
-    if (deferred->unique)
-        send_reply(deferred->unique, deferred->error, deferred->body, deferred->size);
-    deferred->unique = 0;
+        send_reply(device, header.unique, error, NULL, 0);
 }

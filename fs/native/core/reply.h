@@ -1,35 +1,34 @@
-/* Sends replies to the kernel. */
+/* Reads from and writes to the kernel. Any thread may, but never under the records' lock. */
 #pragma once
 
-#include <stddef.h>
-#include <stdint.h>
+#include "core/trace.h"
+
 #include <sys/uio.h>
 
 #define REPLY_PARTS_MAX 64
 
-/* Use this descriptor from now on; libfuse owns it. -1: there is no session. */
-void reply_over(int fd);
-
-/* Reply to a request; each gets one reply. Returns 0 or an errno; ENOENT: the kernel does not wait for it any more. */
-int send_reply(uint64_t unique, int error, const void *body, size_t size);
-
-/* Makes the kernel discard the inode's attributes, also those in replies that it has yet to install. */
-void notify_attributes(uint64_t node);
-
-/* As send_reply() without an error, of a body in at most REPLY_PARTS_MAX parts. */
-int send_parts(uint64_t unique, const struct iovec *body, size_t count);
-
-/* Answers a request that no handler will get with an error, if it is of a kind that has a reply. */
-void refuse_request(const void *message, size_t size, int error);
-
-struct deferred_reply {
-    uint64_t unique; /* 0: there is none */
-    int error;
-    size_t size;
-    char body[32768];
+struct device {
+    int fd; /* owned by libfuse; -1 before INIT and after detach(), when no other thread uses it */
+    size_t request_bytes; /* of the longest request */
+    const struct mutex *forbidden; /* the records' lock, for assertions */
+    struct trace trace;
 };
 
-/* From now on send_reply() of this thread keeps a reply that fits, and returns 0. The kernel waits for every request
- * that was read, unless the connection has ended. */
-void reply_defer_to(struct deferred_reply *reply);
-void reply_send_deferred(void);
+/* Memory for a request; NULL if there is none. */
+void *device_new_buffer(const struct device *device);
+
+/* Returns the size of a request; 0: there is none now; -1: the connection has ended. */
+ssize_t device_read(const struct device *device, void *buffer);
+
+/* Each request gets one reply. Returns 0 or an errno. The kernel waits for every request that was read, so ENOENT means
+ * that the connection has ended. */
+int send_reply(struct device *device, uint64_t unique, int error, const void *body, size_t size);
+
+/* As send_reply(), of a body in at most REPLY_PARTS_MAX parts. */
+int send_parts(struct device *device, uint64_t unique, int error, const struct iovec *body, size_t count);
+
+/* Makes the kernel discard the inode's attributes, also those in replies that it has yet to install. */
+void notify_attributes(struct device *device, uint64_t node);
+
+/* Answers a request that no handler will get with an error, if it is of a kind that has a reply. */
+void refuse_request(struct device *device, const void *message, size_t size, int error);

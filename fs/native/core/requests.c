@@ -1,48 +1,35 @@
-#include "core/requests.h"
+#include "core/session.h"
 
-#include <errno.h>
-#include <string.h>
+#include <sys/eventfd.h>
 
-#include "core/askers.h"
-#include "create/made_requests.h"
-#include "create/makes.h"
-#include "cache/bare.h"
-#include "cache/dirents.h"
-#include "cache/loaded.h"
 #include "cache/names.h"
-#include "cache/opens.h"
-#include "read/reads.h"
-#include "core/reply.h"
-#include "core/trace.h"
-#include "transport/native/constants.h"
+#include "core/requests.h"
+#include "create/made_requests.h"
 
+/* Missing in older headers. */
 enum {
     TMPFILE = 51,
     STATX = 52,
     COPY_FILE_RANGE_64 = 53
-}; /* missing in older headers */
+};
 
 #define IOCTL_LENGTH_BITS 0x3FFF0000u
 
 /* All ioctls except ours. Python up to 3.12 makes one in every open(), for isatty(3). */
-static bool deny_ioctl(const struct fuse_in_header *header, const void *body, size_t size)
+static bool deny_ioctl(struct session *Py_UNUSED(session), struct request *request)
 {
     struct fuse_ioctl_in asked;
 
-    if (size >= sizeof asked) {
-        memcpy(&asked, body, sizeof asked);
-        if (asked.flags & FUSE_IOCTL_DIR && (asked.cmd & ~IOCTL_LENGTH_BITS) == FETCH_IOCTL)
-            return false;
-    }
-    send_reply(header->unique, ENOTTY, NULL, 0);
-    return true;
+    if (request_argument(request, &asked, sizeof asked) && asked.flags & FUSE_IOCTL_DIR &&
+        (asked.cmd & ~IOCTL_LENGTH_BITS) == FETCH_IOCTL)
+        return false;
+    return reply_error(request, ENOTTY);
 }
 
 /* Only a mount without open requests counts the kernel's references. There is no reply. */
-static bool ignore_forget(const struct fuse_in_header *Py_UNUSED(header), const void *Py_UNUSED(body),
-                          size_t Py_UNUSED(size))
+static bool ignore_forget(struct session *session, struct request *Py_UNUSED(request))
 {
-    return !opens_are_refused();
+    return !session->opens.are_refused;
 }
 
 #define NAME_BEHIND(type) .name_at = sizeof(struct type)
@@ -50,88 +37,138 @@ static bool ignore_forget(const struct fuse_in_header *Py_UNUSED(header), const 
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
-    [FUSE_LOOKUP] = {{lookup_loaded, lookup_here}, deny_here, .concerns = ITS_NAME, WAITED_FOR},
-    [FUSE_FORGET] = {{0}, ignore_forget, .concerns = NO_FILE},
-    [FUSE_GETATTR] = {{stat_loaded, stat_here}, describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_SETATTR] = {{0}, set_made, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
-    [FUSE_READLINK] = {{0}, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_SYMLINK] = {{0}, .concerns = ITS_NEW_NAME, CHANGES, WAITED_FOR},
-    [FUSE_MKNOD] = {{0}, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mknod_in), CHANGES, WAITED_FOR},
-    [FUSE_MKDIR] = {{0}, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mkdir_in), CHANGES, WAITED_FOR},
-    [FUSE_UNLINK] = {{0}, .concerns = ITS_NAME, CHANGES, WAITED_FOR},
-    [FUSE_RMDIR] = {{0}, .concerns = EVERY_FILE, CHANGES, WAITED_FOR},
-    [FUSE_RENAME] = {{0}, .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
-    [FUSE_LINK] = {{0}, .concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES, WAITED_FOR},
-    [FUSE_OPEN] = {{open_here}, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READ] = {{note_read, read_loaded, read_here, read_from_chunks}, .concerns = ITS_FILE},
-    [FUSE_WRITE] = {{0}, write_made, .concerns = ITS_FILE, CHANGES},
-    [FUSE_STATFS] = {{0}, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_RELEASE] = {{close_here}, close_made, .concerns = ITS_FILE},
-    [FUSE_FSYNC] = {{0}, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_SETXATTR] = {{0}, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
-    [FUSE_GETXATTR] = {{attributes_here}, deny_attribute_of_made, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_LISTXATTR] = {{attributes_here}, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_REMOVEXATTR] = {{0}, .concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_FLUSH] = {{close_here}, close_made, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_INIT] = {{0}, .concerns = ITS_FILE},
-    [FUSE_OPENDIR] = {{0}, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READDIR] = {{list_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_RELEASEDIR] = {{list_here}, .concerns = ITS_FILE},
-    [FUSE_FSYNCDIR] = {{0}, .concerns = ITS_DIRECTORY},
-    [FUSE_GETLK] = {{0}, .concerns = ITS_FILE},
-    [FUSE_SETLK] = {{0}, .concerns = ITS_FILE},
-    [FUSE_SETLKW] = {{0}, .concerns = ITS_FILE},
-    [FUSE_ACCESS] = {{0}, .concerns = ITS_FILE},
-    [FUSE_CREATE] = {{0}, make_here, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
-    [FUSE_INTERRUPT] = {{0}, .concerns = NO_FILE},
-    [FUSE_IOCTL] = {{deny_ioctl}, .concerns = ITS_FILE},
-    [FUSE_POLL] = {{0}, .concerns = ITS_FILE},
-    [FUSE_BATCH_FORGET] = {{0}, ignore_forget, .concerns = NO_FILE},
-    [FUSE_FALLOCATE] = {{0}, .concerns = ITS_FILE, CHANGES},
-    [FUSE_READDIRPLUS] = {{list_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_RENAME2] = {{0}, .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
-    [FUSE_LSEEK] = {{0}, .concerns = ITS_FILE},
-    [FUSE_COPY_FILE_RANGE] = {{0}, .concerns = EVERY_FILE, CHANGES},
-    [TMPFILE] = {{0}, .concerns = ITS_FILE, CHANGES},
-    [STATX] = {{0}, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [COPY_FILE_RANGE_64] = {{0}, .concerns = EVERY_FILE, CHANGES},
+    [FUSE_LOOKUP] = {.cached = answer_lookup, .for_new_files = deny_here, .concerns = ITS_NAME, WAITED_FOR},
+    [FUSE_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
+    [FUSE_GETATTR] = {.cached = answer_getattr, .for_new_files = describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_SETATTR] = {.for_new_files = set_made, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
+    [FUSE_READLINK] = {.concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_SYMLINK] = {.concerns = ITS_NEW_NAME, CHANGES, WAITED_FOR},
+    [FUSE_MKNOD] = {.concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mknod_in), CHANGES, WAITED_FOR},
+    [FUSE_MKDIR] = {.concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mkdir_in), CHANGES, WAITED_FOR},
+    [FUSE_UNLINK] = {.concerns = ITS_NAME, CHANGES, WAITED_FOR},
+    [FUSE_RMDIR] = {.concerns = EVERY_FILE, CHANGES, WAITED_FOR},
+    [FUSE_RENAME] = {.concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
+    [FUSE_LINK] = {.concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES, WAITED_FOR},
+    [FUSE_OPEN] = {.cached = answer_open, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_READ] = {.cached = answer_read, .concerns = ITS_FILE},
+    [FUSE_WRITE] = {.for_new_files = write_made, .concerns = ITS_FILE, CHANGES},
+    [FUSE_STATFS] = {.concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE},
+    [FUSE_FSYNC] = {.concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_SETXATTR] = {.concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
+    [FUSE_GETXATTR] = {.cached = answer_xattr,
+                       .for_new_files = deny_attribute_of_made,
+                       .concerns = ITS_FILE,
+                       WAITED_FOR},
+    [FUSE_LISTXATTR] = {.cached = answer_xattr, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_REMOVEXATTR] = {.concerns = ITS_RIGHTS, CHANGES},
+    [FUSE_FLUSH] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_INIT] = {.concerns = ITS_FILE},
+    [FUSE_OPENDIR] = {.concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_READDIR] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_RELEASEDIR] = {.unlocked = answer_readdir, .concerns = ITS_FILE},
+    [FUSE_FSYNCDIR] = {.concerns = ITS_DIRECTORY},
+    [FUSE_GETLK] = {.concerns = ITS_FILE},
+    [FUSE_SETLK] = {.concerns = ITS_FILE},
+    [FUSE_SETLKW] = {.concerns = ITS_FILE},
+    [FUSE_ACCESS] = {.concerns = ITS_FILE},
+    [FUSE_CREATE] =
+        {.for_new_files = make_here, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
+    [FUSE_INTERRUPT] = {.concerns = NO_FILE},
+    [FUSE_IOCTL] = {.unlocked = deny_ioctl, .concerns = ITS_FILE},
+    [FUSE_POLL] = {.concerns = ITS_FILE},
+    [FUSE_BATCH_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
+    [FUSE_FALLOCATE] = {.concerns = ITS_FILE, CHANGES},
+    [FUSE_READDIRPLUS] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_RENAME2] = {.concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
+    [FUSE_LSEEK] = {.concerns = ITS_FILE},
+    [FUSE_COPY_FILE_RANGE] = {.concerns = EVERY_FILE, CHANGES},
+    [TMPFILE] = {.concerns = ITS_FILE, CHANGES},
+    [STATX] = {.concerns = ITS_DIRECTORY, WAITED_FOR},
+    [COPY_FILE_RANGE_64] = {.concerns = EVERY_FILE, CHANGES},
 };
 
-const struct request_kind *request_kind(uint32_t opcode)
+static void clear_decision(struct request *request)
 {
-    return &kinds[opcode < sizeof kinds / sizeof *kinds ? opcode : 0]; /* there is no operation 0 */
+    request->reply = (struct reply){0};
+    request->engine = NULL;
+    request->wanted.count = 0;
+    request->ahead.count = 0;
+    request->wake = -1;
 }
 
-bool answer_concurrently(const void *message, size_t size)
+bool request_parse(struct session *session, struct request *request, const void *message, size_t size)
 {
-    struct fuse_in_header header;
-    const struct request_kind *kind;
+    struct fuse_in_header *header = &request->header;
 
-    if (size < sizeof header)
+    if (size < sizeof *header)
         return false;
-    memcpy(&header, message, sizeof header);
-    trace_request(&header, (const char *)message + sizeof header, size - sizeof header);
-    kind = request_kind(header.opcode);
+    memcpy(header, message, sizeof *header);
+    request->body = (const char *)message + sizeof *header;
+    request->size = size - sizeof *header;
+    request->kind = &kinds[header->opcode < sizeof kinds / sizeof *kinds ? header->opcode : 0]; /* 0 is no operation */
+    request->now_s = lease_now_s();
+    request->left_s = session->leases.until_s - request->now_s;
+    return true;
+}
+
+bool request_decide(struct session *session, struct request *request, struct section *replying)
+{
+    const struct request_kind *kind = request->kind;
+    bool is_answered;
+
+    clear_decision(request);
+    trace_request(&session->device.trace, request);
     if (kind->is_waited_for)
-        asker_heard(&header);
-    if (refuse_here(&header))
-        return true;
-    for (size_t i = 0; i < ANSWERERS_MAX && kind->concurrent[i]; i++)
-        if (kind->concurrent[i](&header, (const char *)message + sizeof header, size - sizeof header))
-            return true;
-    return false;
+        asker_heard(&session->askers, request->header.pid);
+    is_answered = refuse_without_opens(session, request) || (kind->unlocked && kind->unlocked(session, request));
+    if (is_answered || !kind->cached) {
+        if (replying)
+            section_enter(replying, 0, 0);
+        return is_answered;
+    }
+    mutex_lock(&session->records.lock);
+    request->engine = session->reads.engine;
+    is_answered = !session->records.is_hidden && kind->cached(session, request);
+    if (replying)
+        section_enter(replying, request->header.nodeid, request->reply.entry_node);
+    mutex_unlock(&session->records.lock);
+    return is_answered;
 }
 
-bool answer_for_new_files(const void *message, size_t size, bool only_forgets)
+bool request_complete(struct session *session, struct request *request)
 {
-    struct fuse_in_header header;
-    answerer answer;
+    struct reply *reply = &request->reply;
 
-    if (size < sizeof header)
+    assert_not_held(&session->records.lock);
+    if (reply->entry_node && !asker_gets(&session->askers, request, reply->entry_node)) {
+        reply->entry.attr_valid = 0;
+        reply->entry.attr_valid_nsec = 0;
+    }
+    if (reply->is_due)
+        send_reply(&session->device, request->header.unique, reply->error, reply->bytes, reply->size);
+    blob_put(reply->blob);
+    if (request->wake >= 0)
+        eventfd_write(request->wake, 1);
+    if (request->wanted.count && !in_flight_add(&session->reads.in_flight, request))
         return false;
-    memcpy(&header, message, sizeof header);
-    answer = request_kind(header.opcode)->for_new_files;
-    if (only_forgets && answer != ignore_forget)
+    ranges_prefetch(&request->ahead, request->engine);
+    return true;
+}
+
+bool answer_concurrently(struct session *session, struct request *request)
+{
+    bool is_answered = request_decide(session, request, NULL);
+
+    return request_complete(session, request) && is_answered;
+}
+
+bool answer_for_new_files(struct session *session, struct request *request, bool only_forgets)
+{
+    handler *answer = request->kind->for_new_files;
+
+    if (!answer || (only_forgets && answer != ignore_forget))
         return false;
-    return answer && answer(&header, (const char *)message + sizeof header, size - sizeof header);
+    clear_decision(request);
+    return answer(session, request) && request_complete(session, request);
 }

@@ -19,44 +19,55 @@ enum serve_outcome {
     SERVE_MORE = 2
 };
 
-/* Memory for a request; NULL if there is none. */
-void *serve_new_buffer(size_t size);
+struct session;
 
-/* Begins a session on ``fd``, with requests of at most ``size`` bytes. Without memory for one, libfuse receives
- * them. */
-void serve_begin(int fd, size_t size);
-/* Lets so many threads receive while that pays (receivers.h). */
-void serve_in_threads(unsigned count);
+/* Only for Python's thread. */
+struct serving {
+    void *memory; /* NULL: the extension cannot receive */
+    size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
+    bool failing; /* reading has failed: libfuse is to see the error itself, and end the session */
+    bool is_in_step; /* Python waits in serve_next() */
+    void *given; /* has the request that pyfuse3 received last, until that is processed */
+    void **given_to; /* where pyfuse3 stores that pointer; NULL: it has no buffer of ours */
+    void *spare; /* NULL while pyfuse3 has a buffer */
+    int wake; /* an eventfd that was written to and not read yet; -1: none */
+};
+
+/* Begins to receive requests of at most ``size`` bytes. Without memory for one, libfuse receives them. */
+void serve_begin(struct session *session, size_t size);
 /* Ends the session. A request that still waits here is answered with EIO. */
-void serve_end(void);
+void serve_end(struct session *session);
 
 /* Answer at most ``limit`` requests. SERVE_WAITING: one waits for serve_receive(). */
-enum serve_outcome serve_some(int limit);
+enum serve_outcome serve_some(struct session *session, int limit);
 
 /* Puts the waiting request into ``*memory``, which is NULL or from malloc(), and is replaced. -EINTR: there is none. */
-ssize_t serve_receive(void **memory);
+ssize_t serve_receive(struct session *session, void **memory);
 /* Whether this is a READ that serve_receive() has passed on. It must not go to the engine again, which may have
  * returned it. */
-bool serve_has_declined(const void *memory);
+bool serve_has_declined(struct session *session, const void *memory);
 /* The request in ``*memory`` is processed. If it was received here, that becomes NULL: pyfuse3 has a buffer for each of
  * its workers, and a thousand of them would keep a MiB each. */
-void serve_take_back(void **memory);
+void serve_take_back(struct session *session, void **memory);
 
 /* Whether requests are received here and not by libfuse. */
-bool serve_is_able(void);
+static inline bool serve_is_able(const struct serving *serving)
+{
+    return serving->memory && !serving->failing;
+}
 
 /*
  * Sleep instead of trio, at most ``timeout_s``, and answer requests meanwhile. Returns when ``events`` (trio's epoll)
  * is readable, or after making ``wake`` readable, an eventfd that trio waits for too; serve_some() reads it. The caller
  * does not hold the interpreter's lock.
  */
-void serve_idle(int events, int wake, double timeout_s);
+void serve_idle(struct session *session, int events, int wake, double timeout_s);
 
 /* The same for the task that receives, while trio has nothing else to do: it wakes no other thread. True: a request
  * waits for serve_receive(). False: ``events`` is readable, or the time has passed. */
-bool serve_linger(int events, double timeout_s);
+bool serve_linger(struct session *session, int events, double timeout_s);
 
 /* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created,
  * written or closed meanwhile. Returns the request that waits now, whose body has ``*size`` bytes; NULL: there is none.
  */
-const struct fuse_in_header *serve_next(uint64_t answered, double timeout_s, size_t *size);
+const struct fuse_in_header *serve_next(struct session *session, uint64_t answered, double timeout_s, size_t *size);

@@ -1,21 +1,19 @@
+#include "core/session.h"
+
 #include "create/concerned.h"
 
-#include <string.h>
-
-#include "create/granted.h"
-#include "core/requests.h"
-
 /* The request may create this name in the directory. */
-static void may_appear(struct grant *grant, const char *bytes, size_t size)
+static void may_appear(struct session *session, struct grant *grant, const char *bytes, size_t size)
 {
     size_t length;
 
-    if (grant && !grant->over && granted_parse(bytes, size, &length) && !granted_name(grant, bytes, length))
-        granted_note(grant, bytes, length);
+    if (grant && !grant->over && granted_parse(bytes, size, &length))
+        granted_note(session, grant, bytes, length);
 }
 
 /* The request refers to this name, and may create it. True: it concerns the file in *node. */
-static bool about_name(struct grant *grant, const char *bytes, size_t size, bool appears, uint64_t *node)
+static bool about_name(struct session *session, struct grant *grant, const char *bytes, size_t size, bool appears,
+                       uint64_t *node)
 {
     const struct made_name *name;
     size_t length;
@@ -24,7 +22,7 @@ static bool about_name(struct grant *grant, const char *bytes, size_t size, bool
         return false;
     name = granted_name(grant, bytes, length);
     if (!name && appears)
-        may_appear(grant, bytes, size);
+        may_appear(session, grant, bytes, size);
     if (!name || !name->file)
         return false;
     *node = name->file->node;
@@ -32,7 +30,7 @@ static bool about_name(struct grant *grant, const char *bytes, size_t size, bool
 }
 
 /* ``names``: both names, which follow the request's fixed part, ``body``. */
-static void note_rename(const void *body, const char *names, size_t size)
+static void note_rename(struct session *session, const void *body, const char *names, size_t size)
 {
     const char *end = memchr(names, 0, size);
     uint64_t directory;
@@ -40,19 +38,19 @@ static void note_rename(const void *body, const char *names, size_t size)
     if (!end)
         return;
     memcpy(&directory, body, sizeof directory); /* the first field of both requests */
-    may_appear(granted_find(directory), end + 1, size - (size_t)(end + 1 - names));
+    may_appear(session, granted_find(&session->makes.grants, directory), end + 1, size - (size_t)(end + 1 - names));
 }
 
-bool concerned(const struct made_files *files, const struct fuse_in_header *header, const void *body, size_t size,
-               uint64_t *node)
+bool concerned(struct session *session, const struct request *request, uint64_t *node)
 {
-    const struct request_kind *kind = request_kind(header->opcode);
-    struct grant *grant = granted_find(header->nodeid);
-    bool is_made = made_files_find(files, header->nodeid);
-    size_t name_at = kind->name_at < size ? kind->name_at : size;
-    const char *name = (const char *)body + name_at;
+    const struct request_kind *kind = request->kind;
+    struct grant *grant = granted_find(&session->makes.grants, request->header.nodeid);
+    bool is_made = made_files_find(&session->makes.files, request->header.nodeid);
+    size_t name_at = Py_MIN(kind->name_at, request->size);
+    size_t size = request->size - name_at;
+    const char *name = request->body + name_at;
 
-    *node = header->nodeid;
+    *node = request->header.nodeid;
     switch (kind->concerns) {
     case NO_FILE:
         return false;
@@ -60,18 +58,18 @@ bool concerned(const struct made_files *files, const struct fuse_in_header *head
         return is_made;
     case ITS_NAME:
     case ITS_NEW_NAME:
-        return is_made || about_name(grant, name, size - name_at, kind->concerns == ITS_NEW_NAME, node);
+        return is_made || about_name(session, grant, name, size, kind->concerns == ITS_NEW_NAME, node);
     case ITS_RIGHTS:
         if (grant)
-            grant->over = true; /* afterwards Python may no longer create files in it locally either */
+            granted_stop(session, grant); /* afterwards Python may no longer create files in it locally either */
         return is_made || grant;
     case ITS_DIRECTORY:
         return is_made || grant;
     case A_LINK:
-        may_appear(grant, name, size - name_at);
+        may_appear(session, grant, name, size);
         break;
     case A_RENAME: /* both directories may have files here, and so may a directory that is replaced */
-        note_rename(body, name, size - name_at);
+        note_rename(session, request->body, name, size);
         break;
     case EVERY_FILE:
         break;

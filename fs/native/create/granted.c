@@ -1,74 +1,83 @@
-#include "create/granted.h"
-
-#include <stdlib.h>
-#include <string.h>
-
-#include "transport/native/constants.h"
+#include "cache/invalidate.h"
+#include "core/session.h"
 
 #define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond this, Python creates its files */
 
-static struct {
-    struct grant all[GRANTS_MAX];
-    size_t count;
-} granted;
-
-struct grant *granted_find(uint64_t node)
+struct grant *granted_find(const struct node_table *grants, uint64_t node)
 {
-    for (size_t i = 0; i < granted.count; i++)
-        if (granted.all[i].node == node)
-            return &granted.all[i];
-    return NULL;
+    return node_table_find(grants, node);
 }
 
-struct grant *granted_add(uint64_t node, uint32_t uid)
+struct grant *granted_add(struct session *session, uint64_t node, uint32_t uid)
 {
-    struct grant *grant = &granted.all[granted.count];
+    struct node_table *grants = &session->makes.grants;
+    struct grant *grant = granted_find(grants, node) ? NULL : node_table_put(grants, node);
 
-    if (granted.count == GRANTS_MAX || granted_find(node))
-        return NULL;
-    granted.count++;
-    *grant = (struct grant){.node = node, .uid = uid};
+    if (grant) {
+        grant->uid = uid;
+        invalidate_attributes(session, node);
+    }
     return grant;
 }
 
-size_t granted_count(void)
+void granted_stop(struct session *session, struct grant *grant)
 {
-    return granted.count;
-}
-
-struct made_name *granted_name(const struct grant *grant, const char *bytes, size_t length)
-{
-    return (struct made_name *)name_table_find(&grant->names, grant->node, bytes, length);
-}
-
-struct made_name *granted_note(struct grant *grant, const char *bytes, size_t length)
-{
-    struct made_name *name = grant->names.count < GRANTED_NAMES_MAX ? calloc(1, sizeof *name + length) : NULL;
-
-    if (name) {
-        memcpy(name->bytes, bytes, length);
-        name->key = (struct named){.parent = grant->node, .length = length, .bytes = name->bytes};
-        if (name_table_add(&grant->names, &name->key))
-            return name;
-    }
-    free(name);
     grant->over = true;
-    return NULL;
+    invalidate_attributes(session, grant->node);
 }
 
-static void let_go(struct named *key)
+static void free_name(void *record)
 {
-    struct made_name *name = (struct made_name *)key;
+    struct made_name *name = record;
 
     if (name->file)
         name->file->entry = NULL;
     free(name);
 }
 
-void granted_forget(struct grant *grant, struct made_name *name)
+void granted_end(struct session *session, struct grant *grant)
 {
-    name_table_remove(&grant->names, &name->key);
-    let_go(&name->key);
+    granted_stop(session, grant);
+    hash_table_clear(&grant->names, free_name);
+    node_table_take_out(&session->makes.grants, grant);
+}
+
+static uint64_t name_hash(const struct hash_link *link)
+{
+    const struct made_name *name = (const struct made_name *)link;
+
+    return hash_of_name(0, name->bytes, name->length);
+}
+
+struct made_name *granted_name(const struct grant *grant, const char *bytes, size_t length)
+{
+    uint64_t hash = hash_of_name(0, bytes, length);
+
+    for (struct hash_link *link = hash_table_chain(&grant->names, hash); link; link = link->next) {
+        struct made_name *name = (struct made_name *)link;
+
+        if (name->length == length && !memcmp(name->bytes, bytes, length))
+            return name;
+    }
+    return NULL;
+}
+
+struct made_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length)
+{
+    struct made_name *name = granted_name(grant, bytes, length);
+
+    if (name)
+        return name;
+    name = grant->names.count < GRANTED_NAMES_MAX ? calloc(1, sizeof *name + length) : NULL;
+    if (name) {
+        name->length = length;
+        memcpy(name->bytes, bytes, length);
+        if (hash_table_add(&grant->names, &name->link, name_hash, NULL))
+            return name;
+    }
+    free(name);
+    granted_stop(session, grant);
+    return NULL;
 }
 
 bool granted_parse(const char *bytes, size_t size, size_t *length)
@@ -79,32 +88,4 @@ bool granted_parse(const char *bytes, size_t size, size_t *length)
         return false;
     *length = (size_t)(end - bytes);
     return !(bytes[0] == '.' && (*length == 1 || (*length == 2 && bytes[1] == '.')));
-}
-
-void granted_count_made(struct grant *grant, int64_t made_ns)
-{
-    uint64_t seconds = (uint64_t)(made_ns / 1000000000);
-    uint32_t nanoseconds = (uint32_t)(made_ns % 1000000000);
-
-    grant->attr.size++;
-    if (seconds > grant->attr.mtime || (seconds == grant->attr.mtime && nanoseconds > grant->attr.mtimensec)) {
-        grant->attr.mtime = seconds;
-        grant->attr.mtimensec = nanoseconds;
-    }
-    if (seconds > grant->attr.ctime || (seconds == grant->attr.ctime && nanoseconds > grant->attr.ctimensec)) {
-        grant->attr.ctime = seconds;
-        grant->attr.ctimensec = nanoseconds;
-    }
-}
-
-void granted_end(struct grant *grant)
-{
-    name_table_clear(&grant->names, let_go);
-    *grant = granted.all[--granted.count];
-}
-
-void granted_end_all(void)
-{
-    while (granted.count)
-        granted_end(&granted.all[0]);
 }

@@ -6,13 +6,7 @@
 #include <sys/stat.h>
 #include <time.h>
 
-#define BLOCK_SIZE 65536 /* st_blksize, as in fs/native/protocol.py */
 #define SLOT(node) ((node) & (MADE_FILES_MAX - 1))
-
-struct made_files made_files = {
-    .open = TAILQ_HEAD_INITIALIZER(made_files.open),
-    .closed = TAILQ_HEAD_INITIALIZER(made_files.closed),
-};
 
 bool made_files_has_room(const struct made_files *files, uint64_t node)
 {
@@ -122,5 +116,5 @@ void made_file_describe(const struct made_file *file, struct fuse_attr *attr)
     attr->nlink = 1;
     attr->uid = file->set & FATTR_UID ? file->set_uid : file->uid;
     attr->gid = file->set & FATTR_GID ? file->set_gid : file->gid;
-    attr->blksize = BLOCK_SIZE;
+    attr->blksize = BLOCK_SIZE_BYTES;
 }

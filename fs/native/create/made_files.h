@@ -2,13 +2,14 @@
  * and is found by its inode number. */
 #pragma once
 
+#include "core/lease_clock.h"
+
 #include <linux/fuse.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/queue.h>
 
-#define NS 1000000000LL
 #define MADE_FILES_MAX 256 /* a power of two */
 #define MADE_BYTES_MAX (1024 * 1024) /* of one file; Python takes over a longer one */
 #define MADE_BYTES_ALL_MAX (16 * 1024 * 1024)
@@ -41,8 +42,6 @@ struct made_files {
     size_t count;
     size_t bytes;
 };
-
-extern struct made_files made_files; /* the only ones */
 
 /* Whether the slot for this inode number is free. It is for consecutive numbers, up to MADE_FILES_MAX of them. */
 bool made_files_has_room(const struct made_files *files, uint64_t node);

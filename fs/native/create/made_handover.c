@@ -1,26 +1,21 @@
 #include "create/made_handover.h"
 
 #include "create/concerned.h"
-#include "create/granted.h"
-#include "create/made_files.h"
+#include "core/session.h"
 
-static PyObject *taker; /* owned */
-
-bool made_files_have_taker(void)
+void hand_over_concerned(struct session *session, const struct request *request)
 {
-    return taker;
-}
-
-void hand_over_concerned(const struct fuse_in_header *header, const void *body, size_t size)
-{
+    struct makes *makes = &session->makes;
     uint64_t node;
     struct grant *grant;
     PyObject *done;
 
-    if ((!granted_count() && !made_files.count) || !concerned(&made_files, header, body, size, &node))
+    if ((!makes->grants.count && !makes->files.count) || !concerned(session, request, &node))
         return;
-    grant = granted_find(node);
-    done = PyObject_CallFunction(taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
+    grant = granted_find(&makes->grants, node);
+    assert_not_held(&session->records.lock);
+    done =
+        PyObject_CallFunction(makes->taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
     if (!done) {
         PyErr_Print();
         Py_FatalError("files that were made without Python cannot be taken over");
@@ -28,20 +23,15 @@ void hand_over_concerned(const struct fuse_in_header *header, const void *body, 
     Py_DECREF(done);
 }
 
-void made_handover_end(void)
-{
-    Py_CLEAR(taker);
-}
-
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *on_made(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *on_made(PyObject *module, PyObject *args)
 {
     PyObject *take;
 
     if (!PyArg_ParseTuple(args, "O", &take))
         return NULL;
-    Py_XSETREF(taker, Py_NewRef(take));
+    Py_XSETREF(session_of(module)->makes.taker, Py_NewRef(take));
     Py_RETURN_NONE;
 }
 
@@ -63,9 +53,9 @@ static PyObject *attributes_of(const struct made_file *file)
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
-static bool hand_over(PyObject *list, struct made_file *file)
+static bool hand_over(struct makes *makes, PyObject *list, struct made_file *file)
 {
-    struct grant *grant = granted_find(file->parent);
+    struct grant *grant = granted_find(&makes->grants, file->parent);
     PyObject *one = Py_BuildValue("Ky#KKIIIIINLLy#N", (unsigned long long)file->parent, file->name,
                                   (Py_ssize_t)file->length, (unsigned long long)file->node,
                                   (unsigned long long)file->handle, (unsigned int)file->mode, (unsigned int)file->umask,
@@ -81,13 +71,14 @@ static bool hand_over(PyObject *list, struct made_file *file)
         grant->small_files = file->closed ? grant->small_files + 1 : 0;
     if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
-    made_files_remove(&made_files, file);
+    made_files_remove(&makes->files, file);
     return true;
 }
 
 /* The entries of a list that are this file or are in this directory, and were created before the given time; at most
  * the given number. */
-static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node, Py_ssize_t limit, int64_t before_ns)
+static bool hand_over_some(struct makes *makes, PyObject *list, struct made_list *from, uint64_t node, Py_ssize_t limit,
+                           int64_t before_ns)
 {
     struct made_file *file = TAILQ_FIRST(from);
 
@@ -95,41 +86,44 @@ static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node
         struct made_file *next = TAILQ_NEXT(file, link);
         bool is_meant = node == ALL_FILES || file->node == node || file->parent == node;
 
-        if (is_meant && !hand_over(list, file))
+        if (is_meant && !hand_over(makes, list, file))
             return false;
         file = next;
     }
     return true;
 }
 
-static PyObject *take(uint64_t node, Py_ssize_t closed_max, int64_t open_before_ns)
+static PyObject *take(struct makes *makes, uint64_t node, Py_ssize_t closed_max, int64_t open_before_ns)
 {
     PyObject *list = PyList_New(0);
 
-    if (list && !(hand_over_some(list, &made_files.closed, node, closed_max, INT64_MAX) &&
-                  hand_over_some(list, &made_files.open, node, PY_SSIZE_T_MAX, open_before_ns)))
+    if (list && !(hand_over_some(makes, list, &makes->files.closed, node, closed_max, INT64_MAX) &&
+                  hand_over_some(makes, list, &makes->files.open, node, PY_SSIZE_T_MAX, open_before_ns)))
         Py_CLEAR(list);
     return list;
 }
 
-static PyObject *take_made(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *take_made(PyObject *module, PyObject *args)
 {
     unsigned long long node;
 
-    return PyArg_ParseTuple(args, "K", &node) ? take(node, PY_SSIZE_T_MAX, INT64_MAX) : NULL;
+    return PyArg_ParseTuple(args, "K", &node) ? take(&session_of(module)->makes, node, PY_SSIZE_T_MAX, INT64_MAX)
+                                              : NULL;
 }
 
-static PyObject *take_closed(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *take_closed(PyObject *module, PyObject *args)
 {
     Py_ssize_t limit;
     long long before_ns;
 
-    return PyArg_ParseTuple(args, "nL", &limit, &before_ns) ? take(ALL_FILES, limit, before_ns) : NULL;
+    return PyArg_ParseTuple(args, "nL", &limit, &before_ns)
+               ? take(&session_of(module)->makes, ALL_FILES, limit, before_ns)
+               : NULL;
 }
 
 PyMethodDef made_handover_methods[] = {
     {"on_made", on_made, METH_VARARGS, NULL},
     {"take_made", take_made, METH_VARARGS, NULL},
     {"take_closed", take_closed, METH_VARARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };

@@ -5,18 +5,10 @@
 
 #include <Python.h>
 
-#include <linux/fuse.h>
-#include <stdbool.h>
-#include <stddef.h>
-
-/* Whether Python has registered the receiver of new files. Before that no file may be created. */
-bool made_files_have_taker(void);
+#include "core/request.h"
 
 /* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds
  * the interpreter's lock. */
-void hand_over_concerned(const struct fuse_in_header *header, const void *body, size_t size);
+void hand_over_concerned(struct session *session, const struct request *request);
 
-/* Call when the session ends. Python has taken over all files before. */
-void made_handover_end(void);
-
-extern PyMethodDef made_handover_methods[]; /* the functions that Python calls */
+extern PyMethodDef made_handover_methods[];

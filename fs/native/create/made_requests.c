@@ -1,4 +1,4 @@
-#include "core/lease_clock.h"
+#include "core/session.h"
 #include "create/made_requests.h"
 
 #include <errno.h>
@@ -6,52 +6,46 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "core/askers.h"
-#include "core/reply.h"
-
 #define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
 #define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, missing in older headers; each chown(2) sets it */
 
 /* The kernel requests the attributes after each open with O_TRUNC. Python answers for a closed file, except when they
  * are set: git, rsync and unzip do that after the close. */
-bool describe_made(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
+bool describe_made(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&made_files, header->nodeid);
-    struct fuse_attr_out answer = {0};
-    double left_s = file && (!file->closed || header->opcode == FUSE_SETATTR) ? lease_left_s() : 0;
+    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    bool is_setattr = request->header.opcode == FUSE_SETATTR;
+    struct fuse_attr attr = {0};
 
-    if (left_s <= 0)
+    if (!file || (file->closed && !is_setattr) || request->left_s <= 0)
         return false;
-    /* While the file is being written, the kernel requests them each time. */
-    if ((header->opcode != FUSE_SETATTR || asker_gets(header, file->node)) && !file->size)
-        set_attr_validity(&answer, left_s);
-    made_file_describe(file, &answer.attr);
+    made_file_describe(file, &attr);
     file->reported = true;
-    send_reply(header->unique, 0, &answer, sizeof answer);
+    reply_attributes(request, &session->leases, &attr);
+    /* The kernel must not cache a reply that is not tracked, nor the attributes of a file that is being written. */
+    if ((is_setattr && !asker_gets(&session->askers, request, file->node)) || file->size)
+        request->reply.attr = (struct fuse_attr_out){.attr = attr};
     return true;
 }
 
-bool write_made(const struct fuse_in_header *header, const void *body, size_t size)
+bool write_made(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&made_files, header->nodeid);
+    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
     struct fuse_write_in asked;
-    struct fuse_write_out done = {0};
 
-    if (!file || size < sizeof asked)
+    if (!file || !request_argument(request, &asked, sizeof asked))
         return false;
-    memcpy(&asked, body, sizeof asked);
     if (asked.fh != file->handle || asked.write_flags & FUSE_WRITE_CACHE || asked.offset != file->size ||
-        asked.size != size - sizeof asked || (file->flags & O_ACCMODE) == O_RDONLY)
+        asked.size != request->size - sizeof asked || (file->flags & O_ACCMODE) == O_RDONLY)
         return false;
-    if (!made_files_write(&made_files, file, (const char *)body + sizeof asked, asked.size))
+    if (!made_files_write(&session->makes.files, file, request->body + sizeof asked, asked.size))
         return false;
     file->written_ns = present_ns();
     file->set &= ~(uint32_t)FATTR_MTIME;
     file->reported = false;
-    done.size = asked.size;
-    send_reply(header->unique, 0, &done, sizeof done);
-    return true;
+    request->reply.write.size = asked.size;
+    return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
 
 static bool can_count(uint64_t seconds, uint32_t nanoseconds)
@@ -78,15 +72,14 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
     return can_count(asked->atime, asked->atimensec) && can_count(asked->mtime, asked->mtimensec);
 }
 
-bool set_made(const struct fuse_in_header *header, const void *body, size_t size)
+bool set_made(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&made_files, header->nodeid);
+    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
     struct fuse_setattr_in asked;
 
-    if (!file || size < sizeof asked)
+    if (!file || !request_argument(request, &asked, sizeof asked))
         return false;
-    memcpy(&asked, body, sizeof asked);
-    if (lease_left_s() <= 0 || !may_set(header, file, &asked))
+    if (request->left_s <= 0 || !may_set(&request->header, file, &asked))
         return false;
     if (asked.valid & FATTR_MODE)
         file->set_mode = asked.mode & 07777;
@@ -100,34 +93,32 @@ bool set_made(const struct fuse_in_header *header, const void *body, size_t size
         file->set_mtime_ns = (int64_t)asked.mtime * NS + asked.mtimensec;
     file->set |= asked.valid & (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME);
     file->changed_ns = present_ns();
-    return describe_made(header, body, size);
+    return describe_made(session, request);
 }
 
 /* It has none of the attributes that the kernel requests before a write or a permission check. */
-bool deny_attribute_of_made(const struct fuse_in_header *header, const void *body, size_t size)
+bool deny_attribute_of_made(struct session *session, struct request *request)
 {
-    const char *name = (const char *)body + sizeof(struct fuse_getxattr_in);
+    const char *name = request->body + sizeof(struct fuse_getxattr_in);
 
-    if (size < sizeof(struct fuse_getxattr_in) || !memchr(name, 0, size - sizeof(struct fuse_getxattr_in)))
+    if (request->size < sizeof(struct fuse_getxattr_in) ||
+        !memchr(name, 0, request->size - sizeof(struct fuse_getxattr_in)))
         return false;
-    if (!made_files_find(&made_files, header->nodeid) || strncmp(name, "security.", 9) || !name[9])
+    if (!made_files_find(&session->makes.files, request->header.nodeid) || strncmp(name, "security.", 9) || !name[9])
         return false;
-    send_reply(header->unique, ENODATA, NULL, 0);
-    return true;
+    return reply_error(request, ENODATA);
 }
 
-bool close_made(const struct fuse_in_header *header, const void *body, size_t size)
+bool close_made(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&made_files, header->nodeid);
-    uint64_t handle;
+    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    uint64_t handle; /* the first field of FLUSH and RELEASE */
 
-    if (!file || size < sizeof handle)
+    if (!file || !request_argument(request, &handle, sizeof handle))
         return false;
-    memcpy(&handle, body, sizeof handle); /* the first field of FLUSH and RELEASE */
     if (handle != file->handle || file->closed)
         return false;
-    if (header->opcode == FUSE_RELEASE)
-        made_files_close(&made_files, file);
-    send_reply(header->unique, 0, NULL, 0);
-    return true;
+    if (request->header.opcode == FUSE_RELEASE)
+        made_files_close(&session->makes.files, file);
+    return reply_with(request, NULL, 0);
 }

@@ -4,37 +4,28 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "create/granted.h"
-#include "core/lease_clock.h"
-#include "create/made_files.h"
-#include "create/made_handover.h"
-#include "cache/names.h"
-#include "cache/node_attributes.h"
-#include "core/receivers.h"
-#include "core/reply.h"
-#include "core/serve.h"
+#include "core/session.h"
 
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
 #define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
 #define CROWDED_BYTES (MADE_BYTES_ALL_MAX / 4 * 3) /* then Python gets the LOOKUP before a CREATE, and makes room */
 
-static struct {
-    uint64_t next, end; /* reserved inode numbers */
-    uint64_t handles; /* also the number of files created */
-} makes;
-
-bool deny_here(const struct fuse_in_header *header, const void *body, size_t size)
+/* The request's directory, if files may be created in it now. */
+static struct grant *grant_of(struct session *session, const struct request *request)
 {
-    struct grant *grant = granted_find(header->nodeid);
-    struct fuse_entry_out answer = {0};
-    double left_s = grant && !grant->over && made_files.bytes < CROWDED_BYTES ? lease_left_s() : 0;
+    struct grant *grant = granted_find(&session->makes.grants, request->header.nodeid);
+
+    return grant && !grant->over && request->left_s > 0 ? grant : NULL;
+}
+
+bool deny_here(struct session *session, struct request *request)
+{
+    const struct grant *grant = grant_of(session, request);
     size_t length;
 
-    if (left_s <= 0 || !granted_parse(body, size, &length) || granted_name(grant, body, length))
+    if (!grant || session->makes.files.bytes >= CROWDED_BYTES || !granted_parse(request->body, request->size, &length))
         return false;
-    set_entry_validity(header, &answer, left_s);
-    send_reply(header->unique, 0, &answer, sizeof answer);
-    return true;
+    return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
 }
 
 /* Whether the request creates a file as Python would, judging only by the directory. */
@@ -45,68 +36,88 @@ static bool is_plain(const struct grant *grant, const struct fuse_in_header *hea
     return (S_ISREG(asked->mode) || !(asked->mode & S_IFMT)) && (!header->uid || header->uid == grant->uid);
 }
 
-bool make_here(const struct fuse_in_header *header, const void *body, size_t size)
+/* After a create the kernel would still install an older reply to a GETATTR of the directory (fuse_dir_changed()). */
+static void show_in_directory(struct session *session, const struct made_file *file)
 {
-    struct grant *grant = granted_find(header->nodeid);
+    struct name_record *absent = name_find(&session->records, file->parent, file->name, file->length);
+
+    if (absent && !absent->is_loaded)
+        name_remove(&session->records, absent);
+    inode_count_entry(&session->records, file->parent, 1, (uint64_t)file->made_ns);
+    notify_attributes(&session->device, file->parent);
+}
+
+static bool reply_created(struct session *session, struct request *request, const struct made_file *file)
+{
+    struct reply *reply = &request->reply;
+    struct fuse_attr attr = {0};
+
+    made_file_describe(file, &attr);
+    reply_entry(request, &session->leases, &attr);
+    reply->open.fh = file->handle;
+    reply->open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
+    return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
+}
+
+bool make_here(struct session *session, struct request *request)
+{
+    const struct fuse_in_header *header = &request->header;
+    struct grant *grant = grant_of(session, request);
+    struct makes *makes = &session->makes;
     struct fuse_create_in asked;
-    const char *bytes = (const char *)body + sizeof asked;
-    struct {
-        struct fuse_entry_out entry;
-        struct fuse_open_out open;
-    } answer = {0};
     struct made_file *file;
     struct made_name *name;
-    double left_s = grant && !grant->over ? lease_left_s() : 0;
+    const char *bytes;
     size_t length;
 
-    if (left_s <= 0 || size < sizeof asked || !granted_parse(bytes, size - sizeof asked, &length))
+    if (!grant || !request_argument(request, &asked, sizeof asked) || !is_plain(grant, header, &asked))
         return false;
-    memcpy(&asked, body, sizeof asked);
-    if (!is_plain(grant, header, &asked) || !serve_is_able() || makes.next >= makes.end ||
-        !made_files_has_room(&made_files, makes.next) || granted_name(grant, bytes, length))
+    bytes = request->body + sizeof asked;
+    if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
         return false;
-    name = granted_note(grant, bytes, length);
-    file = name ? made_files_add(&made_files, makes.next, bytes, length) : NULL;
+    if (!serve_is_able(&session->serving) || makes->next >= makes->end ||
+        !made_files_has_room(&makes->files, makes->next))
+        return false;
+    name = granted_note(session, grant, bytes, length);
+    file = name ? made_files_add(&makes->files, makes->next, bytes, length) : NULL;
     if (!file)
         return false; /* the name stays without a file, and Python answers for it */
     name->file = file;
     file->entry = name;
     file->parent = header->nodeid;
-    file->handle = MADE_HERE | ++makes.handles;
+    file->handle = MADE_HERE | ++makes->handles;
     file->mode = asked.mode & 07777;
     file->umask = asked.umask;
     file->flags = asked.flags | (grant->small_files >= SMALL_FILES_MIN && asked.flags & O_WRONLY ? O_DIRECT : 0);
     file->uid = header->uid;
     file->gid = header->gid;
     file->made_ns = present_ns();
-
-    answer.entry.nodeid = file->node;
-    made_file_describe(file, &answer.entry.attr);
-    set_entry_validity(header, &answer.entry, left_s);
-    answer.open.fh = file->handle;
-    answer.open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
-    makes.next++;
-    granted_count_made(grant, file->made_ns);
-    names_forget(header->nodeid, bytes, length);
-    notify_attributes(header->nodeid);
-    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* the connection has ended */
-        made_files_remove(&made_files, file);
-        name->file = NULL;
-        granted_forget(grant, name);
-        grant->described = false;
-    }
-    return true;
+    makes->next++;
+    show_in_directory(session, file);
+    return reply_created(session, request, file);
 }
 
-void makes_end(void)
+void makes_init(struct makes *makes)
 {
-    granted_end_all();
-    makes.next = makes.end = 0;
+    makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
+    TAILQ_INIT(&makes->files.open);
+    TAILQ_INIT(&makes->files.closed);
+}
+
+void makes_end(struct session *session)
+{
+    struct makes *makes = &session->makes;
+
+    while (makes->grants.count)
+        granted_end(session, node_table_next(&makes->grants, NULL));
+    node_table_clear(&makes->grants);
+    makes->end = makes->next;
+    Py_CLEAR(makes->taker);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static bool note_names(struct grant *grant, PyObject *names)
+static bool note_names(struct session *session, struct grant *grant, PyObject *names)
 {
     PyObject *all = PySequence_Fast(names, "names: a sequence of bytes");
     bool done = all != NULL;
@@ -116,14 +127,15 @@ static bool note_names(struct grant *grant, PyObject *names)
         Py_ssize_t length;
 
         done = !PyBytes_AsStringAndSize(PySequence_Fast_GET_ITEM(all, i), &bytes, &length) &&
-               (granted_name(grant, bytes, (size_t)length) || granted_note(grant, bytes, (size_t)length));
+               granted_note(session, grant, bytes, (size_t)length);
     }
     Py_XDECREF(all);
     return done;
 }
 
-static PyObject *make_in(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *make_in(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned long long node;
     unsigned int uid;
     PyObject *names;
@@ -131,18 +143,18 @@ static PyObject *make_in(PyObject *Py_UNUSED(self), PyObject *args)
 
     if (!PyArg_ParseTuple(args, "KOI", &node, &names, &uid))
         return NULL;
-    grant = made_files_have_taker() ? granted_add(node, uid) : NULL;
+    grant = session->makes.taker ? granted_add(session, node, uid) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
-    node_attributes_withdraw(node); /* from now on describe() provides them */
-    if (note_names(grant, names))
+    if (note_names(session, grant, names))
         Py_RETURN_TRUE;
-    granted_end(grant);
+    granted_end(session, grant);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
-static PyObject *may_exist(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *may_exist(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned long long node;
     const char *bytes;
     Py_ssize_t length;
@@ -150,67 +162,70 @@ static PyObject *may_exist(PyObject *Py_UNUSED(self), PyObject *args)
 
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
-    grant = granted_find(node);
-    if (grant && !granted_name(grant, bytes, (size_t)length))
-        granted_note(grant, bytes, (size_t)length); /* a full table ends the grant */
+    grant = granted_find(&session->makes.grants, node);
+    if (grant)
+        granted_note(session, grant, bytes, (size_t)length); /* a full table ends the grant */
     Py_RETURN_NONE;
 }
 
-static PyObject *make_no_more(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *make_no_more(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned long long node;
     struct grant *grant;
 
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
-    grant = granted_find(node);
+    grant = granted_find(&session->makes.grants, node);
     if (grant)
-        granted_end(grant);
-    receivers_flush();
+        granted_end(session, grant);
     Py_RETURN_NONE;
 }
 
-static PyObject *describe_granted(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *describe_granted(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned long long node;
     const char *attributes;
     Py_ssize_t size;
     struct grant *grant;
+    struct fuse_attr attr;
 
-    if (!PyArg_ParseTuple(args, "Kz#", &node, &attributes, &size))
+    if (!PyArg_ParseTuple(args, "Ky#", &node, &attributes, &size))
         return NULL;
-    if (attributes && size != sizeof grant->attr)
+    if (size != sizeof attr)
         return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
-    grant = granted_find(node);
-    if (grant) {
-        grant->described = attributes != NULL;
-        if (attributes)
-            memcpy(&grant->attr, attributes, sizeof grant->attr);
-        else
-            receivers_flush();
-    }
+    memcpy(&attr, attributes, sizeof attr);
+    grant = granted_find(&session->makes.grants, node);
+    if (grant && !grant->over)
+        inode_offer_attributes(&session->records, node, &attr, PART_GRANTED);
     Py_RETURN_NONE;
 }
 
-static PyObject *give_numbers(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *give_numbers(PyObject *module, PyObject *args)
 {
+    struct makes *makes = &session_of(module)->makes;
     unsigned long long first, count;
 
     if (!PyArg_ParseTuple(args, "KK", &first, &count))
         return NULL;
-    makes.next = first;
-    makes.end = first + count;
+    makes->next = first;
+    makes->end = first + count;
     Py_RETURN_NONE;
 }
 
-static PyObject *numbers_left(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *numbers_left(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    return PyLong_FromUnsignedLongLong(makes.end - makes.next);
+    struct makes *makes = &session_of(module)->makes;
+
+    return PyLong_FromUnsignedLongLong(makes->end - makes->next);
 }
 
-static PyObject *made(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    return PyLong_FromUnsignedLongLong(makes.handles);
+    struct makes *makes = &session_of(module)->makes;
+
+    return PyLong_FromUnsignedLongLong(makes->handles);
 }
 
 PyMethodDef makes_methods[] = {
@@ -221,5 +236,5 @@ PyMethodDef makes_methods[] = {
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
     {"made", made, METH_NOARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };

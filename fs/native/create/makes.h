@@ -14,18 +14,24 @@
 
 #include <Python.h>
 
-#include <linux/fuse.h>
-#include <stdbool.h>
-#include <stddef.h>
-#include <stdint.h>
+#include "core/request.h"
+#include "create/granted.h"
 
-/* LOOKUP of a name that does not exist. Returns false if Python has to answer the request; so does the next. */
-bool deny_here(const struct fuse_in_header *header, const void *body, size_t size);
+/* Only for Python's thread, so there is no lock. */
+struct makes {
+    struct node_table grants;
+    struct made_files files;
+    uint64_t next, end; /* reserved inode numbers */
+    uint64_t handles; /* also the number of files created */
+    PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
+};
 
-/* CREATE. */
-bool make_here(const struct fuse_in_header *header, const void *body, size_t size);
+handler deny_here; /* LOOKUP of a name that does not exist */
+handler make_here; /* CREATE */
+
+void makes_init(struct makes *makes);
 
 /* Call when the session ends. Python has taken over all files before. */
-void makes_end(void);
+void makes_end(struct session *session);
 
-extern PyMethodDef makes_methods[]; /* the functions that Python calls */
+extern PyMethodDef makes_methods[];

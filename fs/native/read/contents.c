@@ -1,17 +1,11 @@
 #include "read/contents.h"
 
+#include <assert.h>
 #include <string.h>
 
-#define BUCKETS 64
-#define STREAMS 8 /* of the files in one bucket */
-#define WINDOW_BYTES_MAX (16u << 20) /* READAHEAD_BYTES_MAX of base/limits.py */
 #define WINDOW_SHARE 8 /* of the cache, so that several streams do not evict each other's bytes */
 #define STEP_BYTES (2u << 20) /* one request, and one huge page */
 #define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
-
-static struct stream {
-    uint64_t node, first, next, asked;
-} streams[BUCKETS][STREAMS]; /* the most recent first */
 
 static uint64_t least(uint64_t one, uint64_t other)
 {
@@ -47,36 +41,47 @@ size_t contents_search(const struct contents *file, uint64_t offset)
     return low;
 }
 
-enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end,
-                              struct range ranges[RANGES_MAX], size_t *count)
+static bool has_room(const struct ranges *ranges)
 {
-    *count = 0;
+    return ranges->count + RANGES_MAX <= sizeof ranges->at / sizeof *ranges->at;
+}
+
+enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ranges)
+{
+    size_t count_max = ranges->count + RANGES_MAX;
+
+    assert(has_room(ranges));
     for (size_t i = contents_search(file, offset); offset < end; i++) {
         const struct extent *extent = i < file->count ? &file->extents[i] : NULL;
-        struct range *range = ranges + *count;
+        struct range *range = ranges->at + ranges->count;
 
         if (!extent || extent->offset > offset)
             return NOT_OFFERED;
-        if (!extent->range.chunk || *count == RANGES_MAX)
+        if (!extent->range.chunk || ranges->count == count_max)
             return ONLY_IN_PYTHON;
         *range = extent->range;
         range->offset += (uint32_t)(offset - extent->offset);
         range->length = (uint32_t)(least(extent->end, end) - offset);
         offset += range->length;
-        ++*count;
+        ranges->count++;
     }
     return IN_CHUNKS;
 }
 
-/* The stream that the READ continues, or a new one in place of the oldest. */
-static struct stream *stream_of(uint64_t node, uint64_t offset, uint64_t end)
+/* The stream that the READ continues most closely, or a new one in place of the oldest. Receivers may decide READs out
+ * of order: the stream that a late one begins must not capture the next. */
+static struct stream *stream_of(struct streams *streams, uint64_t node, uint64_t offset, uint64_t end)
 {
-    struct stream *bucket = streams[node % BUCKETS], found = {node, offset, offset, offset};
+    struct stream *bucket = streams->buckets[node % STREAM_BUCKETS], found = {node, offset, offset, offset};
     uint64_t slack = end - offset >= LARGE_BYTES ? 1u << 20 : 0;
-    size_t at = 0;
+    size_t at = STREAMS;
 
-    while (at < STREAMS && (bucket[at].node != node || offset < bucket[at].next || offset > bucket[at].next + slack))
-        at++;
+    for (size_t i = 0; i < STREAMS; i++) {
+        bool continues = bucket[i].node == node && offset >= bucket[i].next && offset - bucket[i].next <= slack;
+
+        if (continues && (at == STREAMS || bucket[i].next > bucket[at].next))
+            at = i;
+    }
     if (at < STREAMS)
         found = bucket[at];
     memmove(bucket + 1, bucket, least(at, STREAMS - 1) * sizeof *bucket);
@@ -86,11 +91,12 @@ static struct stream *stream_of(uint64_t node, uint64_t offset, uint64_t end)
 
 /* The window is twice what the stream has read before, which bounds the waste. It moves in steps that make large
  * requests. */
-void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset,
-                         uint64_t end)
+void contents_read_ahead(struct streams *streams, uint64_t node, const struct contents *file, uint64_t offset,
+                         uint64_t end, struct ranges *ahead)
 {
-    struct stream *stream = stream_of(node, offset, end);
-    uint64_t window = least(2 * (offset - stream->first), least(WINDOW_BYTES_MAX, engine->cache_bytes / WINDOW_SHARE));
+    struct stream *stream = stream_of(streams, node, offset, end);
+    uint64_t window =
+        least(2 * (offset - stream->first), least(READAHEAD_BYTES_MAX, streams->engine->cache_bytes / WINDOW_SHARE));
     uint64_t step = STEP_BYTES, until;
 
     stream->next = end;
@@ -101,14 +107,17 @@ void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct 
     while (step > BLOCK_BYTES && step > window / 2)
         step /= 2;
     until = least((end + window) / step * step, file->size);
-    while (stream->asked < until) {
+    while (stream->asked < until && has_room(ahead)) {
         uint64_t stop = least(until, (stream->asked / STEP_BYTES + 1) * STEP_BYTES);
-        struct range ranges[RANGES_MAX];
-        size_t count;
 
-        if (contents_ranges(file, stream->asked, stop, ranges, &count) == NOT_OFFERED)
+        if (contents_ranges(file, stream->asked, stop, ahead) == NOT_OFFERED)
             return;
-        engine->prefetch(engine, ranges, count);
         stream->asked = stop;
     }
+}
+
+void ranges_prefetch(const struct ranges *ranges, struct engine_api *engine)
+{
+    if (engine && ranges->count)
+        engine->prefetch(engine, ranges->at, ranges->count);
 }

@@ -1,5 +1,5 @@
 /*
- * Where the bytes of a file are, and readahead over that. The streams are under tables_lock().
+ * Where the bytes of a file are, and readahead over that. The streams are under the records' lock.
  */
 #pragma once
 
@@ -19,6 +19,21 @@ struct contents {
     size_t count;
 };
 
+struct ranges {
+    size_t count;
+    struct range at[4 * RANGES_MAX];
+};
+
+#define STREAM_BUCKETS 64
+#define STREAMS 8 /* of the files in one bucket */
+
+struct streams {
+    const struct engine_api *engine; /* its cache bounds their windows */
+    struct stream {
+        uint64_t node, first, next, asked;
+    } buckets[STREAM_BUCKETS][STREAMS]; /* the most recent first */
+};
+
 enum coverage {
     IN_CHUNKS,
     ONLY_IN_PYTHON,
@@ -31,10 +46,12 @@ bool extents_are_valid(const void *bytes, size_t size);
 /* The index of the first extent that ends after the offset. */
 size_t contents_search(const struct contents *file, uint64_t offset);
 
-/* Fills ``ranges`` with the bytes [offset, end), as far as it can. */
-enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end,
-                              struct range ranges[RANGES_MAX], size_t *count);
+/* Appends the bytes [offset, end), as far as it can. There must be room for RANGES_MAX. */
+enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ranges);
 
-/* Records a READ of [offset, end), and prefetches if it continues a stream. */
-void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset,
-                         uint64_t end);
+/* Records a READ of [offset, end). If it continues a stream, appends what to prefetch. */
+void contents_read_ahead(struct streams *streams, uint64_t node, const struct contents *file, uint64_t offset,
+                         uint64_t end, struct ranges *ahead);
+
+/* Has the engine, if there is one, fetch them into its cache. This is a hint. Not under the records' lock. */
+void ranges_prefetch(const struct ranges *ranges, struct engine_api *engine);

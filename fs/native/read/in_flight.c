@@ -5,13 +5,11 @@
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <sys/eventfd.h>
-#include <sys/queue.h>
-
-#include "core/reply.h"
 
 _Static_assert(ENGINE_PARTS_MAX <= REPLY_PARTS_MAX, "every answer is one reply");
 
 struct read {
+    struct in_flight *owner;
     struct read_request request;
     enum {
         FETCHING,
@@ -22,126 +20,130 @@ struct read {
     TAILQ_ENTRY(read) in_list;
 };
 
-/* The kernel bounds their number: by max_background, and one for each thread of a program. */
-static struct {
-    pthread_mutex_t lock;
-    pthread_cond_t replied;
-    TAILQ_HEAD(, read) all;
-    atomic_uint returned; /* read without the lock, before every request */
-    int wake;
-    struct read_counts counts;
-} reads = {PTHREAD_MUTEX_INITIALIZER, PTHREAD_COND_INITIALIZER, TAILQ_HEAD_INITIALIZER(reads.all), 0, -1, {0}};
-
-static void forget(struct read *read)
+static void unlist(struct read *read)
 {
-    reads.returned -= read->state == RETURNED;
-    TAILQ_REMOVE(&reads.all, read, in_list);
-    free(read);
+    struct in_flight *reads = read->owner;
+
+    assert_held(&reads->lock);
+    if (read->state == RETURNED) {
+        assert(reads->returned > 0);
+        reads->returned--;
+    }
+    TAILQ_REMOVE(&reads->all, read, in_list);
 }
 
 static void answer(void *context, const struct iovec *parts, size_t count)
 {
     struct read *read = context;
+    struct in_flight *reads = read->owner;
 
-    pthread_mutex_lock(&reads.lock);
-    if (read->state == REFUSED) {
-        free(read);
-    } else if (!count) {
+    mutex_lock(&reads->lock);
+    assert(read->state == FETCHING || read->state == REFUSED);
+    if (read->state == FETCHING && !count) {
         read->state = RETURNED;
-        reads.returned++;
-        reads.counts.returned++;
-        eventfd_write(reads.wake, 1);
-    } else {
+        reads->returned++;
+        reads->counts.returned++;
+        eventfd_write(reads->wake, 1); /* under the lock, because it is closed after in_flight_end() */
+        read = NULL; /* Python's thread frees it */
+    } else if (read->state == FETCHING) {
         read->state = REPLYING;
-        reads.counts.answered++;
+        reads->counts.answered++;
         for (size_t i = 0; i < count; i++)
-            reads.counts.answered_bytes += parts[i].iov_len;
-        pthread_mutex_unlock(&reads.lock);
-        send_parts(read->request.header.unique, parts,
-                   count); /* if it fails, the caller no longer waits for the reply */
-        pthread_mutex_lock(&reads.lock);
-        forget(read);
-        pthread_cond_signal(&reads.replied);
+            reads->counts.answered_bytes += parts[i].iov_len;
+        mutex_unlock(&reads->lock);
+        send_parts(reads->device, read->request.header.unique, 0, parts, count);
+        mutex_lock(&reads->lock);
+        unlist(read);
+        pthread_cond_signal(&reads->replied);
     }
-    pthread_mutex_unlock(&reads.lock);
+    mutex_unlock(&reads->lock);
+    free(read);
 }
 
-bool in_flight_add(struct engine_api *engine, const struct read_request *request, const struct range *ranges,
-                   size_t count)
+bool in_flight_add(struct in_flight *reads, const struct request *request)
 {
     struct read *read = malloc(sizeof *read);
 
     if (!read)
         return false;
-    *read = (struct read){.request = *request};
-    pthread_mutex_lock(&reads.lock);
-    TAILQ_INSERT_TAIL(&reads.all, read, in_list);
-    pthread_mutex_unlock(&reads.lock);
-    if (engine->read(engine, ranges, count, answer, read))
+    *read = (struct read){.owner = reads, .request.header = request->header};
+    memcpy(&read->request.body, request->body, sizeof read->request.body);
+    read->request.body.padding = 0; /* if it is returned: expected_bytes() of fs/native/protocol.py */
+    for (size_t i = 0; i < request->wanted.count; i++)
+        read->request.body.padding += request->wanted.at[i].length;
+    mutex_lock(&reads->lock);
+    TAILQ_INSERT_TAIL(&reads->all, read, in_list);
+    mutex_unlock(&reads->lock);
+    if (request->engine->read(request->engine, request->wanted.at, request->wanted.count, answer, read))
         return true;
-    pthread_mutex_lock(&reads.lock);
-    forget(read);
-    pthread_mutex_unlock(&reads.lock);
+    mutex_lock(&reads->lock);
+    unlist(read);
+    mutex_unlock(&reads->lock);
+    free(read);
     return false;
 }
 
-bool in_flight_take_returned(struct read_request *request)
+bool in_flight_take_returned(struct in_flight *reads, struct read_request *request)
 {
     struct read *read;
 
-    if (!reads.returned)
+    if (!reads->returned)
         return false;
-    pthread_mutex_lock(&reads.lock);
-    for (read = TAILQ_FIRST(&reads.all); read->state != RETURNED;)
+    mutex_lock(&reads->lock);
+    for (read = TAILQ_FIRST(&reads->all); read->state != RETURNED;)
         read = TAILQ_NEXT(read, in_list);
     *request = read->request;
-    forget(read);
-    pthread_mutex_unlock(&reads.lock);
+    unlist(read);
+    mutex_unlock(&reads->lock);
+    free(read);
     return true;
 }
 
-bool in_flight_has(uint64_t node)
+bool in_flight_has(struct in_flight *reads, uint64_t node)
 {
     struct read *read;
 
-    pthread_mutex_lock(&reads.lock);
-    TAILQ_FOREACH (read, &reads.all, in_list)
+    mutex_lock(&reads->lock);
+    TAILQ_FOREACH (read, &reads->all, in_list)
         if (read->request.header.nodeid == node)
             break;
-    pthread_mutex_unlock(&reads.lock);
+    mutex_unlock(&reads->lock);
     return read != NULL;
 }
 
-struct read_counts in_flight_counts(void)
+struct read_counts in_flight_counts(struct in_flight *reads)
 {
     struct read_counts counts;
 
-    pthread_mutex_lock(&reads.lock);
-    counts = reads.counts;
-    pthread_mutex_unlock(&reads.lock);
+    mutex_lock(&reads->lock);
+    counts = reads->counts;
+    mutex_unlock(&reads->lock);
     return counts;
 }
 
-void in_flight_begin(int wake)
+void in_flight_init(struct in_flight *reads, struct device *device)
 {
-    reads.wake = wake;
+    mutex_init(&reads->lock);
+    pthread_cond_init(&reads->replied, NULL);
+    TAILQ_INIT(&reads->all);
+    reads->device = device;
 }
 
-void in_flight_end(void)
+void in_flight_end(struct in_flight *reads)
 {
-    pthread_mutex_lock(&reads.lock);
-    for (struct read *read; (read = TAILQ_FIRST(&reads.all));) {
+    mutex_lock(&reads->lock);
+    for (struct read *read; (read = TAILQ_FIRST(&reads->all));) {
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): it misses that TAILQ_REMOVE() changes the head */
         if (read->state == REPLYING) {
-            pthread_cond_wait(&reads.replied, &reads.lock);
+            mutex_wait(&reads->lock, &reads->replied);
             continue;
         }
-        send_reply(read->request.header.unique, EIO, NULL, 0);
-        if (read->state == RETURNED) {
-            forget(read);
-        } else {
-            TAILQ_REMOVE(&reads.all, read, in_list);
+        send_reply(reads->device, read->request.header.unique, EIO, NULL, 0);
+        unlist(read);
+        if (read->state == RETURNED)
+            free(read);
+        else
             read->state = REFUSED;
-        }
     }
-    pthread_mutex_unlock(&reads.lock);
+    mutex_unlock(&reads->lock);
 }

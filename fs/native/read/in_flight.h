@@ -4,9 +4,9 @@
  */
 #pragma once
 
-#include <linux/fuse.h>
+#include "core/reply.h"
 
-#include "fs/engine/api.h"
+#include <sys/queue.h>
 
 struct read_request {
     struct fuse_in_header header;
@@ -14,19 +14,28 @@ struct read_request {
 };
 
 struct read_counts {
-    uint64_t answered, answered_bytes, returned;
+    unsigned long long answered, answered_bytes, returned;
 };
 
-/* ``wake`` is an eventfd, which is signalled when a READ is returned to Python. */
-void in_flight_begin(int wake);
+/* The kernel bounds their number: by max_background, and one for each thread of a program. */
+struct in_flight {
+    struct device *device;
+    int wake; /* an eventfd, which is signalled when a READ is returned to Python */
+    struct mutex lock; /* of the rest */
+    pthread_cond_t replied;
+    TAILQ_HEAD(, read) all;
+    atomic_uint returned; /* also read without the lock, before every request */
+    struct read_counts counts;
+};
+
+void in_flight_init(struct in_flight *reads, struct device *device);
 /* Answers what is unanswered with EIO. Afterwards no thread writes to the kernel or to ``wake``. Waits for no disk. */
-void in_flight_end(void);
+void in_flight_end(struct in_flight *reads);
 
 /* False: the engine declines. */
-bool in_flight_add(struct engine_api *engine, const struct read_request *request, const struct range *ranges,
-                   size_t count);
+bool in_flight_add(struct in_flight *reads, const struct request *request);
 /* Takes a READ that was returned. False: there is none. */
-bool in_flight_take_returned(struct read_request *request);
+bool in_flight_take_returned(struct in_flight *reads, struct read_request *request);
 /* Whether a READ of this inode was added, and is neither answered nor taken back. */
-bool in_flight_has(uint64_t node);
-struct read_counts in_flight_counts(void);
+bool in_flight_has(struct in_flight *reads, uint64_t node);
+struct read_counts in_flight_counts(struct in_flight *reads);

@@ -1,55 +1,34 @@
 #include "read/read_log.h"
 
-#include <sys/eventfd.h>
+#include "core/lists.h"
 
-#define SEEN_MAX 128
 #define LARGE_BYTES (256u << 10) /* smaller READs of offered extents are not recorded, nor the first of a file */
 #define WAKE_AT 16 /* READs, if all are of offered extents */
 
-static struct {
-    struct seen {
-        uint64_t node, offset;
-        uint32_t size, pid;
-        bool is_offered;
-    } seen[SEEN_MAX];
-    size_t count;
-    int wake;
-    bool has_woken;
-} reads = {.wake = -1};
-
-void read_log_over(int wake)
+void read_log_note(struct read_log *log, struct request *request, const struct fuse_read_in *asked, bool is_offered)
 {
-    reads.wake = wake;
-    reads.count = 0;
-    reads.has_woken = false;
-}
-
-void read_log_note(const struct read_request *request, bool is_offered)
-{
-    const struct fuse_read_in *body = &request->body;
-
-    if (reads.wake < 0 || reads.count == SEEN_MAX || !body->offset || (is_offered && body->size < LARGE_BYTES))
+    if (log->count == SEEN_MAX || !asked->offset || (is_offered && asked->size < LARGE_BYTES))
         return;
-    reads.seen[reads.count++] =
-        (struct seen){request->header.nodeid, body->offset, body->size, request->header.pid, is_offered};
-    if (!reads.has_woken && (!is_offered || reads.count >= WAKE_AT))
-        reads.has_woken = !eventfd_write(reads.wake, 1);
+    log->seen[log->count++] =
+        (struct seen){request->header.nodeid, asked->offset, asked->size, request->header.pid, is_offered};
+    if (!log->has_woken && (!is_offered || log->count >= WAKE_AT)) {
+        log->has_woken = true;
+        request->wake = log->wake;
+    }
 }
 
-PyObject *read_log_take(void)
+PyObject *read_log_take(struct read_log *log, struct mutex *lock)
 {
-    PyObject *list = PyList_New((Py_ssize_t)reads.count);
+    PyObject *list = PyList_New(0);
+    struct read_log taken;
 
-    for (size_t i = 0; list && i < reads.count; i++) {
-        const struct seen *seen = &reads.seen[i];
-        PyObject *fields = Py_BuildValue("KKIIO", (unsigned long long)seen->node, (unsigned long long)seen->offset,
-                                         seen->size, seen->pid, seen->is_offered ? Py_True : Py_False);
-
-        if (fields)
-            PyList_SET_ITEM(list, (Py_ssize_t)i, fields);
-        else
-            Py_CLEAR(list);
-    }
-    read_log_over(reads.wake);
+    mutex_lock(lock);
+    taken = *log;
+    log->count = 0;
+    log->has_woken = false;
+    mutex_unlock(lock);
+    for (const struct seen *seen = taken.seen; seen < taken.seen + taken.count; seen++)
+        list_append(&list, Py_BuildValue("KKIIN", seen->node, seen->offset, seen->size, seen->pid,
+                                         PyBool_FromLong(seen->is_offered)));
     return list;
 }

@@ -6,14 +6,24 @@
 
 #include <Python.h>
 
-#include <stdbool.h>
+#include "core/request.h"
+#include "transport/native/threads.h"
 
-#include "read/in_flight.h"
+#define SEEN_MAX 128
 
-/* ``wake`` is an eventfd, which is signalled when the log has entries; -1: nothing is recorded any more. */
-void read_log_over(int wake);
+/* Under the records' lock. */
+struct read_log {
+    struct seen {
+        unsigned long long node, offset;
+        uint32_t size, pid;
+        bool is_offered;
+    } seen[SEEN_MAX];
+    size_t count;
+    int wake; /* an eventfd, which a request signals when the log has entries */
+    bool has_woken;
+};
 
-void read_log_note(const struct read_request *request, bool is_offered);
+void read_log_note(struct read_log *log, struct request *request, const struct fuse_read_in *asked, bool is_offered);
 
 /* A list of the fields of `Seen` in fs/native/read_interface.py, in order; the log is empty afterwards. */
-PyObject *read_log_take(void);
+PyObject *read_log_take(struct read_log *log, struct mutex *lock);

@@ -1,236 +1,199 @@
-#include "read/reads.h"
+#include "core/session.h"
 
-#include <stdlib.h>
-#include <string.h>
-
-#include "cache/loaded.h"
-#include "core/lease_clock.h"
-#include "core/node_table.h"
-#include "read/in_flight.h"
-#include "read/read_log.h"
-
-#define FILES_MAX 65536
-#define READ_BYTES_MAX (1u << 20)
-
-struct file {
-    uint64_t node;
-    struct contents contents;
-};
-
-static struct node_table files = {.entry_size = sizeof(struct file), .count_max = FILES_MAX};
-static size_t extents_count, extents_max; /* of all files */
-static PyObject *engine_object; /* owned; keeps ``engine`` alive */
-static struct engine_api *engine; /* NULL: no READ is taken */
-
-static enum coverage take(struct read_request *request, const struct contents *file)
+static struct contents contents_of(const struct inode_record *file)
 {
-    uint64_t offset = request->body.offset, size = request->body.size, end;
-    struct range ranges[RANGES_MAX];
-    enum coverage coverage;
-    size_t count;
-
-    if (offset >= file->size || !size || size > READ_BYTES_MAX || lease_left_s() <= 0)
-        return ONLY_IN_PYTHON;
-    end = file->size - offset < size ? file->size : offset + size;
-    if ((coverage = contents_ranges(file, offset, end, ranges, &count)) != IN_CHUNKS)
-        return coverage;
-    request->body.padding = (uint32_t)(end - offset); /* if it is returned: expected_bytes() of fs/native/protocol.py */
-    if (!in_flight_add(engine, request, ranges, count))
-        return ONLY_IN_PYTHON;
-    if (end < file->size)
-        contents_read_ahead(engine, request->header.nodeid, file, offset, end);
-    return IN_CHUNKS;
+    if (!file)
+        return (struct contents){0};
+    return (struct contents){file->loaded_as ? file->attr.size : file->size, file->extents, file->extents_count};
 }
 
-bool read_from_chunks(const struct fuse_in_header *header, const void *body, size_t size)
+static enum coverage choose_ranges(struct reads *reads, struct request *request, const struct contents *file,
+                                   const struct fuse_read_in *asked)
 {
-    struct read_request request = {.header = *header};
-    struct loaded *loaded = loaded_find(header->nodeid);
-    const struct file *file = loaded ? NULL : node_table_find(&files, header->nodeid);
-    enum coverage coverage = NOT_OFFERED;
+    enum coverage coverage;
+    uint64_t end;
 
-    if (!engine || size != sizeof request.body)
+    if (asked->offset >= file->size || !asked->size || asked->size > FUSE_IO_BYTES_MAX)
+        return ONLY_IN_PYTHON;
+    end = asked->offset + Py_MIN(asked->size, file->size - asked->offset);
+    coverage = contents_ranges(file, asked->offset, end, &request->wanted);
+    if (coverage != IN_CHUNKS)
+        request->wanted.count = 0;
+    else if (end < file->size)
+        contents_read_ahead(&reads->streams, request->header.nodeid, file, asked->offset, end, &request->ahead);
+    return coverage;
+}
+
+bool read_from_chunks(struct session *session, struct request *request, const struct fuse_read_in *asked)
+{
+    const struct inode_record *file = inode_with(&session->records, request->header.nodeid, PART_EXTENTS);
+    struct contents contents = contents_of(file);
+    enum coverage coverage;
+
+    assert_held(&session->records.lock);
+    if (!request->engine || request->size != sizeof *asked)
         return false;
-    memcpy(&request.body, body, size);
-    if (loaded)
-        coverage = take(&request, &(struct contents){loaded->attr.size, loaded->extents, loaded->extents_count});
-    else if (file)
-        coverage = take(&request, &file->contents);
-    read_log_note(&request, coverage != NOT_OFFERED);
+    coverage = file ? choose_ranges(&session->reads, request, &contents, asked) : NOT_OFFERED;
+    read_log_note(&session->reads.log, request, asked, coverage != NOT_OFFERED);
     return coverage == IN_CHUNKS;
 }
 
-void reads_prefetch(const struct range *ranges, size_t count)
+/* Publishes a copy of the file's extents, with ``added`` in place of those from ``first`` to before ``last``. False:
+ * there is no room, and nothing has changed. */
+static bool replace_extents(struct session *session, uint64_t node, size_t first, size_t last,
+                            const struct contents *added)
 {
-    if (engine && count)
-        engine->prefetch(engine, ranges, count);
-}
+    struct records *records = &session->records;
+    struct contents old = contents_of(inode_find(records, node));
+    size_t count = old.count - (last - first) + added->count;
+    struct inode_record *file;
+    struct extent *extents;
 
-static void forget_file(uint64_t node)
-{
-    struct file *file = node_table_find(&files, node);
-
-    if (file) {
-        free(file->contents.extents);
-        extents_count -= file->contents.count;
-        node_table_take_out(&files, file);
+    assert(first <= last && last <= old.count);
+    if (records->offered_extents - old.count + count > session->reads.extents_max)
+        return false;
+    extents = malloc(Py_MAX(count, 1) * sizeof *extents);
+    file = extents ? inode_for_offer(records, node) : NULL;
+    if (!file) {
+        free(extents);
+        return false;
     }
+    if (old.count) {
+        memcpy(extents, old.extents, first * sizeof *extents);
+        memcpy(extents + first + added->count, old.extents + last, (old.count - last) * sizeof *extents);
+    }
+    if (added->count)
+        memcpy(extents + first, added->extents, added->count * sizeof *extents);
+    mutex_lock(&records->lock);
+    file->extents = extents;
+    file->extents_count = (uint32_t)count;
+    file->size = added->size;
+    file->parts |= PART_EXTENTS;
+    mutex_unlock(&records->lock);
+    records->offered_extents += count - old.count;
+    free(old.extents);
+    return true;
 }
 
-size_t read_returned(void *message)
+size_t read_returned(struct session *session, void *message)
 {
     struct read_request request;
-    struct file *file;
+    struct contents file;
     size_t at;
 
-    if (!in_flight_take_returned(&request))
+    if (!in_flight_take_returned(&session->reads.in_flight, &request))
         return 0;
     /* Merges and moves replace chunks without a recall. The gap makes Python offer the extents around it again. */
-    file = node_table_find(&files, request.header.nodeid);
-    if (file && (at = contents_search(&file->contents, request.body.offset)) < file->contents.count) {
-        memmove(&file->contents.extents[at], &file->contents.extents[at + 1],
-                (--file->contents.count - at) * sizeof(struct extent));
-        extents_count--;
-    }
+    file = contents_of(inode_find(&session->records, request.header.nodeid));
+    at = contents_search(&file, request.body.offset);
+    if (at < file.count)
+        replace_extents(session, request.header.nodeid, at, at + 1, &(struct contents){.size = file.size});
     memcpy(message, &request, sizeof request);
     return sizeof request;
 }
 
-static void forget_files(void)
+void reads_end(struct session *session)
 {
-    for (struct file *file = NULL; (file = node_table_next(&files, file));)
-        free(file->contents.extents);
-    node_table_clear(&files);
-    extents_count = 0;
-}
-
-void reads_end(void)
-{
-    in_flight_end();
-    read_log_over(-1);
-    forget_files();
-    engine = NULL;
-    Py_CLEAR(engine_object);
+    mutex_lock(&session->records.lock);
+    session->reads.engine = NULL;
+    mutex_unlock(&session->records.lock);
+    sections_wait(&session->replying);
+    in_flight_end(&session->reads.in_flight);
+    Py_CLEAR(session->reads.engine_object);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *begin_reads(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *begin_reads(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
+    struct reads *reads = &session->reads;
+    struct engine_api *engine;
     PyObject *object, *capsule;
     unsigned extents;
     int returned, seen;
 
-    if (!PyArg_ParseTuple(args, "OIii", &object, &extents, &returned, &seen) ||
-        !(capsule = PyObject_CallMethod(object, "capsule", NULL)))
+    if (!PyArg_ParseTuple(args, "OIii", &object, &extents, &returned, &seen))
         return NULL;
-    reads_end();
-    engine = PyCapsule_GetPointer(capsule, ENGINE_CAPSULE);
-    Py_DECREF(capsule);
+    capsule = PyObject_CallMethod(object, "capsule", NULL);
+    engine = capsule ? PyCapsule_GetPointer(capsule, ENGINE_CAPSULE) : NULL;
+    Py_XDECREF(capsule);
     if (!engine)
         return NULL;
-    engine_object = Py_NewRef(object);
-    extents_max = extents;
-    read_log_over(seen);
-    in_flight_begin(returned);
+    reads_end(session);
+    reads->engine_object = Py_NewRef(object);
+    reads->extents_max = extents;
+    reads->streams.engine = engine;
+    reads->log = (struct read_log){.wake = seen};
+    reads->in_flight.wake = returned;
+    mutex_lock(&session->records.lock);
+    reads->engine = engine;
+    mutex_unlock(&session->records.lock);
     Py_RETURN_NONE;
 }
 
-static PyObject *end_reads(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *end_reads(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    reads_end();
+    reads_end(session_of(module));
     Py_RETURN_NONE;
 }
 
-/* The new extents replace those that they overlap. False: nothing has changed. */
-static bool replace(struct contents *file, const struct extent *offered, size_t count)
+/* The new extents replace those that they overlap. */
+static PyObject *offer_pieces(PyObject *module, PyObject *args)
 {
-    size_t first = contents_search(file, offered->offset), last = first, total;
-    struct extent *extents;
-
-    while (last < file->count && file->extents[last].offset < offered[count - 1].end)
-        last++;
-    total = file->count - (last - first) + count;
-    if (extents_count - file->count + total > extents_max || !(extents = malloc(total * sizeof *extents)))
-        return false;
-    for (size_t i = 0; i < total; i++)
-        extents[i] = i < first           ? file->extents[i]
-                     : i < first + count ? offered[i - first]
-                                         : file->extents[file->count - (total - i)];
-    free(file->extents);
-    extents_count += total - file->count;
-    file->extents = extents;
-    file->count = total;
-    return true;
-}
-
-static PyObject *offer_pieces(PyObject *Py_UNUSED(self), PyObject *args)
-{
+    struct session *session = session_of(module);
     unsigned long long node, size;
+    struct contents old, added;
+    size_t bytes, first, last;
     PyObject *packed;
-    struct file *file;
-    size_t bytes;
 
     if (!PyArg_ParseTuple(args, "KKS", &node, &size, &packed))
         return NULL;
-    if (!(bytes = (size_t)PyBytes_GET_SIZE(packed)) || !extents_are_valid(PyBytes_AS_STRING(packed), bytes))
+    bytes = (size_t)PyBytes_GET_SIZE(packed);
+    added = (struct contents){size, (struct extent *)PyBytes_AS_STRING(packed), bytes / sizeof(struct extent)};
+    if (!added.count || !extents_are_valid(added.extents, bytes))
         return PyErr_Format(PyExc_ValueError, "extents: at least one, in order, without overlaps");
-    file = node_table_put(&files, node);
-    if (!file || !replace(&file->contents, (void *)PyBytes_AS_STRING(packed), bytes / sizeof(struct extent))) {
-        if (file && !file->contents.count)
-            node_table_take_out(&files, file);
-        Py_RETURN_FALSE;
-    }
-    file->contents.size = size;
-    Py_RETURN_TRUE;
+    if (inode_with(&session->records, node, PART_LOADED))
+        Py_RETURN_TRUE;
+    old = contents_of(inode_find(&session->records, node));
+    first = contents_search(&old, added.extents->offset);
+    last = first;
+    while (last < old.count && old.extents[last].offset < added.extents[added.count - 1].end)
+        last++;
+    return PyBool_FromLong(replace_extents(session, node, first, last, &added));
 }
 
-static PyObject *withdraw_pieces(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *is_reading(PyObject *module, PyObject *args)
 {
+    struct session *session = session_of(module);
     unsigned long long node;
 
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
-    forget_file(node);
-    Py_RETURN_NONE;
+    sections_wait_for(&session->replying, node); /* a READ may be decided, and not with the engine yet */
+    return PyBool_FromLong(in_flight_has(&session->reads.in_flight, node));
 }
 
-static PyObject *withdraw_all_pieces(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+static PyObject *seen_reads(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    forget_files();
-    Py_RETURN_NONE;
+    struct session *session = session_of(module);
+
+    return read_log_take(&session->reads.log, &session->records.lock);
 }
 
-static PyObject *is_reading(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *read_counts(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    unsigned long long node;
+    struct read_counts counts = in_flight_counts(&session_of(module)->reads.in_flight);
 
-    if (!PyArg_ParseTuple(args, "K", &node))
-        return NULL;
-    return PyBool_FromLong(in_flight_has(node));
-}
-
-static PyObject *seen_reads(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
-{
-    return read_log_take();
-}
-
-static PyObject *read_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
-{
-    struct read_counts counts = in_flight_counts();
-
-    return Py_BuildValue("KKK", (unsigned long long)counts.answered, (unsigned long long)counts.answered_bytes,
-                         (unsigned long long)counts.returned);
+    return Py_BuildValue("KKK", counts.answered, counts.answered_bytes, counts.returned);
 }
 
 PyMethodDef reads_methods[] = {
     {"begin_reads", begin_reads, METH_VARARGS, NULL},
     {"end_reads", end_reads, METH_NOARGS, NULL},
     {"offer_pieces", offer_pieces, METH_VARARGS, NULL},
-    {"withdraw_pieces", withdraw_pieces, METH_VARARGS, NULL},
-    {"withdraw_all_pieces", withdraw_all_pieces, METH_NOARGS, NULL},
     {"is_reading", is_reading, METH_VARARGS, NULL},
     {"seen_reads", seen_reads, METH_NOARGS, NULL},
     {"read_counts", read_counts, METH_NOARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {0},
 };

@@ -1,28 +1,32 @@
 /*
- * Passes READs to the read engine (docs/internals/data_path.md, "The read engine").
- *
- * The extents are those of a loaded file (loaded.h), or those that Python has offered here. Python withdraws both
- * before the file changes or its lease ends. A READ that does not lie entirely in such extents goes to Python.
+ * Passes READs to the read engine (docs/internals/data_path.md, "The read engine"). A READ that does not lie entirely
+ * in the extents of the inode's record goes to Python.
  */
 #pragma once
 
 #include <Python.h>
 
-#include <linux/fuse.h>
+#include "read/in_flight.h"
+#include "read/read_log.h"
 
-#include "read/contents.h"
+/* Under the records' lock, except for ``in_flight``. */
+struct reads {
+    struct engine_api *engine; /* NULL: no READ is taken */
+    PyObject *engine_object; /* owned; keeps ``engine`` alive */
+    size_t extents_max; /* offered ones, of all files */
+    struct streams streams;
+    struct read_log log;
+    struct in_flight in_flight;
+};
 
-/* Returns false if Python has to answer the request. */
-bool read_from_chunks(const struct fuse_in_header *header, const void *body, size_t size);
+/* With the lock: chooses the request's ranges. False: Python has to answer. */
+bool read_from_chunks(struct session *session, struct request *request, const struct fuse_read_in *asked);
 
-/* Has the engine fetch the ranges into its cache. This is a hint. */
-void reads_prefetch(const struct range *ranges, size_t count);
-
-/* Writes a READ that the engine has returned to ``message``, which has room for any request, as if the kernel sent it
- * again. Returns its size; 0: there is none. */
-size_t read_returned(void *message);
+/* For Python's thread. Writes a READ that the engine has returned to ``message``, as if the kernel sent it again.
+ * Returns its size; 0: there is none. */
+size_t read_returned(struct session *session, void *message);
 
 /* Call when the session ends, while replies can still be sent. */
-void reads_end(void);
+void reads_end(struct session *session);
 
-extern PyMethodDef reads_methods[]; /* the functions that Python calls */
+extern PyMethodDef reads_methods[];

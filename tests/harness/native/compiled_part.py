@@ -1,10 +1,12 @@
-"""What the native extension does by itself (fs/native/cache/opens.h, names.h, bare.h, makes.h), in Python: for tests
+"""What the native extension does by itself (fs/native/cache/records.h, create/makes.h), in Python: for tests
 and simulations without a kernel. shim_driver.py tests the real one."""
 
 import os
 import struct
 import sys
 import time
+from array import array
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,7 +17,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import Shown
+from shoalfs.fs.native.interface import Copies, Part, Shown
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Fetched, Inode, SetAttr
 
@@ -88,14 +90,12 @@ class CompiledPart:
     opens: dict[int, int] = field(default_factory=dict)  # of each inode that is offered
     data: dict[int, bytes] = field(default_factory=dict)  # of those whose bytes are there
     loaded: dict[int, LoadedFile] = field(default_factory=dict)
-    transient: set[int] = field(default_factory=set)  # of ``opens``: only there while these loaded files are open
     shown: set[int] = field(default_factory=set)
     loaded_lookups: int = 0
     loaded_opens: int = 0
     opened_lately: set[int] = field(default_factory=set)
     names: dict[tuple[int, bytes], int] = field(default_factory=dict)  # the inodes that they lead to; 0: none
     attributes: dict[int, bytes] = field(default_factory=dict)  # of inodes
-    keeps_names: bool = True  # whether the kernel does, and asks for each name once
     bare: set[int] = field(default_factory=set)
     asked: set[int] = field(default_factory=set)  # threads that have
     number: int = OPENED_NATIVELY
@@ -106,19 +106,71 @@ class CompiledPart:
     take: Callable[[int, bool], None] | None = None
     believed: Callable[[], bool] = lambda: True
 
+    def invalidate(self, nodes, names, parts: Part, /) -> list[tuple[int, int]]:
+        ending: dict[int, int] = defaultdict(int)
+        if nodes is None:
+            nodes = {*self.opens, *self.attributes, *self.bare, *self.granted} - self.loaded.keys()
+            nodes |= {
+                node for node in self.loaded if Part.LOADED in parts or (Part.OPENS in parts and self.opens.get(node))
+            }
+        for node in nodes:
+            ending[node] |= parts
+        for parent, name in [(None, None)] if names is None else names:
+            if parent is not None:
+                ending[parent] |= Part.ATTRIBUTES
+            if name is None:
+                self.names = {other: node for other, node in self.names.items() if parent not in (None, other[0])}
+            self.names.pop((parent, name), None)
+            for node, file in self.loaded.items():
+                if file.name == (parent, name) or (
+                    name is None and Part.LOADED in parts and parent in (None, file.name[0])
+                ):
+                    ending[node] |= Part.LOADED
+        return [(node, count) for node, ended in ending.items() if (count := self._end(node, Part(ended)))]
+
+    def _end(self, node: int, parts: Part) -> int:
+        if self.loaded.pop(node, None):
+            parts = Part.ALL
+        if Part.ATTRIBUTES in parts:
+            self.attributes.pop(node, None)
+        if Part.XATTRS in parts:
+            self.bare.discard(node)
+        if Part.GRANTED in parts and node in self.granted:
+            self.granted[node].attributes = None
+        if Part.OPENS not in parts:
+            return 0
+        self.data.pop(node, None)
+        return self.opens.pop(node, 0)
+
+    def copies(self) -> Copies:
+        granted = {node: one.attributes for node, one in self.granted.items() if one.attributes and not one.is_over}
+        tables = {
+            Part.OPENS: self.opens,
+            Part.ATTRIBUTES: self.attributes,
+            Part.XATTRS: self.bare,
+            Part.GRANTED: granted,
+        }
+        inodes, attributes = [], self.attributes | granted
+        for node in set().union(*tables.values()) - self.loaded.keys():
+            inodes.append((node, sum(part for part in tables if node in tables[part]), attributes.get(node, b""), 0))
+        for node, file in self.loaded.items():
+            lacking = Part.GRANTED if file.inode.is_bare else Part.GRANTED | Part.XATTRS
+            inodes.append((node, Part.ALL - lacking, wire.attributes(file.inode), file.inode.size_bytes))
+        names = [(*name, node, False) for name, node in self.names.items()]
+        return inodes, names + [(*file.name, node, True) for node, file in self.loaded.items()]
+
     def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
+        if node in self.loaded:
+            return False
         self.opens.setdefault(node, 0)
-        self.transient.discard(node)
         self.data.pop(node, None)
         if data is not None:
             self.data[node] = bytes(data)
         return True
 
-    def withdraw(self, node: int, /) -> int:
-        self.data.pop(node, None)
-        return self.opens.pop(node, 0)
-
     def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
+        if self._loaded_as(parent, name) is not None:
+            return True
         self.names[parent, name] = node_of(attributes) if attributes else 0
         if attributes:
             self.offer_attributes(node_of(attributes), attributes)
@@ -133,29 +185,8 @@ class CompiledPart:
             if keeps_name and keeps_attributes:
                 self.offer_name(parent, name, wire.attributes(inode))
 
-    def withdraw_name(self, parent: int, name: bytes, /) -> None:
-        self.names.pop((parent, name), None)
-        self.attributes.pop(parent, None)
-
-    def withdraw_names(self, parent: int, /) -> None:
-        self.names = {name: node for name, node in self.names.items() if name[0] != parent}
-        self.attributes.pop(parent, None)
-
-    def withdraw_attributes(self, node: int, /) -> None:
-        self.attributes.pop(node, None)
-
-    def withdraw_all_names(self) -> None:
-        self.names.clear()
-        self.attributes.clear()
-
     def offer_bare(self, nodes: Sequence[int], /) -> None:
         self.bare.update(nodes)
-
-    def withdraw_bare(self, node: int, /) -> None:
-        self.bare.discard(node)
-
-    def withdraw_all_bare(self) -> None:
-        self.bare.clear()
 
     def listen_to(self, thread: int, /) -> int:
         return 0
@@ -174,11 +205,7 @@ class CompiledPart:
         node = self.names.get((parent, name))
         if node is None or not self.believes():
             return None
-        found = b"" if node == 0 else self.stat(node)
-        if found is not None and self.keeps_names:
-            del self.names[parent, name]
-            self.attributes.pop(node, None)
-        return found
+        return b"" if node == 0 else self.stat(node)
 
     def stat(self, node: int) -> bytes | None:
         """struct fuse_attr; None: Python has to be asked."""
@@ -194,13 +221,12 @@ class CompiledPart:
         if inode.ino in self.loaded:
             self.loaded[inode.ino].data = data
         elif self._loaded_as(parent, name) is None:
+            self.names.pop((parent, name), None)
+            self.data.pop(inode.ino, None)
             self.loaded[inode.ino] = LoadedFile((parent, name), inode, keep, data)
 
     def _loaded_as(self, parent: int, name: bytes) -> int | None:
         return next((node for node, file in self.loaded.items() if file.name == (parent, name)), None)
-
-    def _unload_if(self, goes: Callable[[LoadedFile], bool]) -> None:
-        self.loaded = {node: file for node, file in self.loaded.items() if not goes(file)}
 
     def not_loaded(self, names, with_data, /):
         names = msgspec.msgpack.decode(names)
@@ -229,20 +255,18 @@ class CompiledPart:
         file = self.loaded.get(node)
         return file is not None and bool(not with_data or file.inode.extents or len(file.data) == file.inode.size_bytes)
 
-    def unload(self, node: int, /) -> None:
-        self.loaded.pop(node, None)
+    def unread_files(self, before_s: int, /) -> bytearray:
+        unread = [node for node, file in self.loaded.items() if file.inode.atime_ns < before_s * 10**9]
+        return bytearray(array("Q", unread))
 
-    def unload_name(self, parent: int, name: bytes | None, /) -> None:
-        self._unload_if(lambda file: file.name[0] == parent and name in (None, file.name[1]))
+    def idle_files(self, idle_s: float, bytes_max: int, /) -> bytearray:
+        return bytearray()
 
-    def unload_unread(self, before_s: int, /) -> None:
-        self._unload_if(lambda file: file.inode.atime_ns < before_s * 10**9)
-
-    def unload_idle(self, idle_s: float, bytes_max: int, /) -> int:
+    def loaded_bytes(self) -> int:
         return sum(350 + len(file.data) for file in self.loaded.values())
 
-    def unload_all(self) -> list[int]:
-        shown, self.shown, self.loaded = self.shown, set(), {}
+    def take_shown(self) -> list[int]:
+        shown, self.shown = self.shown - self.loaded.keys(), self.shown & self.loaded.keys()
         return sorted(shown)
 
     def prefetch_loaded(self, parent: int, name: bytes, /) -> bool:
@@ -254,9 +278,10 @@ class CompiledPart:
             return None
         return file.inode.data_version, *divmod(file.inode.atime_ns, 10**9), file.inode.extents, file.inode.in_cache
 
-    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> bool:
         if node in self.loaded:
             self.loaded[node].inode = replace(self.loaded[node].inode, atime_ns=atime_ns)
+        return node in self.loaded
 
     def just_opened(self) -> list[int]:
         opened, self.opened_lately = self.opened_lately, set()
@@ -271,11 +296,6 @@ class CompiledPart:
             return None
         return self.data[ino]
 
-    def withdraw_all(self) -> list[tuple[int, int]]:
-        opens, self.opens = self.opens, {}
-        self.data.clear()
-        return [(node, count) for node, count in opens.items() if count]
-
     def any_open(self) -> bool:
         return any(self.opens.values())
 
@@ -286,7 +306,6 @@ class CompiledPart:
         """The handle; None: Python has to be asked."""
         if ino not in self.opens and ino in self.loaded:
             self.opens[ino], self.loaded[ino].keep = 0, True
-            self.transient.add(ino)
             self.loaded_opens += 1
         if ino not in self.opens:
             return None
@@ -299,7 +318,7 @@ class CompiledPart:
         if not self.opens.get(ino):
             return False
         self.opens[ino] -= 1
-        if not self.opens[ino] and ino in self.transient:
+        if not self.opens[ino] and ino in self.loaded:
             del self.opens[ino]
         return True
 
@@ -325,7 +344,7 @@ class CompiledPart:
     def make_no_more(self, node: int, /) -> None:
         self.granted.pop(node, None)
 
-    def describe(self, node: int, attributes: bytes | None, /) -> None:
+    def describe(self, node: int, attributes: bytes, /) -> None:
         if node in self.granted:
             self.granted[node].attributes = attributes
 

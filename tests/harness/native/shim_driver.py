@@ -51,6 +51,7 @@ from harness.native.shim_session import (
     begun,
     load,
     open_body,
+    take_opens,
 )
 
 
@@ -130,7 +131,7 @@ def check_serving(shim, session: Session) -> None:
     assert ctypes.string_at(buf.mem, count)[HEADER.size :] == bytes(range(200)) * 300
     session.receive(buf)
     assert session.answer()[0] == 20
-    assert shim.withdraw(7) == 5
+    assert take_opens(shim, 7) == 5
     session.send(FORGET, 23, bytes(8))
     assert shim.serve(64) == 0, "this mount counts no references"
     session.send(NOTIFY_REPLY, 24, bytes(8))
@@ -150,7 +151,7 @@ def _check_lingering(shim, session: Session, buf: Buf, events: int, other: int) 
     assert shim.linger(events, 60.0) is False, "the event loop comes first"
     os.eventfd_read(other)
     assert [shim.linger(events, 60.0) for _ in range(2)] == [True, True]
-    assert (session.answer()[0], session.receive(buf), shim.withdraw(7)) == (300, HEADER.size + 40, 1)
+    assert (session.answer()[0], session.receive(buf), take_opens(shim, 7)) == (300, HEADER.size + 40, 1)
 
 
 def check_trace(shim, session: Session) -> None:
@@ -235,7 +236,7 @@ def check_idling(shim, session: Session) -> None:
     assert woken() == [wake], "there may be more, and the loop has something else to do"
     assert shim.serve(64) == 0
     assert [session.answer()[0] for _ in range(70)] == [100 + 2 * n for n in range(70)]
-    assert shim.withdraw(7) == 73
+    assert take_opens(shim, 7) == 73
     _check_lingering(shim, session, buf, events.fileno(), other)
     assert woken() == []
     session.kernel.close()
@@ -333,7 +334,7 @@ def main(path: str) -> None:
     shim.detach()
     assert session.answer() == (24, errno.EIO, b"")
     shim.detach()
-    assert shim.withdraw(7) == 0
+    assert take_opens(shim, 7) == 0
     assert shim.serve(64) == -1
     assert shim.granted() is None
     try:

@@ -7,6 +7,8 @@ import random
 import struct
 import time
 
+from shoalfs.fs.native.interface import Part
+
 LOOKUP, FORGET, GETATTR, SETATTR, SYMLINK = 1, 2, 3, 4, 6
 MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, OPEN, READ, WRITE, STATFS, RELEASE = 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18
 FSYNC, SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR, FLUSH = 20, 21, 22, 23, 24, 25
@@ -330,7 +332,7 @@ def _check_directory(maker: Maker) -> None:
     assert fields[1] == 10
     assert (fields[4], fields[7]) == (fields[5], fields[8]) == (made[-1][4], made[-1][7])
     assert (fields[3], fields[6], fields[9:]) == (1, 4, ATTR.unpack(directory_attributes(7))[9:])
-    shim.describe(DIRECTORY, None)
+    shim.invalidate([DIRECTORY], (), Part.ALL)
     assert told() is None
     shim.describe(ELSEWHERE, directory_attributes(7))
     assert maker.ask(GETATTR, bytes(16), ELSEWHERE) is None

@@ -20,6 +20,7 @@ from harness.native.shim_session import (
     Session,
     attributes,
 )
+from shoalfs.fs.native.interface import Part
 
 
 class Asker:
@@ -60,7 +61,7 @@ class Asker:
 
 
 def check_names(shim, session: Session) -> None:
-    """What is offered is looked up without a word; once if the kernel keeps names, and else until it is withdrawn."""
+    """What is offered is looked up without Python, until it is invalidated."""
     asker = Asker(shim, session)
     lookup = asker.lookup
     shim.keep_names(30.0, 0.5)
@@ -73,7 +74,7 @@ def check_names(shim, session: Session) -> None:
     assert lookup(1, b"nine") == (30.0, 0.5, attributes(9))
     assert struct.unpack("=QdQ", shim.entries_sent(60.0))[::2] == (42, 9)
     assert not shim.entries_sent(0.0)
-    assert lookup(1, b"nine") is None, "the kernel knows it"
+    assert lookup(1, b"other") is None
     assert not shim.entries_sent(60.0), "its thread has sent another request"
     shim.keep_names(0.0, 0.5)
     shim.offer_name(1, b"nine", attributes(9))
@@ -87,10 +88,10 @@ def check_names(shim, session: Session) -> None:
     assert lookup(1, b"nine")[2] == attributes(10), "it leads elsewhere now"
     assert lookup(1, b"link")[2] == attributes(9)
     for end in (
-        lambda: shim.withdraw_attributes(9),
-        lambda: shim.withdraw_name(1, b"nine"),
-        lambda: shim.withdraw_names(1),
-        lambda: shim.withdraw_all_names(),
+        lambda: shim.invalidate([9], (), Part.ATTRIBUTES),
+        lambda: shim.invalidate((), [(1, b"nine")], Part.ALL),
+        lambda: shim.invalidate((), [(1, None)], Part.ATTRIBUTES),
+        lambda: shim.invalidate(None, None, Part.ATTRIBUTES),
         lambda: shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001),
     ):
         shim.offer_name(1, b"nine", attributes(9))
@@ -105,7 +106,7 @@ def check_names(shim, session: Session) -> None:
     shim.believe_until(FOREVER_S)
     shim.keep_names(0.0, 0.5)
     shim.offer_attributes(1, attributes(1))
-    shim.withdraw_name(1, b"any")
+    shim.invalidate((), [(1, b"any")], Part.ALL)
     assert asker.stat(1) is None, "a directory changes with its names"
     for wrong in (
         (1, b"", attributes(9)),
@@ -118,7 +119,7 @@ def check_names(shim, session: Session) -> None:
         except ValueError:
             continue
         raise AssertionError(f"taken: {wrong!r}")
-    shim.withdraw_all_names()
+    shim.invalidate(None, None, Part.ATTRIBUTES)
     _check_names_listed(shim, asker)
     _check_names_made(shim, asker)
     _check_names_at_random(shim, asker)
@@ -141,7 +142,7 @@ def _check_names_listed(shim, asker: Asker) -> None:
         except (TypeError, ValueError, AttributeError):
             continue
         raise AssertionError(f"taken: {wrong!r}")
-    shim.withdraw_all_names()
+    shim.invalidate(None, None, Part.ATTRIBUTES)
 
 
 def _check_names_made(shim, asker: Asker) -> None:
@@ -165,7 +166,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     shim.make_no_more(50)
     assert asker.lookup(1, b"directory") is None
     shim.give_numbers(0, 0)
-    shim.withdraw_all_names()
+    shim.invalidate(None, None, Part.ATTRIBUTES)
 
 
 def _check_names_at_random(shim, asker: Asker) -> None:
@@ -182,25 +183,25 @@ def _check_names_at_random(shim, asker: Asker) -> None:
             names[parent, name] = node
             known.add(node)
         elif what < 0.5:
-            shim.withdraw_attributes(node)
+            shim.invalidate([node], (), Part.ATTRIBUTES)
             known.discard(node)
         elif what < 0.6:
-            shim.withdraw_name(parent, name)
+            shim.invalidate((), [(parent, name)], Part.ALL)
             names.pop((parent, name), None)
             known.discard(parent)
         elif what < 0.61:
-            shim.withdraw_names(parent)
+            shim.invalidate((), [(parent, None)], Part.ATTRIBUTES)
             names = {other: led for other, led in names.items() if other[0] != parent}
             known.discard(parent)
         elif what < 0.611:
-            shim.withdraw_all_names()
+            shim.invalidate(None, None, Part.ATTRIBUTES)
             names, known = {}, set()
         else:
             led = names.get((parent, name))
             answer = asker.lookup(parent, name)
             expected = None if led is None or (led and led not in known) else attributes(led) if led else b""
             assert (answer and answer[2]) == expected, step
-    shim.withdraw_all_names()
+    shim.invalidate(None, None, Part.ATTRIBUTES)
 
 
 def _check_names_are_bounded(shim, asker: Asker) -> None:
@@ -218,7 +219,7 @@ def _check_names_are_bounded(shim, asker: Asker) -> None:
     for number in range(1, NAMES_MAX + 2):
         shim.offer_attributes(number, attributes(number))
     assert (asker.stat(NAMES_MAX), asker.stat(NAMES_MAX + 1)) == ((0.5, attributes(NAMES_MAX)), None), "no room"
-    shim.withdraw_all_names()
+    shim.invalidate(None, None, Part.ATTRIBUTES)
 
 
 def check_bare(shim, session: Session) -> None:
@@ -253,8 +254,8 @@ def check_bare(shim, session: Session) -> None:
     assert get(b"user.a", 8) is None
     assert shim.found_bare() == 7
     for end in (
-        lambda: shim.withdraw_bare(9),
-        lambda: shim.withdraw_all_bare(),
+        lambda: shim.invalidate([9], (), Part.XATTRS),
+        lambda: shim.invalidate(None, (), Part.XATTRS),
         lambda: shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001),
     ):
         shim.offer_bare((9,))
@@ -267,7 +268,7 @@ def check_bare(shim, session: Session) -> None:
         except (OverflowError, TypeError):
             continue
         raise AssertionError(f"taken: {wrong!r}")
-    shim.withdraw_all_bare()
+    shim.invalidate(None, (), Part.XATTRS)
     rng = random.Random(8)
     nodes = [rng.randrange(1, 1 << rng.choice((8, 20, 63))) for _ in range(3000)]
     model: set[int] = set()
@@ -277,16 +278,16 @@ def check_bare(shim, session: Session) -> None:
             shim.offer_bare([node])
             model.add(node)
         elif what < 0.7:
-            shim.withdraw_bare(node)
+            shim.invalidate([node], (), Part.XATTRS)
             model.discard(node)
         else:
             assert (get(b"user.a", node) is not None) == (node in model)
-    shim.withdraw_all_bare()
+    shim.invalidate(None, (), Part.XATTRS)
     shim.offer_bare([0])
     assert get(b"user.a", 0) is None, "there is no such inode"
     shim.offer_bare(list(range(1, (1 << 18) + 2)))
     assert (get(b"user.a", 1 << 18), get(b"user.a", (1 << 18) + 1)) == ((errno.ENODATA, b""), None), "no room"
-    shim.withdraw_all_bare()
+    shim.invalidate(None, (), Part.XATTRS)
 
 
 def check_bursts(shim, session: Session) -> None:

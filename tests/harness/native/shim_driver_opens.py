@@ -19,7 +19,9 @@ from harness.native.shim_session import (
     Session,
     close_body,
     open_body,
+    take_opens,
 )
+from shoalfs.fs.native.interface import Part
 
 
 def opened(session: Session, unique: int, node: int) -> tuple[int, int]:
@@ -65,8 +67,8 @@ def check_opens(shim, session: Session) -> None:
         assert session.answer() == (1004, 0, b"")
     session.ask(RELEASE, 1000, close_body(1))
     assert passed_on(), "a handle of Python's"
-    assert shim.withdraw(7) == 1
-    assert shim.withdraw(7) == 0
+    assert take_opens(shim, 7) == 1
+    assert take_opens(shim, 7) == 0
     assert shim.any_open() is False
     for opcode in (FLUSH, RELEASE):
         session.ask(opcode, 1000, close_body(second))
@@ -80,8 +82,8 @@ def check_opens(shim, session: Session) -> None:
     session.ask(OPEN, 1010, open_body(os.O_NOATIME), 8)
     assert session.answer()[:2] == (1010, 0)
     assert shim.just_opened() == [], "it leaves no trace"
-    assert shim.withdraw_all() == [(8, 4)]
-    assert shim.withdraw_all() == []
+    assert shim.invalidate(None, (), Part.OPENS) == [(8, 4)]
+    assert shim.invalidate(None, (), Part.OPENS) == []
     assert not shim.offer(0, True)
     assert shim.opened() == 6
 
@@ -112,12 +114,12 @@ def check_reads(shim, session: Session) -> None:
     session.ask(READ, 1000, b"short", 9)
     assert taken.pop()[0] == READ
     assert opened(session, 1000, 9)[1] == KEEP_CACHE
-    assert shim.withdraw(9) == 2
+    assert take_opens(shim, 9) == 2
     # Withdrawn and offered again, with other bytes.
     shim.offer(9, False, data)
     handle, _ = opened(session, 1000, 9)
     assert read(handle, 0, 4096) == data
-    shim.withdraw(9)
+    take_opens(shim, 9)
     shim.offer(9, False, data[:5])
     handle, _ = opened(session, 1000, 9)
     assert read(handle, 0, 4096) == data[:5]
@@ -132,8 +134,8 @@ def check_reads(shim, session: Session) -> None:
     for node in range(1, 1000):
         shim.offer(node, True, data if node % 2 else None)
     for node in range(1000, 2000):
-        shim.withdraw(node)
-    shim.withdraw_all()
+        take_opens(shim, node)
+    shim.invalidate(None, (), Part.OPENS)
     # A view, which whoever gave it may release; and of something large.
     large = bytes(random.Random(2).randbytes(1_000_000))
     view = memoryview(large)[:300_000]
@@ -145,7 +147,7 @@ def check_reads(shim, session: Session) -> None:
         large[131_072:262_144],
         large[262_144:300_000],
     ]
-    assert shim.withdraw(9) == 1
+    assert take_opens(shim, 9) == 1
     assert sys.getrefcount(data) == references
     for wrong in (bytearray(5), memoryview(bytearray(5)), memoryview(data)[::2], 5):
         try:
@@ -167,19 +169,19 @@ def check_table(shim, session: Session) -> None:
             assert shim.offer(node, True)
             offered.add(node)
         elif rng.random() < 0.5:
-            assert shim.withdraw(node) == model.pop(node, 0)
+            assert take_opens(shim, node) == model.pop(node, 0)
             offered.discard(node)
         elif node in offered:
             opened(session, 1000 + 2 * step, node)
             model[node] += 1
-    assert sorted(shim.withdraw_all()) == sorted(model.items())
+    assert sorted(shim.invalidate(None, (), Part.OPENS)) == sorted(model.items())
     for node in range(1, (1 << 18) + 1):
         assert shim.offer(node, True), node
     assert not shim.offer(1 << 40, True), "no room"
     assert shim.offer(1, True), "there already"
-    shim.withdraw(5)
+    take_opens(shim, 5)
     assert shim.offer(1 << 40, True)
-    assert shim.withdraw_all() == []
+    assert shim.invalidate(None, (), Part.OPENS) == []
 
 
 def check_kept_opens(shim, session: Session) -> None:
@@ -197,6 +199,6 @@ def check_kept_opens(shim, session: Session) -> None:
     session.ask(RELEASE, 14, close_body(first))
     assert (taken, session.silent()) == ([10, 6 | 1 << 63, 14], True)
     assert [handle for handle, _ in struct.iter_unpack("=QQ", memory)] == [0, 0, second, 0]
-    assert shim.withdraw(7) == 1
+    assert take_opens(shim, 7) == 1
     shim.detach()
     memory.close()

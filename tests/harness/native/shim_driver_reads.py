@@ -27,17 +27,21 @@ from harness.native.shim_session import (
     GETXATTR,
     KEEP_CACHE,
     LOOKUP,
+    NATIVE,
     OPEN,
     READ,
     RELEASE,
     Buf,
     begun,
     close_body,
+    evict,
     load,
     open_body,
+    take_opens,
 )
 from shoalfs.fs import engine
 from shoalfs.fs.engine.interface import EXTENT
+from shoalfs.fs.native.interface import Part
 from shoalfs.fs.native.protocol import attributes
 from shoalfs.fs.native.read_interface import Seen
 from shoalfs.mds.messages import Extent, Fetched, Inode
@@ -78,7 +82,7 @@ class Mount(Rig):
 
     def begin(self, offset: int, size: int = 4096, node: int = NODE) -> None:
         self.unique += 2
-        self.session.ask(READ, self.unique, struct.pack("=QQI20x", 1, offset, size), node)
+        self.session.ask(READ, self.unique, struct.pack("=QQI20x", NATIVE | 1, offset, size), node)
 
     def end(self) -> bytes | int | None:
         """The answer to the last request, or its errno; None: Python has got it, once."""
@@ -145,8 +149,8 @@ def check_conditions(rig: Mount) -> None:
     shim, (first, second, *_) = rig.shim, rig.ends
     for end, again in (
         (lambda: shim.believe_until(0.0), lambda: shim.believe_until(FOREVER_S)),
-        (lambda: shim.withdraw_pieces(NODE), rig.offer),
-        (shim.withdraw_all_pieces, rig.offer),
+        (lambda: shim.invalidate([NODE], (), Part.EXTENTS), rig.offer),
+        (lambda: shim.invalidate(None, (), Part.EXTENTS), rig.offer),
     ):
         end()
         assert rig.pread(0) is None
@@ -175,15 +179,15 @@ def check_damage(rig: Mount) -> None:
 def check_loaded(rig: Mount) -> None:
     shim, node = rig.shim, 50
     for unload in (
-        lambda: shim.unload(node),
-        lambda: shim.unload_name(DIRECTORY, b"f"),
-        lambda: shim.unload_name(DIRECTORY, None),
-        lambda: shim.unload_unread(5),
-        lambda: shim.unload_idle(0.0, 0),
+        lambda: shim.invalidate([node], (), Part.ALL),
+        lambda: shim.invalidate((), [(DIRECTORY, b"f")], Part.ALL),
+        lambda: shim.invalidate((), [(DIRECTORY, None)], Part.ALL),
+        lambda: evict(shim, shim.unread_files(5)),
+        lambda: evict(shim, shim.idle_files(0.0, 0)),
     ):
         packed = attributes(load_file(shim, DIRECTORY, b"f", node, b"inline"))
-        shim.unload_unread(4)
-        assert shim.unload_idle(3_600.0, 0), "it is in use"
+        evict(shim, shim.unread_files(4))
+        assert not shim.idle_files(3_600.0, 0), "it is in use"
         assert rig.ask(LOOKUP, DIRECTORY, b"f\0").endswith(packed)
         assert rig.ask(GETATTR, node).endswith(packed)
         assert rig.ask(GETXATTR, node, bytes(8) + b"system.posix_acl_access\0") == errno.ENODATA
@@ -197,8 +201,8 @@ def check_loaded(rig: Mount) -> None:
                 rig.ask(LOOKUP, DIRECTORY, b"f\0") is rig.ask(GETATTR, node) is rig.ask(OPEN, node, open_body()) is None
             )
             shim.believe_until(FOREVER_S)
-        assert shim.unload_idle(3_600.0, 0) == 0
-    assert set(shim.unload_all()) == {node}, "the kernel may still have its attributes"
+        assert shim.loaded_bytes() == 0
+    assert set(shim.take_shown()) == {node}, "the kernel may still have its attributes"
 
 
 def check_scan(rig: Mount) -> None:
@@ -211,7 +215,7 @@ def check_scan(rig: Mount) -> None:
     assert rig.shim.prefetch_loaded(DIRECTORY, b"20")
     until(lambda: rig.supply() or all(rig.engine.peek(chunk, 0, 0, 1) for chunk in (9, 12, 20)))
     assert rig.engine.peek(13, 0, 0, 1) is None
-    assert rig.shim.withdraw(106) == 1
+    assert take_opens(rig.shim, 106) == 1
 
 
 def fetched_file(rig: Mount, rng: random.Random, chunk: int) -> Fetched:
@@ -255,8 +259,8 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
         assert rig.ask(OPEN, inode.ino, open_body())
         assert rig.pread(0, node=inode.ino) == SMALL[chunk]
         assert shim.opened_file(inode.ino)[::4] == (chunk, inode.in_cache)
-    shim.withdraw_all()
-    shim.unload_all()
+    shim.invalidate(None, (), Part.OPENS)
+    shim.invalidate(None, (), Part.LOADED)
     item, replace = items[7], msgspec.structs.replace
     for left_out, unusual in (
         ({207}, item),
@@ -283,7 +287,7 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
         with suppress(ValueError):
             shim.not_loaded(bytes(spoiled[0]), True)
             shim.load_fetched(0, bytes(spoiled[0]), inos, set(), bytes(spoiled[1]), payload)
-        shim.unload_all()
+        shim.invalidate(None, (), Part.LOADED)
 
 
 def check_listings(rig: Mount) -> None:
@@ -314,7 +318,7 @@ def check_listings(rig: Mount) -> None:
 def check_receivers(rig: Mount) -> None:
     """Threads answer while Python does not serve, and while it changes the tables. They keep the order of the rest."""
     shim, session, buf = rig.shim, rig.session, Buf()
-    shim.use_threads(3)
+    shim.use_threads(8)
     packed = attributes(load_file(shim, DIRECTORY, b"f", 50, b"inline"))
     for _ in range(64):
         session.send(GETATTR, 2, b"", 50)
@@ -326,14 +330,15 @@ def check_receivers(rig: Mount) -> None:
         session.send(READ, 6, struct.pack("=QQI20x", 1, round_ * 70_000, 9), NODE)
         session.send(GETATTR, 1_000 + round_, b"", 51)
         load_file(shim, DIRECTORY, b"%d" % round_, 200 + round_, b"other")
-        shim.unload(199 + round_)
+        shim.invalidate([199 + round_], (), Part.ALL)
         answers = {}
         while len(answers) < 3:
             until(lambda: rig.supply() or select.select([session.kernel], [], [], 0)[0])
             unique, _, answers[unique] = session.answer()
         assert answers[2].endswith(packed)
         assert answers[6] == rig.content[round_ * 70_000 :][:9]
-    assert shim.withdraw(50) == 50
+    assert take_opens(shim, 50) == 50
+    load_file(shim, DIRECTORY, b"f", 50, b"inline")
     for unique in range(1_050, 1_200):  # so many that Python's thread receives again
         session.send(GETATTR, unique, b"", 51)
         until(lambda: shim.serve(8) == 1)
@@ -357,7 +362,7 @@ def check_references(rig: Mount) -> None:
     for node in (60, 61, 62):
         load_file(shim, DIRECTORY, b"r%d" % node, node, b"inline")
         assert all(rig.ask(LOOKUP, DIRECTORY, b"r%d\0" % node) for _ in range(3))
-    shim.unload_all()
+    shim.invalidate(None, (), Part.LOADED)
     assert [shim.drop_references(*forgotten) for forgotten in ((60, 1), (61, 5), (63, 1))] == [0, 2, 1]
     assert [shim.take_references(node) for node in (60, 61, 0, 0)] == [
         [(60, 2, 6, 0, 5, 8)],
@@ -372,7 +377,7 @@ def check_in_flight(rig: Mount, gate) -> None:
     with gate.closed():
         rig.begin(0)
         until(lambda: rig.supply() or gate.is_reached())
-        rig.shim.withdraw_pieces(NODE)
+        rig.shim.invalidate([NODE], (), Part.EXTENTS)
         assert (rig.shim.is_reading(NODE), rig.shim.is_reading(NODE + 2)) == (True, False)
     assert rig.end() == rig.content[:4096]
     until(lambda: not rig.shim.is_reading(NODE))

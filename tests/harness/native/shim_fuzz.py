@@ -16,8 +16,19 @@ from collections import Counter
 
 from harness.native import shim_driver_makes as k
 from harness.native.shim_driver_reads import load_file
-from harness.native.shim_session import FOREVER_S, HEADER, INIT, IOCTL, NATIVE, attributes, begun, load
-from shoalfs.fs.native.interface import Made
+from harness.native.shim_session import (
+    FOREVER_S,
+    HEADER,
+    INIT,
+    IOCTL,
+    NATIVE,
+    attributes,
+    begun,
+    evict,
+    load,
+    take_opens,
+)
+from shoalfs.fs.native.interface import Made, Part
 
 _OPCODES = bytes(opcode for opcode in range(128) if opcode != INIT)
 _NODES = range(1, 7)
@@ -63,17 +74,17 @@ class Fuzzer:
         self.next_number += 1_000
         calls = (
             lambda: shim.offer(node, True, rng.choice((None, b"", bytes(5_000)))),
-            lambda: shim.withdraw(node),
+            lambda: take_opens(shim, node),
             lambda: load_file(shim, rng.choice(_NODES), name, node, bytes(rng.choice((0, 1, 5_000)))),
-            lambda: shim.unload(node),
-            lambda: shim.unload_name(node, rng.choice((name, None))),
-            lambda: shim.unload_idle(rng.choice((0, 1e6)), rng.choice((0, 1 << 30))),
+            lambda: shim.invalidate([node], (), Part.ALL),
+            lambda: shim.invalidate((), [(node, rng.choice((name, None)))], Part.ALL),
+            lambda: evict(shim, shim.idle_files(rng.choice((0, 1e6)), rng.choice((0, 1 << 30)))),
             lambda: shim.offer_name(node, name, rng.choice((b"", attributes(rng.choice(_NODES))))),
-            lambda: shim.withdraw_name(node, name),
-            lambda: shim.withdraw_names(node),
+            lambda: shim.invalidate((), [(node, name)], Part.ALL),
+            lambda: shim.invalidate((), [(node, None)], Part.ATTRIBUTES),
             lambda: shim.offer_attributes(node, attributes(node)),
             lambda: shim.offer_bare([node]),
-            lambda: shim.withdraw_bare(node),
+            lambda: shim.invalidate([node], (), Part.XATTRS),
             lambda: shim.make_in(node, [name], k.OWNER),
             lambda: shim.make_no_more(node) or shim.make_in(node, [], k.OWNER),
             lambda: shim.make_no_more(node),

@@ -7,6 +7,8 @@ import socket
 import struct
 import sys
 
+from shoalfs.fs.native.interface import Part
+
 HEADER = struct.Struct("=IIQQIIIHH")
 REPLY = struct.Struct("=IiQ")
 ATTR = struct.Struct("=QQQQQQIIIIIIIIII")
@@ -123,6 +125,14 @@ class Session:
 
 def attributes(node: int) -> bytes:
     return ATTR.pack(node, 100 + node % 50, 1, 2, 3, 4, 5, 6, 7, 0o100644, 1, 8, 9, 0, 4096, 0)
+
+
+def take_opens(shim, node: int) -> int:
+    return dict(shim.invalidate([node], (), Part.OPENS)).get(node, 0)
+
+
+def evict(shim, packed: bytearray) -> None:
+    shim.invalidate(memoryview(packed).cast("Q"), (), Part.LOADED)
 
 
 def begun(shim, library, take) -> Session:

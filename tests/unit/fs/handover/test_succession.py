@@ -14,7 +14,6 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
-from shoalfs.fs.native.read_interface import NoPieces
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
@@ -29,9 +28,7 @@ async def process(tmp_path, monkeypatch):
 
     @asynccontextmanager
     async def start():
-        held = Succession(
-            Inheritance(memory, None, theirs, NoPreviousSession(), len(started)), CompiledPart(), NoPieces()
-        )
+        held = Succession(Inheritance(memory, None, theirs, NoPreviousSession(), len(started)), CompiledPart())
         started.append(held)
 
         def make_parts(session, chunks):

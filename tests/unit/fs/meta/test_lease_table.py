@@ -213,7 +213,7 @@ def test_too_many_doubtful_names_end_a_directorys_completeness():
 def test_many_are_learned_as_one_by_one(seed):
     chance = Random(seed)
     gone = [[], []]
-    caches = [LeaseCache(told.extend, lambda: None, lambda *name, told=told: told.append(name)) for told in gone]
+    caches = [LeaseCache(lambda *ended, told=told: told.append(ended), told.append) for told in gone]
     for _ in range(60):
         asking = [cache.ask() for cache in caches]
         directory = InodeId(chance.randrange(3))
@@ -284,7 +284,11 @@ def test_every_changed_name_is_reported(seed, monkeypatch):
         ]:
             del repeated[other]
 
-    cache, compared = LeaseCache(on_all_gone=repeated.clear, on_name_gone=gone), 0
+    def invalid(inodes, names):
+        for name in list(repeated) if names is None else names:
+            gone(*name)
+
+    cache, compared = LeaseCache(invalid, lambda directory: gone(directory, None)), 0
     names = [(InodeId(directory), b"%d" % number) for directory in range(3) for number in range(10)]
     for _ in range(500):
         asking, (directory, name) = cache.ask(), chance.choice(names)
@@ -313,7 +317,7 @@ def test_many_at_once_are_bounded(monkeypatch):
     monkeypatch.setattr(lease_table, "INODES_MAX", 20)
     monkeypatch.setattr(lease_table, "NAMES_MAX", 32)
     gone = []
-    cache = LeaseCache(gone.extend)
+    cache = LeaseCache(lambda inodes, names: gone.extend(inodes))
     asking = cache.ask()
     for first in (100, 115, 130):
         inodes = [inode(InodeId(first + number)) for number in range(15)]

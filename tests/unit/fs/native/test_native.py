@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from harness.native import shim_driver, shim_driver_reads, shim_fuzz
+from harness.native import shim_driver, shim_driver_reads, shim_driver_records, shim_fuzz
 from harness.native import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
 from shoalfs.transport.native.compile import EXTENSIONS, MOUNT, READ_ENGINE
@@ -67,6 +67,11 @@ def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str,
 def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
+    assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
+
+
+def test_invalidation():
+    assert drive(shim_driver_records, loader.shim.__file__, 100) == "passed\n"
 
 
 def test_reads(tmp_path: Path):
@@ -86,6 +91,7 @@ def test_reads_under_the_thread_sanitizer(tmp_path: Path):
     assert os.path.isabs(preload), "NOT TESTED: no libtsan.so beside this gcc"
     options = "halt_on_error=1:ignore_noninstrumented_modules=1:die_after_fork=0"
     assert drive(shim_driver_reads, library, tmp_path, 100, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
+    assert drive(shim_driver_records, library, 60, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
 
 
 @pytest.mark.long

@@ -46,7 +46,6 @@ async def stat(client: Client, ino: InodeId) -> bytes:
 
 async def repeated(client: Client, parent: InodeId, name: bytes) -> bytes:
     """Ask until the native extension answers: a moment after a close the write lease of a file ends."""
-    client.compiled.keeps_names = False
     with trio.fail_after(5):
         while (found := client.compiled.lookup(parent, name)) is None:
             await ask(client, parent, name)
@@ -73,15 +72,6 @@ async def test_answer_is_repeated(cluster):
         assert found == await ask(one, ROOT_INODE, b"f")
         assert one.compiled.lookup(ROOT_INODE, b"f") == found, "more than once"
         assert await repeated(one, ROOT_INODE, b"absent") == b""
-
-
-async def test_caching_kernel_is_answered_once(cluster):
-    async with cluster.client() as one:
-        await one.write_file(b"f", b"bytes")
-        await repeated(one, ROOT_INODE, b"f")
-        one.compiled.keeps_names = True
-        assert one.compiled.lookup(ROOT_INODE, b"f") is not None
-        assert one.compiled.lookup(ROOT_INODE, b"f") is None
 
 
 async def test_what_a_scan_has_listed_is_answered_natively_until_it_changes(cluster):
@@ -130,8 +120,6 @@ async def test_repeats_equal_answers_of_the_mount(cluster, seed):
     chance, compared = Random(seed), 0
     async with cluster.client(notes_reads=True) as one, cluster.client(notes_reads=True) as two:
         clients = [one, two]
-        for client in clients:
-            client.compiled.keeps_names = False
         inner = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"inner", 0o755)).ino
         places = [(parent, name) for parent in (ROOT_INODE, inner) for name in NAMES] + [(ROOT_INODE, b"inner")]
 

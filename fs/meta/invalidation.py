@@ -1,0 +1,132 @@
+"""Invalidation: ends the copies of names and attributes (docs/internals/native.md has the table of them).
+
+The order is that in which they are filled: Python's lease cache and the native extension's records in one step, and
+then the kernel. :class:`LeaseCache` reports each of its changes to the :class:`Invalidator`, so a record never outlasts
+its entry there.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, Protocol
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.meta.lease_table import LeaseCache, Name
+from shoalfs.fs.meta.replies_in_flight import Overtaken, RepliesInFlight
+from shoalfs.fs.native.interface import Part, Tables
+from shoalfs.mds.messages import Inode, Invalidate
+
+Names = Sequence[tuple[InodeId, bytes | None]]
+"""Each with its directory. None: all names in it."""
+
+_CONTENTS: Final = Part.ATTRIBUTES | Part.EXTENTS
+_EVICTED_AT_ONCE: Final = 1_024  # while it invalidates more, the extension answers nothing
+
+
+class _Handles(Protocol):
+    """Of :class:`OpenHandles`."""
+
+    native: Tables
+    invalidator: "Invalidator"
+    node_of: Callable[[InodeId], int]
+
+    def add_native_opens(self, ino: InodeId, count: int) -> None: ...
+
+    @property
+    def held(self) -> Collection[InodeId]: ...
+
+    def has_waiting_write(self, ino: InodeId) -> bool: ...
+
+
+class Invalidator:
+    """Ends the native extension's copies. A loaded file ends as a whole with any of its parts, or with its name. When a
+    method returns, all replies from those copies are written, and ``handles`` counts the opens that they counted."""
+
+    def __init__(self, handles: _Handles) -> None:
+        self._handles = handles
+
+    def invalidate(self, inodes: Sequence[InodeId] | None, names: Names | None = (), parts: Part = Part.ALL) -> None:
+        """As :meth:`Records.invalidate`, of which this is the only caller."""
+        handles, node_of = self._handles, self._handles.node_of
+        nodes: Sequence[int] | None = inodes
+        entries: Sequence[tuple[int, bytes | None]] | None = names
+        if node_of is not int:
+            nodes = None if inodes is None else [node_of(ino) for ino in inodes]
+            entries = None if names is None else [(node_of(directory), name) for directory, name in names]
+        for node, count in handles.native.invalidate(nodes, entries, parts):
+            handles.add_native_opens(InodeId(node), count)
+
+    def opens(self, *inodes: InodeId) -> None:
+        """Python needs to know how often the files are open, or has to see their next open."""
+        self.invalidate(inodes, (), Part.OPENS)
+
+    def attributes(self, ino: InodeId) -> None:
+        """This mount is about to show other attributes, under the same lease."""
+        self.invalidate((ino,), (), Part.ATTRIBUTES)
+
+    def contents(self, ino: InodeId) -> None:
+        """Python has to see the reads of the file, and to decide whether the kernel may cache its attributes."""
+        self.invalidate((ino,), (), _CONTENTS)
+
+    def evict_names(self, directory: InodeId) -> None:
+        """The lease cache no longer has the names. Their lease goes on, so loaded files stay."""
+        self.invalidate((), ((directory, None),), Part.ATTRIBUTES)
+
+    def evict_loaded(self, packed: bytearray) -> None:
+        """``packed``: from ``idle_files`` or ``unread_files`` of the extension."""
+        nodes = memoryview(packed).cast("Q")
+        for start in range(0, len(nodes), _EVICTED_AT_ONCE):
+            self.invalidate([*map(InodeId, nodes[start : start + _EVICTED_AT_ONCE])], (), Part.LOADED)
+
+
+class Recalls:
+    """Ends all copies, the kernel's included. ``on_open_file``: :meth:`ChangingFiles.recalled`. The results are for
+    :meth:`RepliesInFlight.wait`."""
+
+    def __init__(
+        self,
+        cache: LeaseCache,
+        handles: _Handles,
+        kernel: Kernel,
+        replies: RepliesInFlight,
+        on_open_file: Callable[[InodeId, Inode | None], None],
+    ) -> None:
+        self.check: Callable[[Invalidate | None], None] = lambda recalled: None  # see `fs/vfs/cache_check.py`
+        self._cache = cache
+        self._handles = handles
+        self._kernel = kernel
+        self._replies = replies
+        self._on_open_file = on_open_file
+
+    async def recall(self, request: Invalidate) -> list[Overtaken]:
+        """Another client is about to change these."""
+        before = {ino: self._cache.inode(ino) for ino in request.inodes}
+        self._cache.drop(request.names, request.inodes, request.directories)
+        self.check(request)
+        held = [ino for ino in before if ino in self._handles.held]
+        for ino in held:
+            self._on_open_file(ino, before[ino])
+        directories = {directory for directory, _ in request.names}.union(request.directories)
+        overtaken = self._replies.invalidate(request.inodes, directories)
+        # A write that waits for the leader has pages locked, and may need an acknowledgement like this one.
+        if unlocked := [ino for ino in held if not self._handles.has_waiting_write(ino)]:
+            await self._kernel.wait_for_recalled_pages(unlocked)
+        return overtaken
+
+    def drop_all(self) -> list[Overtaken]:
+        """The leases have ended, or may have."""
+        before = {ino: self._cache.inode(ino) for ino in self._cache.inodes()}
+        self._cache.drop_all()
+        self.check(None)
+        for ino in tuple(self._handles.held):
+            self._on_open_file(ino, before.get(ino))
+        return self._replies.invalidate([*before, *map(InodeId, self._handles.native.take_shown())], None)
+
+    def drop(self, names: Collection[Name], inodes: Collection[InodeId], *, keeps_kernel_names: bool) -> None:
+        """A request of this mount may have changed these."""
+        self._cache.drop(names, inodes)
+        self._replies.invalidate(inodes, () if keeps_kernel_names else {directory for directory, _ in names})
+
+    def drop_answers(self) -> None:
+        """Names that this mount has shown may be wrong, although the lease cache is right."""
+        self._handles.invalidator.invalidate(None, None, Part.ATTRIBUTES)
+        self._replies.invalidate((), None)

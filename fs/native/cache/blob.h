@@ -1,0 +1,23 @@
+/* The bytes of a small file. Its record has a reference, and so has each reply that is being written from them. */
+#pragma once
+
+#include <Python.h>
+
+#include <stdatomic.h>
+
+struct blob {
+    atomic_uint references;
+    const char *bytes;
+    size_t size;
+    PyObject *owner; /* of the bytes; NULL: they follow. With one, the last reference needs the interpreter's lock */
+    char copy[];
+};
+
+/* NULL: there is no memory. */
+struct blob *blob_copy(const char *bytes, size_t size);
+/* Shares bytes or a read-only memoryview. NULL: an exception is set. */
+struct blob *blob_share(PyObject *data);
+
+struct blob *blob_get(struct blob *blob);
+/* Takes NULL, too. */
+void blob_put(struct blob *blob);

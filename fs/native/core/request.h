@@ -1,0 +1,94 @@
+/*
+ * One request of the kernel, and what a handler has decided about it. A handler only fills this in. The system calls
+ * follow when the lock is released (requests.c).
+ */
+#pragma once
+
+#include <linux/fuse.h>
+#include <stdbool.h>
+#include <string.h>
+
+#include "read/contents.h"
+
+struct session;
+
+/* Which locally created files Python must take over before it handles a request (concerned.h). */
+enum concern {
+    EVERY_FILE, /* first, so that it applies to operations that are not in the table */
+    NO_FILE,
+    ITS_FILE, /* the node of the request; all below include that */
+    ITS_NAME, /* the file that the name leads to */
+    ITS_NEW_NAME, /* the same, and the name may exist afterwards */
+    ITS_DIRECTORY, /* all files in the node */
+    ITS_RIGHTS, /* the same, and it may change who may create files there */
+    A_LINK, /* every file, and the name may exist afterwards */
+    A_RENAME, /* the same, of the second name */
+};
+
+struct request {
+    struct fuse_in_header header;
+    const char *body;
+    size_t size; /* of the body */
+    const struct request_kind *kind;
+    double now_s, left_s; /* the time, and what is left of the leases; 0 or less: they have expired */
+
+    struct reply {
+        bool is_due;
+        int error;
+        const void *bytes;
+        size_t size;
+        struct blob *blob; /* a reference that keeps ``bytes`` alive, unless they are below */
+        uint64_t entry_node; /* the kernel may build this inode from it (askers.h) */
+        union {
+            struct {
+                struct fuse_entry_out entry;
+                struct fuse_open_out open; /* CREATE has both */
+            };
+            struct fuse_attr_out attr;
+            struct fuse_write_out write;
+            struct fuse_getxattr_out xattr;
+        };
+    } reply;
+
+    struct engine_api *engine; /* gets the ranges; NULL: there is none */
+    struct ranges wanted, ahead; /* the engine answers with the former, and prefetches the latter */
+    int wake; /* an eventfd to signal; -1: none */
+};
+
+/* False: it declines. */
+typedef bool handler(struct session *session, struct request *request);
+
+/* A row of the table of requests. Its handlers are tried in this order. */
+struct request_kind {
+    handler *cached; /* any thread, under the records' lock */
+    handler *unlocked; /* any thread */
+    handler *for_new_files; /* Python's thread, between two steps of Python */
+    enum concern concerns;
+    size_t name_at; /* bytes of the body before the name */
+    bool changes; /* a read-only mount refuses it */
+    bool is_waited_for; /* the thread in its header sends it, and waits for the reply */
+};
+
+/* Copies the first bytes of the body. False: it is too short. */
+static inline bool request_argument(const struct request *request, void *argument, size_t size)
+{
+    if (request->size < size)
+        return false;
+    memcpy(argument, request->body, size);
+    return true;
+}
+
+/* Both return true, as a handler does that has answered. */
+static inline bool reply_with(struct request *request, const void *bytes, size_t size)
+{
+    request->reply.is_due = true;
+    request->reply.bytes = bytes;
+    request->reply.size = size;
+    return true;
+}
+
+static inline bool reply_error(struct request *request, int error)
+{
+    request->reply.error = error;
+    return reply_with(request, NULL, 0);
+}

@@ -1,0 +1,33 @@
+#include "core/session.h"
+
+void session_init(struct session *session)
+{
+    session->device.fd = -1;
+    session->device.forbidden = &session->records.lock;
+    session->serving.wake = -1;
+    mutex_init(&session->device.trace.lock);
+    mutex_init(&session->dirents.lock);
+    askers_init(&session->askers);
+    receivers_init(&session->receivers);
+    sections_init(&session->deciding);
+    sections_init(&session->replying);
+    records_init(&session->records);
+    in_flight_init(&session->reads.in_flight, &session->device);
+    makes_init(&session->makes);
+    unloaded_clear(&session->unloaded);
+}
+
+void session_end(struct session *session)
+{
+    serve_end(session);
+    reads_end(session);
+    /* No other thread is left. */
+    session->device.fd = -1;
+    session->leases = (struct lease_clock){0};
+    makes_end(session);
+    opens_end(&session->opens);
+    records_clear(&session->records);
+    unloaded_clear(&session->unloaded);
+    dirents_end(&session->dirents);
+    askers_end(&session->askers);
+}
