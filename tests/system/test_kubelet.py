@@ -158,7 +158,8 @@ class Steps:
 
     def kill_mounter(self) -> None:
         """The pod's container fails, and gets a new mount when the kubelet restarts it."""
-        self.kill("csi", "mounter")
+        (first,) = self.node.processes("tini", "csi", "mounter").values()  # it shares the node's PID namespace
+        self.kill("csi", "mounter", inner_pid=first)
         wait_until(lambda: restarts(self.kubernetes.get("pod/writer")) > 0, "the container has restarted", WAIT_S)
         self.assert_writes()
         self.kubernetes.wait("condition=Ready", "pod/writer")
