@@ -27,7 +27,9 @@ class _Handles(Protocol):
 
     native: Tables
     invalidator: "Invalidator"
-    node_of: Callable[[InodeId], int]
+
+    @property
+    def node_of(self) -> Callable[[InodeId], int]: ...
 
     def add_native_opens(self, ino: InodeId, count: int) -> None: ...
 

@@ -55,6 +55,20 @@ def test_a_kernel_that_can_cache_names_does(cluster: Cluster, mnt: Path):
     assert looked_up_natively(cluster, "cached") < 100
 
 
+def test_records_of_a_subdirectory_as_root_end_with_its_recall(cluster: Cluster, mnt: Path, monkeypatch):
+    """The kernel has another number for that directory than the leader."""
+    monkeypatch.setenv("SHOAL_CHECK_CACHES", "1")
+    there = cluster.mount("below", f"{UNCACHED},subdir={mnt.name}")
+    try:
+        for _ in range(3):
+            assert (os.listxattr(there), seen(there / "f")) == ([], None)
+        os.setxattr(mnt, "user.a", b"1")
+        (mnt / "f").touch()
+        assert (os.listxattr(there), seen(there / "f")) == (["user.a"], seen(mnt / "f"))
+    finally:
+        cluster.umount("below")
+
+
 def test_repeated_lookups_are_native(cluster: Cluster, mnt: Path):
     (mnt / "d").mkdir()
     for number in range(20):

@@ -80,6 +80,13 @@ static bool select_list(struct selection *selection, const struct name_list *lis
     return true;
 }
 
+static bool select_directory(struct selection *selection, const struct directory *directory)
+{
+    if (selection->parts & PART_LOADED && !select_list(selection, &directory->loaded))
+        return false;
+    return select_list(selection, &directory->offered);
+}
+
 static bool select_given_inode(struct selection *selection, PyObject *number)
 {
     uint64_t node = PyLong_AsUnsignedLongLong(number);
@@ -104,11 +111,7 @@ static bool select_given_name(struct selection *selection, PyObject *pair)
     if (bytes)
         return select_name(selection, name_find(records, parent, bytes, (size_t)length));
     directory = directory_find(records, parent);
-    if (!directory)
-        return true;
-    if (selection->parts & PART_LOADED && !select_list(selection, &directory->loaded))
-        return false;
-    return select_list(selection, &directory->offered);
+    return !directory || select_directory(selection, directory);
 }
 
 static bool select_each(struct selection *selection, PyObject *given,
@@ -143,8 +146,8 @@ static bool select_names(struct selection *selection, PyObject *given)
 {
     if (given != Py_None)
         return select_each(selection, given, select_given_name);
-    for (struct name_record *name = NULL; (name = name_next(&selection->session->records, name));)
-        if ((!name->is_loaded || selection->parts & PART_LOADED) && !select_name(selection, name))
+    for (const struct directory *one = NULL; (one = directory_next(&selection->session->records, one));)
+        if (!select_directory(selection, one))
             return false;
     return true;
 }
@@ -270,7 +273,8 @@ static PyObject *invalidate(PyObject *module, PyObject *args)
         return NULL;
     collects = PyGC_Disable(); /* a finalizer could change the selected records */
     selection.is_of_all = inodes == Py_None || names == Py_None;
-    if (select_inodes(&selection, inodes) && select_names(&selection, names)) {
+    /* Names first: then loaded files are freed in the order of their allocation, which is faster. */
+    if (select_names(&selection, names) && select_inodes(&selection, inodes)) {
         disable(&selection);
         taken = release_each(&selection);
     } else {

@@ -187,6 +187,12 @@ struct directory *directory_find(const struct records *records, uint64_t node)
     return (struct directory *)link;
 }
 
+struct directory *directory_next(const struct records *records, const struct directory *directory)
+{
+    assert_not_held(&records->lock);
+    return (struct directory *)next_in(records->directories, (const struct hash_link *)directory, directory_hash);
+}
+
 struct directory *directory_use(struct records *records, const struct inode_record *file, double now_s)
 {
     struct directory *directory = directory_find(records, file->loaded_as->parent);

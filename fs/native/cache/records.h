@@ -106,6 +106,7 @@ size_t loaded_record_bytes(const struct inode_record *file);
 
 /* The record after this one; NULL after the last. Pass NULL to begin. */
 struct inode_record *inode_next(const struct records *records, const struct inode_record *inode);
+struct directory *directory_next(const struct records *records, const struct directory *directory);
 struct name_record *name_next(const struct records *records, const struct name_record *name);
 
 /* Each adds a record that must be absent, and that answers nothing yet. NULL: there is no memory, or the node is 0. */

@@ -3,9 +3,10 @@
 #include <stdlib.h>
 
 #define FIRST_BUCKETS 4
+#define NEIGHBOURS 64
 
 /* Knuth, The Art of Computer Programming 3, 6.4. Folded twice, because callers use both the low and the high bits. */
-uint64_t hash_of_node(uint64_t node)
+static uint64_t mix(uint64_t node)
 {
     const uint64_t golden = 0x9e3779b97f4a7c15u;
 
@@ -14,13 +15,19 @@ uint64_t hash_of_node(uint64_t node)
     return node ^ node >> 32;
 }
 
+/* Files that were created together get adjacent buckets, so that loading and walking them misses the cache less. */
+uint64_t hash_of_node(uint64_t node)
+{
+    return mix(node / NEIGHBOURS) + node % NEIGHBOURS;
+}
+
 uint64_t hash_of_name(uint64_t parent, const char *bytes, size_t length)
 {
-    uint64_t hash = hash_of_node(parent);
+    uint64_t hash = mix(parent);
 
     for (size_t i = 0; i < length; i++)
         hash = (hash ^ (unsigned char)bytes[i]) * 0x100000001b3u; /* FNV-1a, draft-eastlake-fnv */
-    return hash_of_node(hash);
+    return mix(hash);
 }
 
 static struct hash_link **bucket_of(const struct hash_table *table, uint64_t hash)
