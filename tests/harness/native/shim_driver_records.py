@@ -4,6 +4,7 @@ PYTHONPATH=tests python -m harness.native.shim_driver_records SHIM.so ROUNDS
 """
 
 import random
+import select
 import struct
 import sys
 
@@ -109,6 +110,7 @@ def check_against_receivers(shim, session: Session, rounds: int) -> None:
         sent = {unique: rng.choice(kinds) for unique in range(10, 90, 2)}
         for unique, (opcode, body, node) in sent.items():
             session.send(opcode, unique, body, node)
+        select.select([session.kernel], [], [], 0.01)  # until the threads are at work
         opens = dict(shim.invalidate(nodes, (), Part.ALL)).get(9, 0)
         shim.reply(_MARK, 0, b"")
         assert sys.getrefcount(data) == references

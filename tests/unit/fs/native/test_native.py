@@ -70,8 +70,10 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
     assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
 
 
-def test_invalidation():
-    assert drive(shim_driver_records, loader.shim.__file__, 100) == "passed\n"
+def test_invalidation_while_receivers_are_preempted(tmp_path: Path):
+    source, library = Path(shim_driver.__file__).with_name("preempted.c"), tmp_path / "preempted.so"
+    subprocess.run(["gcc", "-D_GNU_SOURCE", "-shared", "-fPIC", source, "-o", library], check=True)
+    assert drive(shim_driver_records, loader.shim.__file__, 40, LD_PRELOAD=str(library)) == "passed\n"
 
 
 def test_reads(tmp_path: Path):
