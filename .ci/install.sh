@@ -99,4 +99,5 @@ install_python() {
 COMMANDS=(gcc pkg-config fusermount3 python3)
 FILES=()
 PACKAGES=(python3-venv python3-dev gcc libc6-dev pkg-config libfuse3-dev libssl-dev libxxhash-dev fuse3 libisal2)
-mkdir -p "$WORK"
+{ mkdir -p "$WORK" 2>/dev/null && [ -w "$WORK" ]; } ||
+    fail "$WORK: cannot be written: run this as its owner, or in a checkout of your own"

@@ -1,6 +1,8 @@
 """The work of ./demo, as any program would do it: plain Python on the mounted directory, nothing of shoalfs.
 
-    job.py fill|verify|report --mnt DIR --results DIR [--quick] [--name NAME]
+    job.py fill|verify|report --mnt DIR|--state DIR --results DIR [--quick] [--name NAME]
+
+With ``--state``, for machines without FUSE, it opens the same files through the Python client of that cluster.
 
 ``fill`` copies the standard library of this interpreter and writes generated files; the digest of every file
 is taken from the source, not from the mount. ``verify`` reads every file back in random order from several
@@ -17,7 +19,9 @@ import sys
 import sysconfig
 import time
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from typing import IO, Any, NamedTuple, Protocol
 
 WORKERS = 4
 TREE_FILES_MAX = 6_000
@@ -27,6 +31,40 @@ LARGE_BYTES = 512 << 20
 PIECE_BYTES = 1 << 20
 SKIPPED = {"__pycache__", "site-packages", "dist-packages"}
 QUICK_DIVISOR = 10
+
+
+class Files(Protocol):
+    """What the job uses of the Python client."""
+
+    def makedirs(self, path: str, /) -> object: ...
+
+    def open(self, path: str, mode: str, /) -> IO[Any]: ...
+
+
+class Directory(NamedTuple):
+    """The same calls, by the kernel."""
+
+    root: Path
+
+    def makedirs(self, path: str) -> None:
+        (self.root / path).mkdir(parents=True, exist_ok=True)
+
+    def open(self, path: str, mode: str) -> IO[Any]:
+        return (self.root / path).open(mode, buffering=0)
+
+
+class Place(NamedTuple):
+    """A mount point, or else the state directory of a cluster."""
+
+    mnt: Path | None
+    state: str | None
+
+    def files(self) -> AbstractContextManager[Files]:
+        if self.mnt is not None:
+            return nullcontext(Directory(self.mnt))
+        import shoalfs
+
+        return shoalfs.connect(state=self.state)
 
 
 def tree() -> Iterator[Path]:
@@ -47,17 +85,17 @@ def pieces(seed: int, size_bytes: int) -> Iterator[bytes]:
         yield chance.randbytes(min(PIECE_BYTES, size_bytes - start))
 
 
-def contents(path: Path) -> Iterator[bytes]:
-    with path.open("rb") as file:
+def contents(files: Files, path: str) -> Iterator[bytes]:
+    with files.open(path, "rb") as file:
         while piece := file.read(PIECE_BYTES):
             yield piece
 
 
-def write(path: Path, data: Iterator[bytes]) -> tuple[int, str]:
+def write(files: Files, path: str, data: Iterator[bytes]) -> tuple[int, str]:
     """Write ``data``; returns its length and digest."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    files.makedirs(str(Path(path).parent))
     digest, size_bytes = hashlib.blake2b(digest_size=16), 0
-    with path.open("wb", buffering=0) as file:
+    with files.open(path, "wb") as file:
         for piece in data:
             assert file.write(piece) == len(piece), f"{path}: short write"
             digest.update(piece)
@@ -65,7 +103,7 @@ def write(path: Path, data: Iterator[bytes]) -> tuple[int, str]:
     return size_bytes, digest.hexdigest()
 
 
-def fill(mnt: Path, results: Path, divisor: int) -> None:
+def fill(target: Files, results: Path, divisor: int) -> None:
     written: dict[str, tuple[int, str]] = {}
     library = Path(sysconfig.get_path("stdlib"))
     phases: list[dict[str, object]] = []
@@ -73,14 +111,14 @@ def fill(mnt: Path, results: Path, divisor: int) -> None:
     def phase(name: str, jobs: Iterator[tuple[str, Iterator[bytes]]]) -> None:
         began, files, total_bytes = time.monotonic(), 0, 0
         for relative, data in jobs:
-            written[relative] = write(mnt / relative, data)
+            written[relative] = write(target, relative, data)
             files += 1
             total_bytes += written[relative][0]
         phases.append({"name": name, "files": files, "bytes": total_bytes, "s": time.monotonic() - began})
 
     names = list(tree())[: TREE_FILES_MAX // divisor]
     assert names, f"{library}: no files to copy"
-    phase("write: standard library", ((f"stdlib/{name}", contents(library / name)) for name in names))
+    phase("write: standard library", ((f"stdlib/{name}", contents(Directory(library), str(name))) for name in names))
     sizes = random.Random(1)
     phase(
         "write: 1-300 KiB",
@@ -94,13 +132,18 @@ def fill(mnt: Path, results: Path, divisor: int) -> None:
     (results / "phases.json").write_text(json.dumps(phases))
 
 
-def check_some(mnt: str, part: list[tuple[str, tuple[int, str]]]) -> list[str]:
+def check_in_worker(place: Place, part: list[tuple[str, tuple[int, str]]]) -> list[str]:
+    with place.files() as files:
+        return check_some(files, part)
+
+
+def check_some(files: Files, part: list[tuple[str, tuple[int, str]]]) -> list[str]:
     """Files of ``part`` that are not what was written, and how they differ."""
     wrong = []
     for relative, (size_bytes, expected) in part:
         digest, read_bytes = hashlib.blake2b(digest_size=16), 0
         try:
-            for piece in contents(Path(mnt, relative)):
+            for piece in contents(files, relative):
                 digest.update(piece)
                 read_bytes += len(piece)
         except OSError as error:
@@ -113,13 +156,13 @@ def check_some(mnt: str, part: list[tuple[str, tuple[int, str]]]) -> list[str]:
     return wrong
 
 
-def verify(mnt: Path, results: Path, name: str) -> None:
+def verify(place: Place, results: Path, name: str) -> None:
     manifest = list(json.loads((results / "manifest.json").read_text()).items())
     random.Random(len(name)).shuffle(manifest)
     began = time.monotonic()
     with multiprocessing.get_context("spawn").Pool(WORKERS) as pool:
-        parts = [(str(mnt), manifest[start::WORKERS]) for start in range(WORKERS)]
-        wrong = [line for lines in pool.starmap(check_some, parts) for line in lines]
+        parts = [(place, manifest[start::WORKERS]) for start in range(WORKERS)]
+        wrong = [line for lines in pool.starmap(check_in_worker, parts) for line in lines]
     phases = json.loads((results / "phases.json").read_text())
     phases.append(
         {
@@ -158,17 +201,21 @@ def report(results: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("action", choices=["fill", "verify", "report"])
-    parser.add_argument("--mnt", type=Path, required=True)
+    where = parser.add_mutually_exclusive_group(required=True)
+    where.add_argument("--mnt", type=Path)
+    where.add_argument("--state")
     parser.add_argument("--results", type=Path, required=True)
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--name", default="read")
     given = parser.parse_args()
-    if given.action != "report" and not os.path.ismount(given.mnt):
+    place = Place(given.mnt, given.state)
+    if given.action != "report" and given.mnt and not os.path.ismount(given.mnt):
         sys.exit(f"{given.mnt}: nothing is mounted there")
     if given.action == "fill":
-        fill(given.mnt, given.results, QUICK_DIVISOR if given.quick else 1)
+        with place.files() as files:
+            fill(files, given.results, QUICK_DIVISOR if given.quick else 1)
     elif given.action == "verify":
-        verify(given.mnt, given.results, given.name)
+        verify(place, given.results, given.name)
     else:
         report(given.results)
 

@@ -18,20 +18,25 @@ import trio
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import s3
 from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
 from shoalfs.cli.commands.mount import warn_if_no_extension
 from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
-from shoalfs.cli.reports.this_machine import require_fuse
+from shoalfs.cli.reports.host_checks import cannot_mount
+from shoalfs.cli.reports.this_machine import ThisMachine
 from shoalfs.host import joined, local_cluster, mountpoint, processes
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
 from shoalfs.host.unmounting import FLUSH_S
-from shoalfs.mds.messages import GET_MAP, GetMap, TargetState
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.session import open_session
 from shoalfs.process.config import render
 from shoalfs.process.progress import say
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
 
 READY_S: Final = 60.0  # a metadata node that replays a long journal is the slowest to start
 TARGETS_S: Final = 15.0  # a target registers with the metadata service a second after its server has started
@@ -48,6 +53,9 @@ MetricsOption = Annotated[
         help="Serve metrics, on consecutive ports from this one, one per process; '': no metrics.",
     ),
 ]
+NoMountOption = Annotated[
+    bool, typer.Option("--no-mount", help="In place of MNT: mount nothing. The Python client and S3 need no FUSE.")
+]
 UiOption = Annotated[bool, typer.Option("--ui/--no-ui", help="Serve the web page of `shoal ui` on a free port.")]
 NamesOption = Annotated[
     str | None,
@@ -60,7 +68,7 @@ NamesOption = Annotated[
 
 
 def up(
-    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Mount point: an empty directory.")],
+    mnt: Annotated[str | None, typer.Argument(metavar="MNT", help="Mount point: an empty directory.")] = None,
     nodes: Annotated[int | None, typer.Option(help="Number of chunkservers; default: 2.")] = None,
     replicas: Annotated[
         int | None, typer.Option(help="Copies of each chunk; default: 2, or 1 with one chunkserver.")
@@ -68,6 +76,7 @@ def up(
     mds: Annotated[int | None, typer.Option(help="Number of metadata nodes, 1 or 3; default: 1.")] = None,
     state: StateOption = None,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
+    no_mount: NoMountOption = False,
     with_s3: Annotated[
         bool, typer.Option("--s3", help=f"Also serve the top-level directories as S3 buckets, at {s3.LISTEN}.")
     ] = False,
@@ -86,24 +95,24 @@ def up(
 ) -> None:
     """Start a cluster on this machine and mount it. If the cluster already exists, start those of its processes that
     are not running."""
-    directory = StateDir(state)
+    point, directory = _point_of(mnt, no_mount), StateDir(state)
     if served := joined.served_from(directory):
         raise UserError(f"state: {directory.path}: is in use for {served}: run `shoal cluster start`, or use --state")
     cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
     cluster = _with_names(directory, _with_metrics(directory, cluster, metrics), names)
     daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long
-    point = mountpoint.absolute(mnt)
     directory.create()
     with directory.locked():
         # Checked before any server starts, so that a mistake leaves nothing running. A running mount is checked only
         # afterwards, because it does not respond without servers.
-        if not _mounts_of(directory) and _make_ready(point, mkdir):
+        if point and not _mounts_of(directory) and _make_ready(point, mkdir):
             cluster = msgspec.structs.replace(cluster, made_points=(*cluster.made_points, point))
         directory.write_cluster(cluster)
         with _stopping_what_it_started(directory):
             _start_servers(directory, daemons)
             _wait_targets(directory, cluster.nodes)
-            if not _is_mounted(directory, point):
+            _own_root(directory)
+            if point and not _is_mounted(directory, point):
                 _make_ready(point, mkdir)
                 warn_if_no_extension()
                 _start_mount(directory, cluster, point)
@@ -111,10 +120,20 @@ def up(
             _start_tiers(directory, is_wanted=with_tiers)
             if with_ui:
                 _start_ui(directory)
-    mountpoint.wait_answers(point, READY_S)  # the servers go on even if it does not
+    if point:
+        mountpoint.wait_answers(point, READY_S)  # the servers go on even if it does not
     _report(directory, point)
     if not background:
         _stay(directory, point)
+
+
+def _point_of(mnt: str | None, no_mount: bool) -> str:
+    """The absolute mount point; empty: none. Raises UserError."""
+    if mnt is None and not no_mount:
+        raise UserError("up: missing argument MNT: name a mount point, or add --no-mount")
+    if mnt is not None and no_mount:
+        raise UserError(f"--no-mount: {mnt}: a mount point was named too: leave one of them out")
+    return "" if mnt is None else mountpoint.absolute(mnt)
 
 
 def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | None) -> ClusterRecord:
@@ -207,12 +226,34 @@ def _wait_targets(directory: StateDir, nodes: int) -> None:
 async def _count_up(nodes: int, operator: Operator) -> int:
     deadline = trio.current_time() + TARGETS_S
     while True:
-        targets = (await operator.leader.call(GET_MAP, GetMap())).body.targets
+        targets = (await operator.leader.call(m.GET_MAP, m.GetMap())).body.targets
         # A target that an operator drains or took out does not come up by itself, so it is not waited for.
-        up = sum(target.state is not TargetState.DOWN for target in targets)
+        up = sum(target.state is not m.TargetState.DOWN for target in targets)
         if up >= nodes or trio.current_time() >= deadline:
             return up
         await trio.sleep(0.05)
+
+
+def _own_root(directory: StateDir) -> None:
+    """Give the root directory to this user, if it is still empty and belongs to root, as in a new filesystem."""
+    if os.geteuid() != 0:
+        reach = locate(None, None, directory.path)
+        call(reach, partial(_chown_unused_root, reach))
+
+
+async def _chown_unused_root(reach: Reach, operator: Operator) -> None:
+    root = (await operator.leader.call(m.GETATTR, m.GetAttr(ROOT_INODE))).body.inode
+    if root.uid != 0 or root.size_bytes:
+        return
+    hello = Hello(cluster_id=reach.cluster_id, role=m.CLIENT, name=own_name())
+    request = m.SetAttr(m.ROOT_CREDENTIALS, ROOT_INODE, uid=os.geteuid(), gid=os.getegid())
+    async with (
+        open_network(reach.carriers(), hello) as network,
+        open_session(network, reach.mds, own_name()) as session,
+    ):
+        [(outcome, _)], _ = await session.change(m.Op.SETATTR, [request], m.Entry)
+    if isinstance(outcome, ShoalError):
+        raise outcome
 
 
 def _start(directory: StateDir, daemon: local_cluster.Daemon) -> processes.Starting:
@@ -332,14 +373,15 @@ def _report(directory: StateDir, point: str) -> None:
     print_line()
     if address := _page_address(directory):
         print_line(f"page: {address}")
-    print_line(f"next: df -h {point} | shoal status{option} | shoal fsck{option} | shoal down{option}")
+    first = f"df -h {point} | " if point else ""
+    print_line(f"next: {first}shoal status{option} | shoal fsck{option} | shoal down{option}")
 
 
 def _stay(directory: StateDir, point: str) -> None:
     """Watch the processes until Ctrl-C or SIGTERM, then stop everything. Returns early if another command has stopped
     it."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    say(f"shoalfs serves {point}; Ctrl-C unmounts it and stops the cluster")
+    say(f"shoalfs serves {point}; Ctrl-C unmounts it and stops the cluster" if point else "Ctrl-C stops the cluster")
     reported: set[str] = set()
     try:
         while records := directory.records():
@@ -355,5 +397,6 @@ def _stay(directory: StateDir, point: str) -> None:
 
 
 def _make_ready(point: str, mkdir: bool) -> bool:
-    require_fuse()
+    if trouble := cannot_mount(ThisMachine()):
+        raise UserError(f"{trouble}; or use `shoal up --no-mount` and the Python client")
     return mountpoint.make_ready(point, create=mkdir)
