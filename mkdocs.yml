@@ -48,6 +48,7 @@ nav:
       - Object stores: operations/object_store.md
       - Kubernetes: operations/kubernetes.md
       - Mount holder: operations/holder.md
+      - Exporting over NFS: operations/nfs.md
       - RDMA: operations/rdma.md
       - The web page: operations/ui.md
       - Monitoring: operations/monitoring.md

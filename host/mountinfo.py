@@ -82,7 +82,7 @@ def parse(text: str) -> list[Mount]:
         left, dash, right = line.partition(" - ")
         fields, kind = left.split(" "), right.split(" ")
         if dash and len(fields) >= 6 and len(kind) >= 2:
-            root, point, fstype, source = map(_unescape, (fields[3], fields[4], kind[0], kind[1]))
+            root, point, fstype, source = map(unescape, (fields[3], fields[4], kind[0], kind[1]))
             options = tuple(",".join((fields[5], *kind[2:3])).split(","))
             mounts.append(Mount(fields[2], root, point, fstype, source, options, fields[0], fields[1]))
     return mounts
@@ -125,6 +125,6 @@ def path_inside(path: str, mount: Mount) -> str:
     return f"{shown}/{below}" if below else shown or "/"
 
 
-def _unescape(field: str) -> str:
+def unescape(field: str) -> str:
     """The kernel writes space, tab, newline and backslash as three octal digits."""
     return _ESCAPED.sub(lambda match: chr(int(match[1], 8)), field)

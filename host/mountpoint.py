@@ -19,6 +19,10 @@ from shoalfs.process import umask
 
 ANSWER_S: Final = 10.0  # for a mount to begin listing its root; a failover of the cluster takes a few seconds
 _POLL_S: Final = 0.05
+IN_CONTAINER: Final = (
+    "start a container with --device /dev/fuse --cap-add SYS_ADMIN, and under AppArmor with "
+    "--security-opt apparmor=unconfined"
+)
 _UMOUNT_S: Final = 120.0  # umount(8) waits while the last dirty pages are written
 
 

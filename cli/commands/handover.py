@@ -1,5 +1,6 @@
 """`shoal handover`."""
 
+import os
 import signal
 import time
 from typing import Annotated, Final
@@ -10,6 +11,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.options import StateOption
 from shoalfs.fs.holder import status
 from shoalfs.host import mountpoint, processes
+from shoalfs.host.kernel_limits import NO_HOLDER, limits_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
 
@@ -26,9 +28,10 @@ def handover(
     paths = [status.path_of(path) for path in StateDir(state).session_files(point)]
     before = _status(paths)
     if before is None or not processes.send(before.identity, signal.SIGUSR2):
-        raise UserError(
-            f"handover: {point}: no holder runs for it: mount it with -o holder, and give the same --state here"
-        )
+        remedy = "mount it with -o holder, and give the same --state here"
+        if NO_HOLDER in limits_of(release := os.uname().release):
+            remedy = f"unmount it and mount it again: a holder needs Linux {NO_HOLDER.before}, and this is {release}"
+        raise UserError(f"handover: {point}: no holder runs for it: {remedy}")
     deadline = time.monotonic() + _TIMEOUT_S
     while (now := _status(paths)) is None or now.handovers == before.handovers:
         if not processes.is_running(before.identity):

@@ -15,6 +15,8 @@ from shoalfs.base.limits import CONNECTIONS_MAX, MIB
 from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
+from shoalfs.host import kernel_limits, nfs_exports
+from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
@@ -48,6 +50,14 @@ class Machine(Protocol):
 
     def fuse_device(self) -> str:
         """Whether /dev/fuse can be opened."""
+
+    def mount_right(self) -> str:
+        """Whether this process, or a setuid fusermount3 that it starts, can have the capability to mount."""
+
+    def kernel_release(self) -> str: ...
+
+    def exports(self) -> Sequence[nfs_exports.Export]:
+        """The shoalfs mounts that this machine exports. Raises OSError."""
 
     def program(self, name: str) -> bool:
         """Whether the program is on PATH."""
@@ -117,6 +127,11 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     """All checks, in the order in which problems have to be solved."""
     yield Line(Mark.OK, "version", f"shoalfs {__version__}")
     yield from _mounting(machine)
+    # `cannot_mount` ignores this: a container's fusermount3 may be a proxy to a privileged process.
+    if trouble := machine.mount_right():
+        yield Line(Mark.WRONG, "right to mount", trouble, IN_CONTAINER)
+    yield from _kernel(machine.kernel_release())
+    yield from _nfs(machine)
     yield from _network(machine, config)
     if config.cluster.directory:
         trouble = machine.membership(config)
@@ -133,6 +148,27 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     else:
         yield from _rdma(machine, config)
     yield from _peers(machine, config)
+
+
+def _kernel(release: str) -> Iterator[Line]:
+    limits = kernel_limits.limits_of(release)
+    yield Line(Mark.OK, "linux", release)
+    for limit in limits:
+        remedy = "use a newer kernel, unless this one has backports of what you need" if limit is limits[-1] else ""
+        yield Line(Mark.NOTE, "linux", f"before {limit.before}: {limit.cost}", remedy)
+
+
+def _nfs(machine: Machine) -> Iterator[Line]:
+    try:
+        exports = machine.exports()
+    except OSError as error:
+        yield Line(Mark.NOTE, "nfs", f"not checked: {error.filename}: {error.strerror}", "sudo shoal doctor")
+        return
+    for export in exports:
+        if export.has_delegations:
+            yield Line(Mark.WRONG, "nfs", f"{export.point}: {nfs_exports.DANGER}", nfs_exports.REMEDY)
+        else:
+            yield Line(Mark.OK, "nfs", f"{export.point}: exported without delegations")
 
 
 def _backups(status: BackupStatus | None) -> Line:
@@ -154,9 +190,9 @@ def _mounting(machine: Machine) -> Iterator[Line]:
     if not trouble:
         yield Line(Mark.OK, "fuse", "/dev/fuse can be opened")
     elif machine.module("fuse"):
-        yield Line(Mark.WRONG, "fuse", trouble, "chmod 666 /dev/fuse; in a container, start it with --device /dev/fuse")
+        yield Line(Mark.WRONG, "fuse", trouble, f"chmod 666 /dev/fuse; {IN_CONTAINER}")
     else:
-        yield Line(Mark.WRONG, "fuse", trouble, "modprobe fuse")
+        yield Line(Mark.WRONG, "fuse", trouble, f"modprobe fuse; {IN_CONTAINER}")
     if machine.program("fusermount3"):
         yield Line(Mark.OK, "fusermount3", "installed")
     else:

@@ -16,7 +16,7 @@ from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
-from shoalfs.host import mount_helper_link
+from shoalfs.host import mount_helper_link, nfs_exports
 from shoalfs.host.connection import Reach, call, carriers_of
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
@@ -26,6 +26,7 @@ from shoalfs.transport.wire.link import LinkInfo
 
 _FUSE: Final = "/dev/fuse"
 _FUSE_CONF: Final = "/etc/fuse.conf"
+_CAP_SYS_ADMIN: Final = 1 << 21
 _VERBS: Final = "/dev/infiniband"
 _HUGE_PAGES_FREE: Final = "/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages"
 
@@ -35,6 +36,21 @@ class ThisMachine:
 
     def fuse_device(self) -> str:
         return _cannot_open(_FUSE)
+
+    def mount_right(self) -> str:
+        with open("/proc/self/status", encoding="ascii", errors="replace") as file:
+            status = {key: value.strip() for key, _, value in (line.partition(":") for line in file)}
+        if int(status["CapEff"], 16) & _CAP_SYS_ADMIN:
+            return ""
+        if not int(status["CapBnd"], 16) & _CAP_SYS_ADMIN:
+            return "no process here can have CAP_SYS_ADMIN"
+        return "no-new-privileges keeps CAP_SYS_ADMIN from fusermount3" if status.get("NoNewPrivs") == "1" else ""
+
+    def kernel_release(self) -> str:
+        return os.uname().release
+
+    def exports(self) -> Sequence[nfs_exports.Export]:
+        return nfs_exports.exports()
 
     def program(self, name: str) -> bool:
         return shutil.which(name) is not None

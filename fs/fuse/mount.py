@@ -54,7 +54,8 @@ from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.parts import PartOptions, Parts
-from shoalfs.host import mountinfo, shutdown_order, unmounting
+from shoalfs.host import mountinfo, nfs_exports, shutdown_order, unmounting
+from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
@@ -279,6 +280,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(parts.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
+        nursery.start_soon(nfs_exports.watch, options.mountpoint)
         if budget.ceiling_bytes:
             nursery.start_soon(MemoryGuard(budget.ceiling_bytes, core.cache, core.files).run)
         else:
@@ -467,10 +469,7 @@ def _begin(options: MountOptions, operations: Operations) -> str:
     try:
         pyfuse3.init(operations, options.mountpoint, fuse_options(options))
     except RuntimeError as error:
-        raise UserError(
-            f"mount: {options.mountpoint}: {error}: see that /dev/fuse is there, that fuse3 is installed, and that you "
-            "may mount"
-        ) from error
+        raise UserError(f"mount: {options.mountpoint}: {error}: run `shoal doctor`; {IN_CONTAINER}") from error
     mounted = mountinfo.mounted_at(options.mountpoint, mountinfo.mounts())
     return "" if mounted is None else mounted.device  # it was unmounted again already
 

@@ -47,10 +47,16 @@ class Extension(NamedTuple):
         target = (directory or ROOT / self.folder) / f"{self.module}{sysconfig.get_config_var('EXT_SUFFIX')}"
         made = target.with_suffix(f".{os.getpid()}")
         include = [f"-I{sysconfig.get_path('include')}", f"-I{ROOT / self.folder}", f"-I{ROOT}"]
+        compiler = _words("CC") or ["gcc"]
+        flags = [*_FLAGS, *include, *_words("CPPFLAGS"), *_words("CFLAGS"), *_words("LDFLAGS"), *extra]
         # libfuse must be a dependency even where no symbol asks for it: RTLD_NEXT looks there.
-        _run("gcc", *_FLAGS, *extra, *include, *self.sources, "-o", made, "-Wl,--no-as-needed", *found, *_LIBRARIES)
+        _run(*compiler, *flags, *self.sources, "-o", made, "-Wl,--no-as-needed", *found, *_LIBRARIES)
         os.replace(made, target)
         return target
+
+
+def _words(variable: str) -> list[str]:
+    return shlex.split(os.environ.get(variable, ""))
 
 
 def _run(*command: str | Path) -> str:

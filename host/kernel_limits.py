@@ -1,0 +1,32 @@
+"""What shoalfs lacks on older kernels. For messages only: distributions backport features, so code tries them."""
+
+import re
+from typing import Final, NamedTuple
+
+
+class Limit(NamedTuple):
+    """``cost`` applies to kernels older than ``before``."""
+
+    before: str
+    cost: str
+
+
+NO_HOLDER: Final = Limit("6.9", "no `-o holder` or `shoal handover`: a crash or an upgrade of a mount needs a remount")
+LIMITS: Final = (
+    Limit("5.12", "the Kubernetes driver cannot publish volumes"),
+    Limit("6.1", "O_TMPFILE gives EOPNOTSUPP"),
+    Limit("6.6", "statx has no birth time, and a shared mapping of a file opened with O_APPEND gives ENODEV"),
+    NO_HOLDER,
+    Limit("6.12", "each mounted data set takes a loop device"),
+    Limit("6.16", "the kernel caches no names: repeated stat and `ls -l` are several times slower"),
+    Limit("6.18", "with `ro,nolock`, a file that is removed elsewhere keeps its space until the kernel needs memory"),
+)
+
+
+def limits_of(release: str) -> list[Limit]:
+    """``release``: as `uname -r` prints it."""
+    return [limit for limit in LIMITS if _numbers(release) < _numbers(limit.before)]
+
+
+def _numbers(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)[:2]]

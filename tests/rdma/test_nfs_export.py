@@ -1,0 +1,155 @@
+"""A mount that Linux's NFS server exports as docs/operations/nfs.md says. Nothing here goes over verbs; the guest has
+nfsd, and a network and settings of its own."""
+
+import fcntl
+import os
+import random
+import re
+import shutil
+import subprocess
+import time
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.host import nfs_exports
+from shoalfs.host.processes import Starting
+from shoalfs.process.config import render
+
+WAIT_S = 240  # an emulated machine
+MANUAL = Path(__file__).parents[2] / "docs/operations/nfs.md"
+
+pytestmark = pytest.mark.skipif(
+    "guest=qemu" not in Path("/proc/cmdline").read_text().split(), reason="NOT RUN: needs Debian's kernel in the guest"
+)
+
+
+def run(*command):
+    subprocess.run(command, check=True, timeout=WAIT_S)
+
+
+def documented(pattern: str) -> str:
+    return re.search(pattern, MANUAL.read_text())[1]
+
+
+@pytest.fixture
+def mounts(tmp_path: Path, python):
+    """Two mounts of a cluster."""
+    mds, points = f"unix:{tmp_path}/mds.sock", (tmp_path / "direct", tmp_path / "gateway")
+    targets = [{"path": str(tmp_path / "chunks"), "size": 256 * MIB}]
+    tables = {
+        "mds": {"listen": mds, "data_dir": str(tmp_path / "metadata"), "replicas": 1},
+        "chunkserver": {"name": "one", "listen": f"unix:{tmp_path}/one.sock", "targets": targets, "mds": [mds]},
+        "mount": {"mds": [mds], "names": documented(r"-o names=(\w+)")},
+    }
+    config = tmp_path / "shoal.toml"
+    config.write_text(render(tables))
+    with ExitStack() as stack:
+        for point in points:
+            point.mkdir()
+            stack.callback(subprocess.run, ["umount", "-i", "-l", point], check=False)
+        commands = [["mds", "run"], ["chunkserver", "run"], *(["mount", "--wait", str(WAIT_S), str(p)] for p in points)]
+        started = [Starting(one[0], [*one, "--config", str(config)], str(tmp_path / "log")) for one in commands]
+        for one in started:
+            stack.callback(one.process.wait)
+            stack.callback(one.process.kill)
+        for one in started:
+            one.wait_ready(WAIT_S)
+        yield points
+    print((tmp_path / "log").read_text())  # shown beside a failure
+
+
+@contextmanager
+def nfs_mount(exported: Path, point: Path):
+    """Export a directory, and mount it at ``point`` with the client's usual caches."""
+    point.mkdir()
+    shutil.rmtree("/var/lib/nfs", ignore_errors=True)  # the guest's view of the host's
+    os.makedirs("/var/lib/nfs/v4recovery")
+    Path("/var/lib/nfs/etab").touch()
+    run("modprobe", "-a", "nfsd", "nfsv4")
+    with ExitStack() as stack:
+        run("mount", "-t", "nfsd", "nfsd", "/proc/fs/nfsd")
+        stack.callback(run, "umount", "-l", "/proc/fs/nfsd")
+        # The guest's root is an overlay, which cannot be the root of the server.
+        run("exportfs", "-i", "-o", "ro,fsid=root,no_root_squash,no_subtree_check", f"127.0.0.1:{exported.parent}")
+        run("exportfs", "-i", "-o", documented(r"/24\((\S+)\)") + ",no_root_squash", f"127.0.0.1:{exported}")
+        stack.callback(run, "exportfs", "-ua")
+        mountd = stack.enter_context(subprocess.Popen(["rpc.mountd", "--foreground", "-N", "2", "-N", "3"]))
+        stack.callback(mountd.kill)
+        run("rpc.nfsd", "-N", "3", "--grace-time", "10", "4")
+        stack.callback(run, "rpc.nfsd", "0")
+        Path("/proc/fs/nfsd/v4_end_grace").write_text("Y\n")
+        options = "vers=4.2,addr=127.0.0.1,clientaddr=127.0.0.1,soft,lookupcache=positive"
+        mount = ["mount", "-i", "-t", "nfs4", "-o", options, f"127.0.0.1:/{exported.name}", point]
+        eventually(lambda: subprocess.run(mount, check=False).returncode == 0)  # mountd may still be starting
+        stack.callback(run, "umount", "-i", point)
+        yield point
+
+
+def eventually(condition):
+    give_up = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < give_up
+        time.sleep(0.2)
+
+
+def gets_lock(file, kind: int) -> bool:
+    try:
+        fcntl.lockf(file, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def check_data(writer: Path, reader: Path):
+    """An open sees what was closed before it: inline and in chunks; longer, of the same size, and shorter."""
+    name, chance = f"from {writer.name}", random.Random(1)
+    (writer / name).touch()
+    for size in (4, 7, 7, 300 * KIB, 300 * KIB, 5):
+        data = chance.randbytes(size)
+        with (writer / name).open("r+b") as file:
+            file.write(data)
+            if os.fstat(file.fileno()).st_size > size:
+                file.truncate()
+        assert (reader / name).read_bytes() == data, (name, size)
+
+
+def check_locks(first: Path, second: Path):
+    name = f"locked by {first.name}"
+    (second / name).write_bytes(b"old")
+    with (first / name).open("rb", buffering=0) as reader:
+        assert gets_lock(reader, fcntl.LOCK_SH)
+        assert reader.read() == b"old"
+        with (second / name).open("r+b", buffering=0) as writer:
+            assert not gets_lock(writer, fcntl.LOCK_EX)
+            fcntl.lockf(reader, fcntl.LOCK_UN)
+            eventually(lambda: gets_lock(writer, fcntl.LOCK_EX))
+            assert not gets_lock(reader, fcntl.LOCK_SH)
+            writer.write(b"new")
+        eventually(lambda: gets_lock(reader, fcntl.LOCK_SH))
+        assert os.pread(reader.fileno(), 9, 0) == b"new"
+
+
+@pytest.mark.timeout(900)
+def test_nfs_export_is_coherent(tmp_path: Path, mounts):
+    direct, gateway = mounts
+    leases = Path("/proc/sys/fs/leases-enable")
+    safe, unsafe = ([nfs_exports.Export(str(gateway), has_delegations)] for has_delegations in (False, True))
+    leases.write_text(documented(r"echo fs.leases-enable=(\d)"))
+    with nfs_mount(gateway, tmp_path / "nfs") as nfs:
+        assert nfs_exports.exports() == safe
+        for one, other in ((direct, nfs), (nfs, direct)):
+            check_data(one, other)
+            check_locks(one, other)
+
+        # With Linux's default the same check fails, and the delegation is reported for as long as it lasts.
+        leases.write_text("1")
+        assert nfs_exports.exports() == unsafe
+        (direct / "default").mkdir()
+        with pytest.raises(AssertionError, match="from default"):
+            check_data(direct / "default", nfs / "default")
+        leases.write_text("0")
+        assert nfs_exports.exports() == unsafe
+        leases.write_text("1")
