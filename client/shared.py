@@ -1,5 +1,6 @@
 """What all views of one client share: its session with the cluster, and the parts that work under it."""
 
+import logging
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -28,15 +29,18 @@ from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.file_locks import Locks
 from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.fs.vfs.last_commit import STALLED, commit_until_stalled
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import mountinfo
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 
+log = logging.getLogger("shoal.client")
+
 START_MS: Final = 10_000  # how long a client waits for a metadata service that does not respond
 _LEASES_S: Final = 1.0
-_COMMIT_AT_END_S: Final = 60.0
+_REPORT_AT_END_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +107,17 @@ async def share(
             try:
                 yield await _shared(cluster, parts, root, nursery)
             finally:
-                with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
-                    await parts.commit_all()
-                    await parts.report_all()
+                with trio.CancelScope(shield=True):
+                    await _commit_last(parts)
             nursery.cancel_scope.cancel()
+
+
+async def _commit_last(parts: Parts) -> None:
+    if await commit_until_stalled(parts) == STALLED:  # other losses are logged already
+        log.error("closing the client: %s", STALLED)
+        return
+    with trio.move_on_after(_REPORT_AT_END_S):
+        await parts.report_all()
 
 
 async def _shared(cluster: Cluster, parts: Parts, root: str, background: trio.Nursery) -> Shared:

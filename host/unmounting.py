@@ -5,11 +5,13 @@ process commits after it has seen the connection end. So a command that unmounts
 which holds the lock of its session file until it ends (`host/previous_session.py`).
 
 The outcome is in a file beside the session file. The process writes it before its last commit and removes it if that
-succeeded, so it also stays if the process is killed meanwhile.
+succeeded, so it also stays if the process is killed meanwhile. It writes the file again whenever the commit makes
+progress, and the command waits for as long as that happens.
 """
 
 import logging
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -23,7 +25,7 @@ from shoalfs.process.progress import say
 
 log = logging.getLogger("shoal.host.unmounting")
 
-FLUSH_S: Final = 90.0  # longer than the process takes to commit or to give up
+FLUSH_S: Final = 90.0  # without progress: longer than the process takes to give up
 _WRITE_BACK_S: Final = 6.0  # a mount that goes on commits what was written within five seconds
 _LOSS_BYTES_MAX: Final = 1_000
 
@@ -38,9 +40,9 @@ def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
         mountpoint.unmount(point, lazy=False)
         is_elsewhere = filesystem is not None and _filesystem(mounted) == filesystem
         for path, fd in sessions.items():
-            if not system.lock_within(fd, _WRITE_BACK_S if is_elsewhere else FLUSH_S):
-                if not is_elsewhere:
-                    raise ShoalError(f"umount: {point}: unmounted, but not committed after {FLUSH_S:g} s: read its log")
+            if not is_elsewhere:
+                _wait_committed(point, path, fd)
+            elif not system.lock_within(fd, _WRITE_BACK_S):
                 say(f"{point}: it is still mounted elsewhere, as in a container, so its process continues")
                 return
             if loss := take_loss(path):
@@ -48,6 +50,24 @@ def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
     finally:
         for fd in sessions.values():
             os.close(fd)
+
+
+def _wait_committed(point: str, session_file: str, fd: int) -> None:
+    """Wait until the mount's process ends. Raises ShoalError if it makes no progress."""
+    while not system.lock_within(fd, FLUSH_S):
+        if not is_committing(session_file):
+            raise ShoalError(
+                f"umount: {point}: unmounted, but its process has neither ended nor committed anything for "
+                f"{FLUSH_S:g} s: keep the cluster running, and read the mount's log"
+            )
+        say(f"{point}: unmounted, and still committing what was written")
+
+
+def is_committing(session_file: str) -> bool:
+    """Whether the last commit of the mount's process has made progress within FLUSH_S."""
+    with suppress(OSError):
+        return abs(time.time() - _loss_file(session_file).lstat().st_mtime) < FLUSH_S
+    return False
 
 
 def unmount_or_detach(mounted: mountinfo.Mount, state: StateDir) -> None:

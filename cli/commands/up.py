@@ -30,7 +30,7 @@ from shoalfs.cli.reports.this_machine import ThisMachine
 from shoalfs.host import joined, local_cluster, mountpoint, processes
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
-from shoalfs.host.unmounting import FLUSH_S
+from shoalfs.host.unmounting import FLUSH_S, is_committing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.process.config import render
@@ -130,7 +130,7 @@ def up(
 def _point_of(mnt: str | None, no_mount: bool) -> str:
     """The absolute mount point; empty: none. Raises UserError."""
     if mnt is None and not no_mount:
-        raise UserError("up: missing argument MNT: name a mount point, or add --no-mount")
+        raise UserError("missing argument 'MNT': shoal up: see shoal up --help")
     if mnt is not None and no_mount:
         raise UserError(f"--no-mount: {mnt}: a mount point was named too: leave one of them out")
     return "" if mnt is None else mountpoint.absolute(mnt)
@@ -352,7 +352,9 @@ def _is_mounted(directory: StateDir, point: str) -> bool:
     """
     for record in _mounts_of(directory):
         if mountpoint.condition(record.point) not in (mountpoint.Condition.SHOAL, mountpoint.Condition.SILENT):
-            processes.wait_end(record.process, FLUSH_S)
+            sessions = directory.session_files(record.point)
+            while not processes.wait_end(record.process, FLUSH_S) and any(map(is_committing, sessions)):
+                say(f"{record.point}: the previous mount is still committing what was written")
             processes.stop(record.process, STOP_S)
         elif record.point == point:
             return True

@@ -224,6 +224,11 @@ class FileTable:
             for file in files:
                 file.synced(synced)
 
+    @property
+    def unsynced_files(self) -> int:
+        """The number of files with writes that may not be on disk."""
+        return len(self.plain.dirty) + len(self.plain.unsynced) + sum(file.needs_fsync for file in self._files.values())
+
     def is_dirty(self, ino: InodeId) -> bool:
         """Whether this mount has uncommitted bytes of the file."""
         file = self._files.get(ino)

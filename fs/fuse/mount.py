@@ -51,6 +51,7 @@ from shoalfs.fs.native.interface import NothingNative
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.fs.vfs.last_commit import commit_until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.parts import PartOptions, Parts
@@ -70,6 +71,7 @@ START_MS: Final = 30_000  # how long a mount waits for a metadata service that d
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
 _FLUSH_AT_END_S = 60.0
+_DRAIN_S = 5.0  # for handlers that still run after the unmount
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
 _DEFAULT_RECEIVERS_MAX = 8
@@ -167,7 +169,7 @@ async def run(
     the start waits for. ``inheritance``: from the holder, if ``options.is_held``. Raises UserError if it cannot mount
     there, ShoalError if no metadata node responds in time.
 
-    Cancelled: dirty bytes are committed first, for at most a minute.
+    Cancelled: dirty bytes are committed first, unless the cluster takes none for a minute.
     """
     check_libraries()
     name = f"{socket.gethostname()}:{os.getpid()}"
@@ -315,10 +317,7 @@ async def _commit_last(parts: Parts, options: MountOptions) -> None:
     loss = "writes may be lost: the mount's process ended before it had committed them"
     note(loss)
     try:
-        with trio.move_on_after(_FLUSH_AT_END_S) as limit:
-            loss = next(iter(await parts.commit_all()), "")
-        if limit.cancelled_caught:
-            loss = f"writes are lost unless they were synced: the cluster did not take them in {_FLUSH_AT_END_S:g} s"
+        loss = await commit_until_stalled(parts, partial(note, loss))
     finally:
         note(loss)
         if loss:
@@ -404,7 +403,7 @@ async def _answer_kernel(
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            await _serve_kernel(mount, ours, nullcontext() if native is None else native.running(), begun)
+            await _serve_kernel(mount, ours, nullcontext() if native is None else native.running(), begun, waiter.ended)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
@@ -414,7 +413,11 @@ async def _answer_kernel(
 
 
 async def _serve_kernel(
-    mount: _Mount, ours: str, taken: AbstractAsyncContextManager[None], begun: Callable[[], Awaitable[None]]
+    mount: _Mount,
+    ours: str,
+    taken: AbstractAsyncContextManager[None],
+    begun: Callable[[], Awaitable[None]],
+    ended: trio.Event,
 ) -> None:
     """Serve until the filesystem is unmounted; at the end this unmounts it. ``begun`` returns when it can be used.
 
@@ -437,6 +440,14 @@ async def _serve_kernel(
                     await _unmount(mountpoint)
             nursery.cancel_scope.cancel()
 
+        async def drain() -> None:
+            """The kernel does not wait for RELEASE, whose handler may wait minutes for the cluster. The last commit
+            takes over its work, and reports progress and losses."""
+            await ended.wait()
+            await trio.sleep(_DRAIN_S)
+            nursery.cancel_scope.cancel()
+
+        nursery.start_soon(drain)
         nursery.start_soon(serve)
         nursery.start_soon(unmount)
         await begun()

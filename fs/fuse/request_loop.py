@@ -169,6 +169,7 @@ class RequestWaiter:
         self._parked: list[trio.lowlevel.Task] = []  # the last one goes first: its memory is in the processor's cache
         self._served = 0
         self._closed = False
+        self.ended = trio.Event()  # the session has ended; handlers may still run
         # The worker that reads. Invariant: at most one; None only between a hand-over and the next worker's turn.
         self.reader: trio.lowlevel.Task | None = None
         # True while the reader is in a handler, False while it waits for a request.
@@ -257,6 +258,7 @@ class RequestWaiter:
         if self._nursery is not None and task.parent_nursery is self._nursery:
             self._startable = 0
             self._source.rouse()
+            self.ended.set()
 
     def _wake_all(self) -> None:
         self.reader = None

@@ -222,6 +222,11 @@ class Parts:
         self.pending.meet_new_leader()
         handles.registered.update(handles.reported())  # the report to the leader contains them
 
+    def backlog(self) -> tuple[int, ...]:
+        """Amounts of what :meth:`commit_all` has left to do."""
+        files, counts = self.core.files, self.pending.counts
+        return files.dirty_bytes, files.unsynced_files, counts.files, counts.steps
+
     async def commit_all(self) -> list[str]:
         """Commit everything durably. Returns what was lost, which is logged too."""
         lost = await self.pending.commit_all()

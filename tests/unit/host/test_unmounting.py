@@ -1,5 +1,7 @@
 """The end of a mount: what cannot be committed is logged, and reported to the command that waits."""
 
+import itertools
+import os
 import threading
 from types import SimpleNamespace
 
@@ -10,7 +12,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.cli import umount_helper
 from shoalfs.fs.fuse import mount
 from shoalfs.host import mountinfo, mountpoint, unmounting
-from shoalfs.host.previous_session import locked_session_file
+from shoalfs.host.previous_session import locked_session_file, session_file
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import MountTable
 
@@ -24,9 +26,9 @@ def state(tmp_path):
     return made
 
 
-async def commit_last(state, commit_all, report_all=trio.lowlevel.checkpoint):
+async def commit_last(state, commit_all, report_all=trio.lowlevel.checkpoint, backlog=lambda: (1,)):
     options = mount.MountOptions(MOUNTED.point, MountTable(), session_file_path=state.session_file(MOUNTED.point))
-    await mount._commit_last(SimpleNamespace(commit_all=commit_all, report_all=report_all), options)
+    await mount._commit_last(SimpleNamespace(commit_all=commit_all, report_all=report_all, backlog=backlog), options)
 
 
 def unmount(state, monkeypatch) -> None:
@@ -65,6 +67,44 @@ async def test_end_with_nothing_to_commit_does_not_wait_for_the_cluster(autojump
     await commit_last(state, nothing, trio.sleep_forever)
     assert (trio.current_time() - began < 5, caplog.text) == (True, "")
     unmount(state, monkeypatch)
+
+
+async def test_slow_commit_goes_on_and_shows_progress(autojump_clock, state):
+    session, left = state.session_file(MOUNTED.point), [10]
+
+    async def slowly():
+        while left[0]:
+            os.utime(f"{session}.lost", (0, 0))
+            left[0] -= 1
+            await trio.sleep(50)
+            assert unmounting.is_committing(session)
+        return []
+
+    await commit_last(state, slowly, backlog=lambda: (0, *left))
+    assert (left, unmounting.take_loss(session)) == ([0], "")
+
+
+async def test_retries_are_no_progress(autojump_clock, state, caplog):
+    with trio.fail_after(unmounting.FLUSH_S):
+        await commit_last(state, trio.sleep_forever, backlog=itertools.cycle([(2,), (1,)]).__next__)
+    assert "writes are lost" in caplog.text
+
+
+def test_command_waits_until_progress_stops(state, monkeypatch):
+    path, waits = state.session_file(MOUNTED.point), []
+
+    def time_out(fd, timeout_s):
+        waits.append(timeout_s)
+        unmounting.note_loss(path, "writes may be lost")
+        if len(waits) == 3:
+            os.utime(f"{path}.lost", (0, 0))
+        return False
+
+    monkeypatch.setattr(mountpoint, "unmount", lambda point, lazy: None)
+    monkeypatch.setattr(unmounting.system, "lock_within", time_out)
+    with session_file(path), pytest.raises(ShoalError, match="neither ended nor committed anything"):
+        unmounting.unmount(MOUNTED, state)
+    assert len(waits) == 3
 
 
 @pytest.mark.parametrize("arguments", [[], ["/a", "/b"], ["/a", "-z"]])

@@ -41,5 +41,7 @@ def test_only_a_mount_that_was_taken_off_is_ended(monkeypatch, found, lives):
     monkeypatch.setattr(up, "FLUSH_S", 0.0)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as mount:
         record = RunRecord("mount", "mount", processes.identity(mount.pid), "", "", "/mnt")
-        assert up._is_mounted(SimpleNamespace(records=lambda: [record]), "/mnt") is lives
+        assert (
+            up._is_mounted(SimpleNamespace(records=lambda: [record], session_files=lambda point: []), "/mnt") is lives
+        )
         assert (mount.poll() is None) is lives

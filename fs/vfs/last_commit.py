@@ -1,0 +1,32 @@
+"""The commit at the end of a mount or client. Giving up loses data, so it goes on for as long as it makes progress."""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from shoalfs.fs.vfs.parts import Parts
+
+STALL_S: Final = 60.0
+STALLED: Final = f"writes are lost unless they were synced: the cluster took none for {STALL_S:g} s"
+_LOOK_S: Final = 1.0
+
+
+async def commit_until_stalled(parts: Parts, progressed: Callable[[], None] = lambda: None) -> str:
+    """Returns the first loss; empty: everything is on disk. Progress is a new minimum of any part of the backlog, so
+    retries do not count, and the wait is bounded."""
+
+    async def extend(limit: trio.CancelScope, least: tuple[int, ...]) -> None:
+        while True:
+            await trio.sleep(_LOOK_S)
+            if (now := tuple(map(min, least, parts.backlog()))) != least:
+                least, limit.deadline = now, trio.current_time() + STALL_S
+                progressed()
+
+    loss = STALLED
+    async with trio.open_nursery() as nursery:
+        nursery.cancel_scope.deadline = trio.current_time() + STALL_S
+        nursery.start_soon(extend, nursery.cancel_scope, parts.backlog())
+        loss = next(iter(await parts.commit_all()), "")
+        nursery.cancel_scope.cancel()
+    return loss
