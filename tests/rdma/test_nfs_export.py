@@ -50,13 +50,15 @@ def mounts(tmp_path: Path, python):
         for point in points:
             point.mkdir()
             stack.callback(subprocess.run, ["umount", "-i", "-l", point], check=False)
-        commands = [["mds", "run"], ["chunkserver", "run"], *(["mount", "--wait", str(WAIT_S), str(p)] for p in points)]
-        started = [Starting(one[0], [*one, "--config", str(config)], str(tmp_path / "log")) for one in commands]
-        for one in started:
-            stack.callback(one.process.wait)
-            stack.callback(one.process.kill)
-        for one in started:
-            one.wait_ready(WAIT_S)
+        others = [["chunkserver", "run"], *(["mount", "--wait", str(WAIT_S), str(point)] for point in points)]
+        for commands in ([["mds", "run"]], others):
+            started = [Starting(one[0], [*one, "--config", str(config)], str(tmp_path / "log")) for one in commands]
+            for one in started:
+                stack.callback(one.process.wait)
+                stack.callback(one.process.kill)
+            for one in started:
+                one.wait_ready(WAIT_S)
+        eventually(lambda: all(os.statvfs(point).f_blocks for point in points))  # the target is up
         yield points
     print((tmp_path / "log").read_text())  # shown beside a failure
 

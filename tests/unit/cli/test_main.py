@@ -89,6 +89,7 @@ def test_an_interrupted_command(command, capsys):
     [
         (["frob"], "shoal: no such command 'frob': shoal: see shoal --help"),
         (["mds"], "shoal: missing command: shoal mds: see shoal mds --help"),
+        (["up", "/mnt", "--no-mount"], "shoal: --no-mount: /mnt: a mount point was named too"),
         (["up"], "shoal: missing argument 'MNT': shoal up: see shoal up --help"),
         (["status", "--frob"], "shoal: no such option: --frob: shoal status: see shoal status --help"),
         (["mount", "a", "b", "c"], "shoal: invalid value for MNT: expected [SOURCE] MNT: shoal mount: see"),

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +13,8 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
 from shoalfs.base.limits import MIB
 from shoalfs.cli.reports.host_checks import Mark, examine
 from shoalfs.fs.native.packages import install_command
+from shoalfs.host.kernel_limits import LIMITS
+from shoalfs.host.nfs_exports import Export
 from shoalfs.process.config import Address, Config, MountTable, NetTable, TlsTable
 from shoalfs.transport.rdma.port_table import DevicePort, Gid, NoVerbs, gid_of
 from shoalfs.transport.wire.link import LinkInfo
@@ -34,6 +37,9 @@ class Fake:
     """A machine on which all is well, unless a field says otherwise."""
 
     fuse: str = ""
+    right: str = ""
+    release: str = "6.18.0"
+    exported: tuple[Export, ...] | OSError = (Export("/mnt", has_delegations=False),)
     programs: tuple[str, ...] = ("fusermount3",)
     compiled: tuple[str, str] = ("", "")
     helper: str = ""
@@ -55,6 +61,15 @@ class Fake:
 
     def fuse_device(self):
         return self.fuse
+
+    def mount_right(self):
+        return self.right
+
+    def kernel_release(self):
+        return self.release
+
+    def exports(self):
+        return _or_raise(self.exported)
 
     def program(self, name):
         return name in self.programs
@@ -141,6 +156,8 @@ def test_a_machine_on_which_all_is_well():
     [
         (Fake(fuse="/dev/fuse: no such file", modules=("ib_uverbs",)), "fuse", "no such file", "modprobe fuse"),
         (Fake(fuse="/dev/fuse: Permission denied"), "fuse", "Permission denied", "chmod 666 /dev/fuse"),
+        (Fake(right="no CAP_SYS_ADMIN"), "right to mount", "CAP_SYS_ADMIN", "--cap-add SYS_ADMIN"),
+        (Fake(exported=(Export("/mnt", has_delegations=True),)), "nfs", "stale data", "fs.leases-enable=0"),
         (Fake(programs=()), "fusermount3", "not on PATH", "apt install fuse3"),
         (Fake(pyfuse3="cannot be loaded: no libfuse3.so.3"), "pyfuse3", "no libfuse3.so.3", "install shoalfs again"),
         (Fake(certificates=UserError("tls: /ca.pem: no such file")), "tls", "/ca.pem", "[tls]"),
@@ -178,6 +195,7 @@ def test_what_is_wrong_names_the_next_step(machine, topic, text, next_):
         ),
         (Fake(helper="sudo shoal install-mount-helper"), "mount helper", "/etc/fstab do not work"),
         (Fake(allow_other=False), "allow_other", "only this user"),
+        (Fake(exported=OSError(13, "Permission denied", "etab")), "nfs", "not checked: etab"),
         (Fake(isal=False), "libisal", "erasure-coded pools cannot be used"),
         (Fake(certificates=in_days(12)), "tls", ", in 12 days"),
         (Fake(answer=LinkInfo("tls", peer_until=in_days(0))), "metadata", "tcp:m1:7400: its certificate expires on"),
@@ -247,3 +265,17 @@ def test_a_mistake_in_its_options_is_one_line():
     done = shoal("doctor", "--transport", "carrier-pigeon")
     assert done.returncode == 2
     assert done.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("release", "first"), [("5.14.0-427.el9", "6.1"), ("6.8.0-45-generic", "6.9"), ("6.12", "6.16")]
+)
+def test_older_kernel_has_its_limits_named(release, first):
+    notes = [line.text for line in examine(Fake(release=release), CONFIG) if line.mark is Mark.NOTE]
+    assert notes[0].startswith(f"before {first}:")
+    assert LIMITS[-1].cost in notes[-1]
+
+
+def test_manual_has_the_same_kernel_limits():
+    manual = (Path(__file__).parents[4] / "docs/guide/install.md").read_text()
+    assert "".join(f"| {limit.before} | {limit.cost} |\n" for limit in LIMITS) in manual
