@@ -5,6 +5,7 @@ import json
 import os
 import random
 import subprocess
+import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ import trustme
 from shoalfs.__main__ import main
 from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, KIB, MIB
 from shoalfs.cli.commands import fsck, status
-from shoalfs.host import mountpoint, processes
+from shoalfs.host import mountpoint, operator_calls, processes
 from shoalfs.host.connection import call, locate
 from shoalfs.process.config import render
 
@@ -122,6 +123,39 @@ class Cluster:
             f"== {path.name}\n" + "\n".join(path.read_text(errors="replace").splitlines()[-40:])
             for path in sorted(self.root.glob("*.log"))
         )
+
+
+IN_A_GUEST = """#!{python}
+import sys
+from shoalfs.chunkserver.store import index
+from shoalfs.mds.store import capacity
+from shoalfs.transport.rdma import negotiation
+from shoalfs.transport.rpc import client_pool, server
+if {small_maps}:
+    index.INDEX_MAP_BYTES = 1 << 30
+    capacity.map_bytes = lambda *_: 1 << 30
+negotiation.RDMA_PROBE_MS = client_pool.DIAL_TIMEOUT_MS = server.HELLO_TIMEOUT_MS = 60_000
+for call in (client_pool.Network.call, server.Connection.call):
+    call.__kwdefaults__["timeout_ms"] = 60_000
+if "mount" in sys.argv:
+    from shoalfs.fs.chunks import read_engine
+    read_engine.TIMEOUT_MS, read_engine.IDLE_MS = 60_000, 600_000  # a connection that ends takes its counters along
+from shoalfs.__main__ import main
+sys.exit(main(sys.argv[4:]))  # after -P -m shoalfs
+"""
+
+
+@pytest.fixture
+def python(tmp_path, monkeypatch):
+    """What starts the processes: with limits on time that an emulated machine can keep, see be_patient; and under
+    User-Mode Linux, where a process has 512 GiB of addresses, with smaller maps for the stores."""
+    small_maps = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
+    wrapper = tmp_path / "python"
+    wrapper.write_text(IN_A_GUEST.format(python=sys.executable, small_maps=small_maps))
+    wrapper.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(wrapper))
+    for command in (operator_calls, status):
+        monkeypatch.setattr(command, "_ASK_MS", 60_000)
 
 
 @pytest.fixture

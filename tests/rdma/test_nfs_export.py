@@ -6,7 +6,9 @@ import os
 import random
 import re
 import shutil
+import signal
 import subprocess
+import sys
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -15,11 +17,28 @@ import pytest
 
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.host import nfs_exports
-from shoalfs.host.processes import Starting
 from shoalfs.process.config import render
 
 WAIT_S = 240  # an emulated machine
 MANUAL = Path(__file__).parents[2] / "docs/operations/nfs.md"
+# Forks, because importing the program takes an emulated machine longer than the test.
+CLUSTER = """
+import gc, os, sys, time
+import shoalfs.fs.fuse.mount, shoalfs.mds.server, shoalfs.chunkserver.server, shoalfs.cli.commands.mount
+from shoalfs.__main__ import main
+from shoalfs.transport.rpc import client_pool, server
+client_pool.DIAL_TIMEOUT_MS = server.HELLO_TIMEOUT_MS = 60_000
+for call in (client_pool.Network.call, server.Connection.call):
+    call.__kwdefaults__["timeout_ms"] = 60_000
+config, socket, *points = sys.argv[1:]
+gc.freeze()
+for command in (["mds", "run"], ["chunkserver", "run"], *(["mount", "--wait", "240", point] for point in points)):
+    if not os.fork():
+        sys.exit(main([*command, "--config", config]))
+    while not os.path.exists(socket):
+        time.sleep(0.2)
+os.wait()
+"""
 
 pytestmark = pytest.mark.skipif(
     "guest=qemu" not in Path("/proc/cmdline").read_text().split(), reason="NOT RUN: needs Debian's kernel in the guest"
@@ -35,11 +54,12 @@ def documented(pattern: str) -> str:
 
 
 @pytest.fixture
-def mounts(tmp_path: Path, python):
+def mounts(tmp_path: Path):
     """Two mounts of a cluster."""
     mds, points = f"unix:{tmp_path}/mds.sock", (tmp_path / "direct", tmp_path / "gateway")
     targets = [{"path": str(tmp_path / "chunks"), "size": 256 * MIB}]
     tables = {
+        "cluster": {"id": "5d" * 16},
         "mds": {"listen": mds, "data_dir": str(tmp_path / "metadata"), "replicas": 1},
         "chunkserver": {"name": "one", "listen": f"unix:{tmp_path}/one.sock", "targets": targets, "mds": [mds]},
         "mount": {"mds": [mds], "names": documented(r"-o names=(\w+)")},
@@ -50,17 +70,11 @@ def mounts(tmp_path: Path, python):
         for point in points:
             point.mkdir()
             stack.callback(subprocess.run, ["umount", "-i", "-l", point], check=False)
-        others = [["chunkserver", "run"], *(["mount", "--wait", str(WAIT_S), str(point)] for point in points)]
-        for commands in ([["mds", "run"]], others):
-            started = [Starting(one[0], [*one, "--config", str(config)], str(tmp_path / "log")) for one in commands]
-            for one in started:
-                stack.callback(one.process.wait)
-                stack.callback(one.process.kill)
-            for one in started:
-                one.wait_ready(WAIT_S)
-        eventually(lambda: all(os.statvfs(point).f_blocks for point in points))  # the target is up
+        command = [sys.executable, "-c", CLUSTER, config, tmp_path / "mds.sock", *points]
+        cluster = stack.enter_context(subprocess.Popen(command, start_new_session=True))
+        stack.callback(os.killpg, cluster.pid, signal.SIGKILL)
+        eventually(lambda: all(os.path.ismount(point) and os.statvfs(point).f_blocks for point in points))
         yield points
-    print((tmp_path / "log").read_text())  # shown beside a failure
 
 
 @contextmanager
@@ -85,16 +99,16 @@ def nfs_mount(exported: Path, point: Path):
         Path("/proc/fs/nfsd/v4_end_grace").write_text("Y\n")
         options = "vers=4.2,addr=127.0.0.1,clientaddr=127.0.0.1,soft,lookupcache=positive"
         mount = ["mount", "-i", "-t", "nfs4", "-o", options, f"127.0.0.1:/{exported.name}", point]
-        eventually(lambda: subprocess.run(mount, check=False).returncode == 0)  # mountd may still be starting
+        eventually(lambda: subprocess.run(mount, check=False, timeout=WAIT_S).returncode == 0)  # mountd is starting
         stack.callback(run, "umount", "-i", point)
         yield point
 
 
 def eventually(condition):
-    give_up = time.monotonic() + 60
+    give_up = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < give_up
-        time.sleep(0.2)
+        time.sleep(0.5)
 
 
 def gets_lock(file, kind: int) -> bool:
