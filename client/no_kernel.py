@@ -12,6 +12,9 @@ from shoalfs.fs.base.thread_state import ENDED
 class NoKernel:
     """Implements :class:`~shoalfs.fs.base.interfaces.Kernel`."""
 
+    def detects_evictions(self) -> bool:
+        return True
+
     def forget_names(self) -> None:
         pass
 
@@ -29,6 +32,9 @@ class NoKernel:
 
     async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
         await trio.lowlevel.checkpoint()
+
+    async def drop_range(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> bool:
+        return True
 
     async def extend(self, ino: InodeId, size_bytes: int) -> None:
         pass

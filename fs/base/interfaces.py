@@ -167,6 +167,9 @@ class Kernel(Protocol):
     """Invalidates what the kernel has cached. Except where noted, no method waits for a lock that a program's request
     may hold."""
 
+    def detects_evictions(self) -> bool:
+        """Whether an invalidation holds even if the inode is evicted, and built again from an earlier reply."""
+
     def forget_names(self) -> None:
         """Make the kernel look up every name again before its next use."""
 
@@ -184,6 +187,9 @@ class Kernel(Protocol):
 
     async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
         """As :meth:`wait_for_pages`, but returns after a second if a page stays locked."""
+
+    async def drop_range(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> bool:
+        """Drop these pages in ascending order. False: it has got only as far as one that is locked."""
 
     async def extend(self, ino: InodeId, size_bytes: int) -> None:
         """Raise the kernel's size of the file to this, if it is smaller."""

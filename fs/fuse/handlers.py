@@ -227,7 +227,7 @@ class Operations(pyfuse3.Operations):
         if self._known is not None:
             await self._known.before_open(found)
         self._vfs.files.native.missed(found.ino)
-        seen, left_s = self._vfs.attributes.for_kernel(found)
+        seen, left_s = self._vfs.attributes.for_kernel(found, ctx.pid)
         if not self._kernel.keeps_names:
             self._vfs.repeats.attributes(seen)
         return self._packed(seen, 0.0, left_s)
@@ -257,7 +257,7 @@ class Operations(pyfuse3.Operations):
         )
         changed = await self._vfs.attributes.setattr(request)
         if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
-            await self._vfs.attributes.update_kernel(changed.ino)
+            await self._vfs.attributes.before_unconditional_reply(changed.ino)
         seen, left_s = self._vfs.attributes.for_kernel(changed)
         is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True)
         return self._packed(seen, 0.0, left_s if is_tracked else 0.0)
@@ -290,7 +290,7 @@ class Operations(pyfuse3.Operations):
         self, inode: int, new_parent: int, new_name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         linked = await self._vfs.link(self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
-        await self._vfs.attributes.update_kernel(linked.ino)
+        await self._vfs.attributes.before_unconditional_reply(linked.ino)
         attributes = self._pack_new_entry(ctx.pid, new_parent, new_name, linked)
         attributes.attr_timeout = 0.0  # the kernel would cache them even after a later change on this mount
         return attributes

@@ -167,6 +167,10 @@ class KernelCache:
         if timeout.cancelled_caught:
             log.warning("the kernel still waits for pages that are locked by reads")
 
+    def detects_evictions(self) -> bool:
+        """No flag shows whether the kernel has evict_ctr (fs/fuse/inode.c), but all that have epochs do."""
+        return self.keeps_names
+
     def forget_names(self) -> None:
         """Make the kernel look up every name again before its next use. Takes no lock."""
         if self.keeps_names and self._fd >= 0:
@@ -204,11 +208,22 @@ class KernelCache:
     async def extend(self, ino: InodeId, size_bytes: int) -> None:
         """Raise the kernel's size of the file to this, if it is smaller. The kernel then locks the last page, which the
         caller's own request may hold. So this returns as soon as the thread waits for that."""
-        started: list[int] = []
+        await self._until_blocked(self.extend_closed, ino, size_bytes)
 
-        def store() -> None:
+    async def drop_range(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> bool:
+        """Drop these pages in ascending order, after the READs in progress. False: the thread waits for one, which the
+        caller's own request may hold."""
+        await self._wait_for_reads(ino)
+        return await self._until_blocked(self._forget, self._node_of(ino), offset_bytes, length_bytes)
+
+    async def _until_blocked(self, function: Callable[..., object], *arguments: object) -> bool:
+        """Call the function in a thread. Returns whether it has ended."""
+        started: list[int] = []
+        has_ended = False
+
+        def call() -> None:
             started.append(threading.get_native_id())
-            self.extend_closed(ino, size_bytes)
+            function(*arguments)
 
         async def cancel_when_blocked(scope: trio.CancelScope) -> None:
             polls = 0
@@ -219,8 +234,10 @@ class KernelCache:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_when_blocked, nursery.cancel_scope)
-            await self._in_thread(store)
+            await self._in_thread(call)
+            has_ended = True
             nursery.cancel_scope.cancel()
+        return has_ended
 
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
         """As :meth:`extend`, but waits for the last page.
@@ -324,10 +341,10 @@ class KernelCache:
         else:
             await trio.lowlevel.checkpoint()
 
-    def _forget(self, node: int, offset_bytes: int) -> bool:
+    def _forget(self, node: int, offset_bytes: int, length_bytes: int = 0) -> bool:
         """Invalidate attributes, and pages from ``offset_bytes`` on, unless that is -1. Returns whether it was done."""
         try:
-            self._notify(_INVAL_INODE, _RANGE.pack(node, offset_bytes, 0))
+            self._notify(_INVAL_INODE, _RANGE.pack(node, offset_bytes, length_bytes))
         except OSError as error:
             # ENOENT: the kernel has nothing of this inode.
             log.debug("node %d: the kernel did not invalidate it: %s", node, error)

@@ -7,7 +7,12 @@ threads see old bytes, or the zeros behind the former end of the file.
 
 The rule: the mount itself first drops the old pages, then raises the size, and only then replies. It no longer matters
 when, or whether, the kernel installs that reply. A reply that cannot wait is preceded by a notification, which makes
-the kernel discard it.
+the kernel discard it. Some replies set the size nevertheless, and then the kernel zeroes what lies behind it. So a
+larger size waits until these are installed.
+
+A write(2) on this mount can outdate pages too, with or without a lease. The kernel changes and unlocks them before it
+sends the WRITE, so they may be dropped, and read again without the new bytes. It runs one write(2) of a file at a time.
+So a WRITE drops those of its pages that were read since the previous one.
 
 No notification lowers the size. That is left to replies and to short reads (`fs/fuse/kernel_cache.py`).
 """
@@ -24,13 +29,21 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
 from shoalfs.mds.messages import Inode
 
 _PAGES_S: Final = 1.0  # how long calls that read no data wait for locked pages
+_REPLIES_S: Final = 4.0  # how long a larger size waits for a thread that has no processor
+_POLL_S: Final = 0.002
+_RANGES_MAX: Final = 64  # of one file; more are merged into one
 
 
 def _rights(inode: Inode) -> tuple[int, int, int]:
     return inode.mode, inode.uid, inode.gid
+
+
+def _span(ranges: list[tuple[int, int]]) -> tuple[int, int]:
+    return min(start for start, _ in ranges), max(end for _, end in ranges)
 
 
 @dataclass(slots=True)
@@ -40,7 +53,6 @@ class _KernelState:
     data_version: int = -1  # pages that lack a change of another client up to this version are being dropped
     foreign_changes: tuple[ref[FileData], int] | None = None  # the counter of a FileData at that version
     has_pages: bool = True  # it may have got some since the last request to drop them
-    reads: int = 0
     size_bytes_min: int = 0
     size_bytes_coming: int = 0  # what that becomes when the running extension ends
     has_shrunk: bool = False  # a reply that lowers its size may be in flight
@@ -51,13 +63,18 @@ class _KernelState:
 class ChangingFiles:
     """An open file is in here from the end of its lease until it has a new one and the kernel is up to date."""
 
-    def __init__(self, kernel: Kernel, handles: OpenHandles, find: Callable[[InodeId], FileData | None]) -> None:
+    def __init__(
+        self, kernel: Kernel, handles: OpenHandles, replies: RepliesInFlight, find: Callable[[InodeId], FileData | None]
+    ) -> None:
         self.kernel = kernel
+        self.replies = replies
         self._handles = handles
         self._find = find
         self._files: dict[InodeId, _KernelState] = {}
         self.inodes = self._files.keys()
         self._unleased: set[InodeId] = set()
+        self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}  # since the last WRITE, of files with writers
+        self._dropping_range: dict[InodeId, trio.Event] = {}
         self._pollers = trio.lowlevel.ParkingLot()
 
     def __contains__(self, ino: InodeId) -> bool:
@@ -89,28 +106,50 @@ class ChangingFiles:
         """Returns whether the kernel may have outdated pages."""
         self._observe(ino)
         self._files.pop(ino, None)
+        self._read_ranges.pop(ino, None)
         self._unleased.discard(ino)
         return self.kernel.is_forgetting(ino)
 
     # --- pages -------------------------------------------------------------------------------------------------------
 
-    def filling(self, ino: InodeId, *, is_read: bool, is_leased: bool = True) -> int:
-        """A READ or WRITE begins, which leaves pages in the kernel. Returns the number of READs so far."""
+    def filling(self, ino: InodeId, *, is_leased: bool = True) -> None:
+        """A READ or WRITE leaves pages in the kernel."""
         if self._observe(ino) is None:
-            return 0
-        state = self._files[ino]
-        state.has_pages = True
-        state.reads += is_read
+            return
+        self._files[ino].has_pages = True
         if not is_leased:
             self._unleased.add(ino)
             self._pollers.unpark()
-        return state.reads
 
-    def written(self, ino: InodeId, reads_before: int) -> None:
-        """A WRITE ends. The kernel keeps no lock on the pages that it has changed, so these may have been dropped, and
-        read again without the new bytes."""
-        if ino in self._files and self.filling(ino, is_read=False) != reads_before:
-            self._drop_pages(ino)
+    def expect_writes(self, ino: InodeId) -> None:
+        """The file has a handle that writes through the page cache."""
+        self._read_ranges.setdefault(ino, [])
+
+    def reading(self, ino: InodeId, start: int, end: int) -> None:
+        """A READ takes these bytes."""
+        if (ranges := self._read_ranges.get(ino)) is not None:
+            ranges.append((start, end))
+            if len(ranges) > _RANGES_MAX:
+                ranges[:] = [_span(ranges)]
+
+    async def written(self, ino: InodeId, start: int, end: int) -> None:
+        """From this step on, READs get the bytes of a WRITE that came through the page cache."""
+        ranges, self._read_ranges[ino] = self._read_ranges.get(ino, []), []
+        self.filling(ino)
+        outdated = [(max(start, low), min(end, high)) for low, high in ranges if max(start, low) < min(end, high)]
+        if not outdated:
+            return
+        if self._handles.mappings.is_writing(ino) or ino in self._dropping_range:
+            if ino in self._files:  # no wait: a page that is being written back goes only after the reply
+                self._drop_pages(ino)
+            return
+        start, end = _span(outdated)
+        self._dropping_range[ino] = trio.Event()
+        try:
+            if not await self.kernel.drop_range(ino, start, end - start):
+                self.recalled(ino, None)
+        finally:
+            self._dropping_range.pop(ino).set()
 
     async def bypassed(self, ino: InodeId) -> None:
         """A WRITE has bypassed the page cache. Its reply raises the size, so the pages have to go first."""
@@ -132,10 +171,15 @@ class ChangingFiles:
         self._unleased.discard(ino)
         self.kernel.forget_pages(ino)
 
+    def _is_dropping(self, ino: InodeId) -> bool:
+        return ino in self._dropping_range or self.kernel.is_forgetting(ino)
+
     async def _wait_for_pages(self, ino: InodeId, within_s: float) -> bool:
-        if not self.kernel.is_forgetting(ino):
+        if not self._is_dropping(ino):
             return True
         with trio.move_on_after(within_s):
+            if (dropped := self._dropping_range.get(ino)) is not None:
+                await dropped.wait()
             await self.kernel.wait_for_pages(ino)
             return True
         return False
@@ -150,20 +194,42 @@ class ChangingFiles:
         inode = self._observe(ino)
         within_s = math.inf if is_for_read else 0.0 if self._handles.has_waiting_write(ino) else _PAGES_S
         if await self._wait_for_pages(ino, within_s) and inode is not None:
+            await self._wait_for_replies(inode)
             await self._extend(inode, is_needed=is_for_read)
+
+    async def before_unconditional_reply(self, ino: InodeId) -> None:
+        """The kernel will take the size of this reply, so it should have that already."""
+        with trio.move_on_after(_PAGES_S):
+            while (inode := self._observe(ino)) is not None and not self._is_up_to_date(inode):
+                await self.update_kernel(ino, is_for_read=True)
+
+    async def _wait_for_replies(self, inode: Inode) -> None:
+        with trio.move_on_after(_REPLIES_S):
+            while self._is_held_back(inode):  # noqa: ASYNC110 - no event says that a thread has run
+                await trio.sleep(_POLL_S)
+
+    def _is_held_back(self, inode: Inode) -> bool:
+        state = self._files.get(inode.ino)
+        return state is not None and inode.size_bytes > state.size_bytes_min and self.replies.may_set_size(inode.ino)
 
     async def before_read_reply(self, ino: InodeId) -> None:
         """splice(2) and page faults request no attributes, so a READ may be the first to find a larger size."""
-        if (inode := self._observe(ino)) is not None and not self.kernel.is_forgetting(ino):
+        if (inode := self._observe(ino)) is not None and not self._is_dropping(ino) and not self._is_held_back(inode):
             await self._extend(inode, is_needed=True)
 
-    def before_attributes(self, ino: InodeId) -> bool:
+    def before_attributes(self, ino: InodeId, thread: int | None = None) -> bool:
         """A reply with attributes is written in this step. False: the kernel is not ready for the newest ones, and
-        will discard it."""
+        will discard it. ``thread``: that of a GETATTR, which may be for a permission check."""
         inode = self._observe(ino)
         if inode is None or self._is_up_to_date(inode):
             return True
-        if self._files[ino].rights is None and not self.kernel.is_forgetting(ino):
+        state = self._files[ino]
+        if (
+            thread is not None
+            and state.rights is None
+            and not (self._is_dropping(ino) or state.extending.locked() or self._is_held_back(inode))
+        ):
+            self.replies.sent(thread, (ino,), is_unconditional=True)
             return True
         self.kernel.forget_attributes(ino)
         return False
@@ -184,7 +250,7 @@ class ChangingFiles:
             state.size_bytes_min = state.size_bytes_coming
 
     def _is_up_to_date(self, inode: Inode) -> bool:
-        return inode.size_bytes <= self._files[inode.ino].size_bytes_min and not self.kernel.is_forgetting(inode.ino)
+        return inode.size_bytes <= self._files[inode.ino].size_bytes_min and not self._is_dropping(inode.ino)
 
     def _observe(self, ino: InodeId) -> Inode | None:
         """Take note of the newest attributes, and return them. Has pages dropped that another client has outdated."""

@@ -30,7 +30,7 @@ from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.replies_in_flight import Overtaken, RepliesInFlight
+from shoalfs.fs.meta.replies_in_flight import Overtaken
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
@@ -96,7 +96,7 @@ class MetadataCache:
         clock: Callable[[], float],
     ) -> None:
         self.hits = 0  # requests answered from the cache
-        self.replies = RepliesInFlight(changing.kernel, handles.native, clock)
+        self.replies = changing.replies
         self.recalls = Recalls(cache, handles, changing.kernel, self.replies, changing.recalled)
         self.cached_name = cache.name
         self._entries = ListedEntries(cache, handles, self._may_keep)

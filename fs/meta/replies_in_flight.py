@@ -3,7 +3,8 @@
 The kernel installs a reply when the thread that asked runs next. A notification makes it discard the replies to earlier
 requests (attr_version and epoch in Linux's fs/fuse), with three exceptions:
 
-* an inode that it has yet to build from a lookup, create or listing: the notification fails with ENOENT;
+* an inode that it has yet to build from a lookup, create or listing: the notification fails with ENOENT. Older kernels
+  also forget a notification when they evict the inode;
 * attributes in a reply to SETATTR, LINK or CREATE, which it installs unconditionally;
 * names in a listing, which it dates from their installation (fuse_direntplus_link()).
 
@@ -107,7 +108,7 @@ class RepliesInFlight:
             self._kernel.forget_names()
         absent = {ino for ino in inodes if not self._kernel.forget_attributes(ino)}
         for one in concerned:
-            if not one.reply.is_unconditional:
+            if not one.reply.is_unconditional and self._kernel.detects_evictions():
                 one.inodes = [ino for ino in one.inodes if ino in absent]
         overtaken = [one for one in concerned if one.inodes or one.has_names]
         self._overtaken += overtaken
@@ -118,6 +119,10 @@ class RepliesInFlight:
         with trio.move_on_after(within_s):
             while overtaken := self._repeat(overtaken):  # noqa: ASYNC110 - no event says that a thread has run
                 await trio.sleep(_POLL_S)
+
+    def may_set_size(self, ino: InodeId) -> bool:
+        """Whether an unconditional reply about the inode is in flight."""
+        return any(one.is_unconditional and ino in one.inodes and not self._has_run(one) for one in self._last.values())
 
     def repeat_invalidations(self) -> None:
         self._overtaken = self._repeat(self._overtaken)

@@ -31,6 +31,7 @@ class Attributes:
         self._handles = core.handles
         self._kernel = core.kernel
         self._changing = core.changing
+        self.before_unconditional_reply = core.changing.before_unconditional_reply
         self._pending = pending
         self.access_times = access_times
 
@@ -94,10 +95,11 @@ class Attributes:
 
     # --- what the kernel may keep ------------------------------------------------------------------------------------
 
-    def for_kernel(self, inode: m.Inode) -> tuple[m.Inode, float]:
-        """The attributes for a reply that is written in this step, and how long the kernel may cache them."""
+    def for_kernel(self, inode: m.Inode, thread: int | None = None) -> tuple[m.Inode, float]:
+        """The attributes for a reply that is written in this step, and how long the kernel may cache them.
+        ``thread``: see :meth:`ChangingFiles.before_attributes`."""
         seen = self.view(inode)
-        if not self._changing.before_attributes(inode.ino):
+        if not self._changing.before_attributes(inode.ino, thread):
             # stat(2) still returns the reply, and a program may map as many bytes as that says.
             return seen if seen.size_bytes == inode.size_bytes else inode, 0.0
         return seen, self.attributes_left_s(seen.ino, seen.version)

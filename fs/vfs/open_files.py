@@ -192,6 +192,8 @@ class OpenFiles:
             self._handles.registered.add(ino)
 
     def _add(self, file: FileData, flags: int) -> int:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            self._changing.expect_writes(file.ino)
         return self._handles.add_file(FileHandle.opened(file, flags, self._pending.losses))
 
     def has_handle(self, number: int) -> bool:
@@ -236,7 +238,8 @@ class OpenFiles:
         self._fresh.add(ino)
         if ino in self._changing or self._metadata.known(ino) is None:
             self._attributes.watch_unless_leased(await self._attributes.getattr(ino))
-            self._changing.filling(ino, is_read=True, is_leased=self._metadata.known(ino) is not None)
+            self._changing.filling(ino, is_leased=self._metadata.known(ino) is not None)
+        self._changing.reading(ino, offset_bytes, offset_bytes + size_bytes)
         data = await file.read(offset_bytes, size_bytes)
         if ino in self._changing:
             await self._changing.before_read_reply(ino)
@@ -252,7 +255,9 @@ class OpenFiles:
             self.check_lockable(number)
         ino, is_cached = handle.file.ino, not (handle.append or handle.is_direct)
         self._fresh.add(ino)
-        reads = self._changing.filling(ino, is_read=False) if is_cached else 0
+        if is_cached:
+            self._changing.expect_writes(ino)  # the handle may have been taken over
+            self._changing.filling(ino)
         if handle.file.committed_inode.mode & _SET_ID:
             await self._drop_set_id(handle.file.committed_inode)
         await self._pending.before_write(ino)
@@ -261,8 +266,8 @@ class OpenFiles:
         else:
             count, landed = await self._write_at(handle, offset_bytes, data), offset_bytes
         if is_cached:
-            self._changing.written(ino, reads)
-        elif landed != offset_bytes or self._handles.holders(ino) > 1:
+            return count
+        if landed != offset_bytes or self._handles.holders(ino) > 1:
             await self._changing.bypassed(ino)
         elif handle.is_direct:
             self._kernel.forget_pages(ino)  # handles that are closed by now may have read some
@@ -294,6 +299,8 @@ class OpenFiles:
             count = await file.write(offset_bytes, data)
         # While that waited for memory, a program may have got older times, or the lease may have been recalled.
         self._pending.written(ino)
+        if not handle.is_direct:
+            await self._changing.written(ino, offset_bytes, offset_bytes + count)
         if handle.sync or not self._metadata.has_write_lease(ino):
             with self._handles.waiting_write(ino):
                 await file.flush(durable=handle.sync)

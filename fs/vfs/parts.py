@@ -28,6 +28,7 @@ from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
 from shoalfs.fs.native.interface import Active
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
@@ -159,7 +160,8 @@ class Parts:
         cache = LeaseCache(
             handles.invalidator.invalidate, handles.invalidator.evict_names, revoke, kernel.forget_attributes, share
         )
-        changing = ChangingFiles(kernel, handles, lambda ino: self.core.files.find(ino))
+        replies = RepliesInFlight(kernel, handles.native, options.clock)
+        changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino))
         metadata = MetadataCache(
             session,
             cache,

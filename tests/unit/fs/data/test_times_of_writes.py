@@ -210,5 +210,5 @@ async def test_dropping_pages_does_not_keep_other_changes_from_the_kernel(cluste
         two.kernel.pages.clear()
         two.kernel.attributes.clear()
         two.kernel.extend = None
-        two.vfs.attributes.for_kernel(await two.vfs.attributes.stat(ino))
+        two.vfs.attributes.for_kernel(await two.vfs.attributes.stat(ino), thread=1)
         assert two.kernel.pages == two.kernel.attributes == []
