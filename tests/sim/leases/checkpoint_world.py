@@ -42,6 +42,7 @@ NAME = b"latest"
 REPEATS = (5, 300)  # of its value, in a checkpoint: one that lives in the metadata, and one in chunks
 PIECES = 4
 CHECKPOINT_CAUSES = (*CAUSES, "power")
+_APPENDS_MAX = 100  # the log is never synced, so it must fit its inode to survive a loss of power
 _LOAD_ATTEMPTS = 4  # the file may be replaced and removed between looking it up and opening it
 
 
@@ -91,10 +92,11 @@ class CheckpointWorld(FileWorld):
         return value
 
     async def _make_files(self, mount: FileMount) -> None:
-        inode, number, _ = await mount.vfs.create(ROOT, ROOT_INODE, LOG.encode(), 0o644, os.O_RDWR)
-        await mount.close(number)
+        number = await mount.linux.create((ROOT_INODE, LOG.encode()), os.O_RDWR)
+        log = mount.linux.inode_of(number)
+        await mount.linux.close(number)
         self.directory = (await mount.vfs.mkdir(ROOT, ROOT_INODE, DIRECTORY, 0o755)).ino
-        self.files[LOG] = inode.ino
+        self.files[LOG] = log
 
     async def _break_more(self, chance: random.Random, kind: str) -> None:
         """A chunkserver loses power, and what was not on its disk."""
@@ -145,7 +147,7 @@ class Job(Program):
             await self._save()
         elif draw < 0.70:
             await self.load()
-        elif draw < 0.80:
+        elif draw < 0.80 and sum(call.is_append for call in self.world.histories.log) < _APPENDS_MAX:
             await self._append()
         else:
             await self.follow()
@@ -157,55 +159,52 @@ class Job(Program):
         return call
 
     async def _save(self) -> None:
-        world, vfs = self.world, self.mount.vfs
+        world = self.world
         call = self._begin(is_save=True)
         world.repeats[call.value] = repeats = self.chance.choice(REPEATS)
         content = call.value * repeats
         temporary = b"tmp-" + call.value
-        inode, number, _ = await vfs.create(ROOT, world.directory, temporary, 0o644, os.O_RDWR | os.O_EXCL)
+        number = await self.mount.linux.create((world.directory, temporary), os.O_RDWR)
         try:
             step = len(content) // PIECES
             for piece in range(PIECES):
                 start = piece * step
                 end = start + step if piece < PIECES - 1 else len(content)
-                await self.mount.write(inode.ino, number, start, content[start:end])
-            await self.mount.fsync(number)
+                await self.mount.linux.write(number, start, content[start:end])
+            await self.mount.linux.fsync(number)
         except ShoalError:
             with suppress(ShoalError):
-                await self.mount.close(number)
+                await self.mount.linux.close(number)
             raise
-        await self.mount.close(number)
-        await vfs.rename(ROOT, world.directory, temporary, world.directory, NAME, 0)
-        await self.mount.kernel.answered()
+        await self.mount.linux.close(number)
+        await self.mount.linux.rename(world.directory, temporary, NAME)
         call.ended = trio.current_time()
 
     async def load(self) -> None:
         """Raises ShoalError; Broken if what is there is no whole checkpoint."""
-        vfs, call = self.mount.vfs, self._begin(is_save=False)
+        call = self._begin(is_save=False)
         for attempt in range(_LOAD_ATTEMPTS):
-            await self.mount.kernel.answered()
-            inode = await vfs.lookup_or_none(ROOT, self.world.directory, NAME)
-            await self.mount.kernel.answered()
-            if inode is None:
+            ino = await self.mount.linux.lookup((self.world.directory, NAME))
+            if ino is None:
                 call.ended = trio.current_time()
                 return
             session = self.mount.session.session
             try:
-                number = await self.mount.open(inode.ino, os.O_RDONLY)
+                number = await self.mount.linux.open(ino, os.O_RDONLY)
             except PosixError as error:
                 if error.errno not in (errno.ESTALE, errno.ENOENT) or attempt == _LOAD_ATTEMPTS - 1:
                     raise
                 continue
             break
         try:
-            content, _ = await self.mount.read(inode.ino, number)
+            content = await self.mount.linux.read(number)
         except PosixError as error:
             if error.errno == errno.ESTALE and self.world.has_ended(session):
                 raise  # with it ended what it had open, and another save has replaced the file since
             # Chunkservers always answer here: what cannot be read is on no disk any more.
-            raise Broken(f"bytes of the checkpoint are lost: inode {inode.ino}: {error!r}") from error
+            raise Broken(f"bytes of the checkpoint are lost: inode {ino}: {error!r}") from error
         finally:
-            await self.mount.close(number)
+            await self.mount.linux.close(number)
         call.value = self.world.whole(content)
         call.ended = trio.current_time()
 
@@ -214,11 +213,8 @@ class Job(Program):
         call = LogCall(self.mount.number, trio.current_time(), False, b"")
         self.world.histories.log.append(call)
         number = await self._handle(LOG)
-        content, counts = await self.mount.read(self.world.files[LOG], number)
-        self._followed += content[len(self._followed) :]
-        call.value = self._followed
-        if counts:
-            call.ended = trio.current_time()
+        self._followed += await self.mount.linux.read(number, len(self._followed))
+        call.value, call.ended = self._followed, trio.current_time()
 
 
 def simulate_checkpoints(seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float = 3.0) -> CheckpointWorld:

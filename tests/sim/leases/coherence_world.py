@@ -3,19 +3,18 @@ that come and go. One seed, one history.
 
 What is real: the metadata service with its leases, its batcher, its duties and its state machine; the client's session,
 its cache and its fencing; the transport. What is not: Raft (one log that never forgets, with a leader that the world
-appoints), disks, and the kernel, of which :class:`Kernel` keeps what matters: names and attributes with their timeouts,
-served also while the mount's process is stopped.
+appoints), disks, and the kernel (see sim/kernel).
 
 The promise that is checked, for every question of every mount: the answer was the truth at some moment between its
 asking and its answering. The truth changes when a mutation is applied. For the mount that mutates, and for it alone,
 the old truth may last until its call has returned.
 """
 
+import os
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -23,7 +22,6 @@ import trio
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.parts import PartOptions, Parts
@@ -34,34 +32,18 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import dentry
 from shoalfs.mds.query import reads
 from sim.broken import Broken
-from sim.leases.hindered import HeldBack, Hindered
+from sim.kernel.inodes import Machine
+from sim.kernel.linux import Kernel
+from sim.leases.hindered import Hindered
 from sim.leases.lease_group import ADDRESSES, NODES, TTL_MS, Group, end_after, run_history, serve_node
 from sim.leases.lease_network import Line, SimFabric, parts_of
+from unit.fs.world import Servers
 
 NAMES = (b"a", b"b", b"c")
 FILES = 3
 
 
 # --- a mount ---------------------------------------------------------------------------------------------------------
-
-
-class Kernel(HeldBack):
-    """What the kernel above a mount has cached. While the mount's process is ``stopped`` it is told nothing."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.names: dict[bytes, tuple[InodeId | None, float]] = {}
-        self.attributes: dict[InodeId, tuple[m.Inode, float]] = {}
-
-    def forget_names(self) -> None:
-        self._told(self.names.clear)
-
-    def forget_attributes(self, ino: InodeId) -> bool:
-        self._told(lambda: self.attributes.pop(ino, None))
-        return True
-
-    def forget_pages(self, ino: InodeId) -> None:
-        self.forget_attributes(ino)
 
 
 @dataclass(eq=False)
@@ -77,11 +59,20 @@ class Mount(Hindered):
     def __init__(self, world: "World", number: int) -> None:
         self.world, self.number = world, number
         self.line = Line(random.Random(world.chance.random()))
-        self.kernel = Kernel()
+        self.linux = Kernel(Machine(is_recent=number != 1), world.chance, world.counts)
         self.metadata: MetadataCache
         self.session: MdsClient
+        self._sent: dict[trio.lowlevel.Task, Any] = {}  # the request in which a thread was interrupted
         # Mutations that nobody waits for any more, by the identity of their requests.
         self._given_up: dict[int, tuple[Any, _Mutation]] = {}
+
+    async def _noted_mutate(self, op: m.Op, request: Any, reply: Any) -> Any:
+        task = trio.lowlevel.current_task()
+        try:
+            return await self._mutate(op, request, reply)
+        except trio.Cancelled:
+            self._sent[task] = request
+            raise
 
     def _decided(self, request: Any, error: ShoalError | None = None) -> None:
         """Something became of a mutation, and nobody knows what. It is over for us, unless it is only given up now."""
@@ -91,11 +82,11 @@ class Mount(Hindered):
             self.world.finish(mutation)
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
-        handles, options = OpenHandles(), PartOptions(creates_locally=False, clock=trio.current_time)
+        handles = OpenHandles(self.linux.device.native)
+        options = PartOptions(creates_locally=False, clock=trio.current_time)
 
         def make(session: MdsClient) -> Parts:
-            chunks = SimpleNamespace(node_cache=None)  # no file has any
-            return Parts(session, chunks, handles, self.kernel, options)
+            return Parts(session, Servers(session.map), handles, self.linux.device.cache, options)
 
         calls = Dispatcher(handles, NoLedger())
         async with (
@@ -104,87 +95,53 @@ class Mount(Hindered):
         ):
             self.session, self.metadata = parts.core.session, parts.core.metadata
             self._doubt, self.metadata.invalidate_doubtful = self.metadata.invalidate_doubtful, self._decided
-            nursery.start_soon(self.metadata.run)
-            nursery.start_soon(parts.pending.run)
+            self._mutate, self.metadata.mutate = self.metadata.mutate, self._noted_mutate
+            nursery.start_soon(parts.run)
+            self.linux.device.mount(parts, nursery)
             task_status.started()
             await trio.sleep_forever()
-
-    async def _awake(self) -> None:
-        while self.kernel.stopped:
-            await trio.sleep(0.01)
 
     # --- what programs do; each is checked ---------------------------------------------------------------------------
 
     async def stat(self, ino: InodeId) -> None:
         asked = trio.current_time()
-        inode, until = self.kernel.attributes.get(ino, (None, 0.0))
-        if inode is None or asked >= until:
-            if self.kernel.stopped:
-                return  # this program hangs; there are others
-            inode = await self.metadata.getattr(ino)
-            await self._awake()
-            left = self.metadata.left_s() if self.metadata.known(ino) is inode else 0.0
-            self.kernel.attributes[ino] = (inode, trio.current_time() + left)
-        else:
-            self.world.counts["kernel"] += 1
-        self.world.check(("inode", ino), inode.version, asked, self)
+        found = await self.linux.stat(ino)
+        self.world.check(("inode", ino), (found.mode, found.ctime_ns), asked, self)
 
     async def look(self, name: bytes) -> None:
         asked = trio.current_time()
-        ino, until = self.kernel.names.get(name, (None, 0.0))
-        if asked >= until:
-            if self.kernel.stopped:
-                return
-            found = await self.metadata.lookup(ROOT, ROOT_INODE, name)
-            await self._awake()
-            ino = None if found is None else found.ino
-            left = self.metadata.left_s() if self.metadata.keeps_name(ROOT_INODE, name, ino) else 0.0
-            self.kernel.names[name] = (ino, trio.current_time() + left)
-        else:
-            self.world.counts["kernel"] += 1
-        self.world.check(("name", name), ino, asked, self)
+        self.world.check(("name", name), await self.linux.lookup((ROOT_INODE, name)), asked, self)
 
     async def listing(self) -> None:
-        if self.kernel.stopped:
-            return
         asked = trio.current_time()
-        page = await self.metadata.readdir(m.ReadDir(ROOT, ROOT_INODE, 0, 100))
-        there = {entry.name: entry.inode.ino for entry in page.entries}
+        there = await self.linux.listdir(ROOT_INODE)
         for name in NAMES:
             self.world.check(("name", name), there.get(name), asked, self)
 
     async def touch(self, ino: InodeId) -> None:
-        await self._change(m.Op.SETATTR, m.SetAttr(ROOT, ino, mode=self.line.chance.randrange(0o777)), m.Entry)
+        await self._change(self.linux.chmod(ino, self.line.chance.randrange(0o777)), ("inode", ino))
 
     async def create(self, name: bytes) -> None:
-        await self._change(m.Op.CREATE, m.Create(ROOT, ROOT_INODE, name, 0o644, True), m.Created)
+        number = await self._change(self.linux.create((ROOT_INODE, name), os.O_RDONLY), ("name", name))
+        self.linux.device.nursery.start_soon(self.linux.close, number)
 
     async def unlink(self, name: bytes) -> None:
-        await self._change(m.Op.UNLINK, m.Unlink(ROOT, ROOT_INODE, name), m.Unlinked)
+        await self._change(self.linux.unlink((ROOT_INODE, name)), ("name", name))
 
     async def rename(self, old: bytes, new: bytes) -> None:
-        await self._change(m.Op.RENAME, m.Rename(ROOT, ROOT_INODE, old, ROOT_INODE, new), m.Renamed)
+        await self._change(self.linux.rename(ROOT_INODE, old, new), ("name", old), ("name", new))
 
-    async def _change(self, op: m.Op, request: Any, reply: Any) -> None:
-        """The kernel drops what its own mutation has changed when it is answered."""
-        if self.kernel.stopped:
-            return
-        names, inodes = doubtful(request)
-        registers = {("name", name) for _, name in names} | {("inode", ino) for ino in inodes}
-        change = self.world.begin(self, registers)
+    async def _change(self, call: Awaitable[Any], *registers: Any) -> Any:
+        change = self.world.begin(self, set(registers))
         try:
-            await self.metadata.mutate(op, request, reply)
-        except trio.Cancelled:
-            self._given_up[id(request)] = (request, change)
-            raise
-        except ShoalError:
-            self.world.finish(change)
-            raise
+            result = await call
         finally:
-            self.kernel.attributes.clear()
-            self.kernel.names.clear()
-        self.world.finish(change)
+            if (request := self._sent.pop(trio.lowlevel.current_task(), None)) is not None:
+                self._given_up[id(request)] = (request, change)
+            else:
+                self.world.finish(change)
         self.world.counts["mutations"] += 1
+        return result
 
 
 # --- the world -------------------------------------------------------------------------------------------------------
@@ -194,9 +151,9 @@ class World:
     def __init__(self, seed: int, mounts: int = 3) -> None:
         self.chance = random.Random(seed)
         self.fabric = SimFabric()
+        self.counts: Counter[str] = Counter()
         self.group = Group(self.chance, self._note_truth)
         self.mounts = [Mount(self, number) for number in range(mounts)]
-        self.counts: Counter[str] = Counter()
         # Of each register, what was true from when on; and the mutations of each mount.
         self._truth: dict[Any, list[tuple[float, Any]]] = {}
         self._mutations: dict[Mount, list[_Mutation]] = {mount: [] for mount in self.mounts}
@@ -218,7 +175,8 @@ class World:
                 entry = dentry.find(txn, reads.getattr_(txn, m.GetAttr(ROOT_INODE)).inode, name)
                 self._note(("name", name), None if entry is None else entry.ino, now)
             for ino in self.files:
-                self._note(("inode", ino), reads.getattr_(txn, m.GetAttr(ino)).inode.version, now)
+                inode = reads.getattr_(txn, m.GetAttr(ino)).inode
+                self._note(("inode", ino), (inode.mode, inode.ctime_ns), now)
 
     def _note(self, register: Any, value: Any, now: float) -> None:
         history = self._truth.setdefault(register, [])
@@ -260,7 +218,7 @@ class World:
                     work.start_soon(self._break_things, kinds)
                 work.start_soon(end_after, seconds, work.cancel_scope)
                 for mount in self.mounts:
-                    for _ in range(2):
+                    for _ in range(3):
                         work.start_soon(self._use, mount)
             nursery.cancel_scope.cancel()
 
@@ -277,7 +235,8 @@ class World:
             await trio.sleep(chance.expovariate(1 / 0.02))
             draw = chance.random()
             try:
-                with trio.move_on_after(chance.choice((0.003, 30, 30, 30))):
+                # A program that needs a stopped mount hangs; there are others.
+                with trio.move_on_after(0.003 if mount.linux.device.stops else chance.choice((0.003, 30, 30, 30))):
                     if draw < 0.35:
                         await mount.stat(chance.choice(self.files))
                     elif draw < 0.75:

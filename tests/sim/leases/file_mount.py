@@ -1,5 +1,5 @@
-"""A mount of file_world.py: all of the real one from :class:`~shoalfs.fs.vfs.vfs.Vfs` down to its session, below a
-kernel that is not, with programs that read and write and note what they saw."""
+"""A mount of file_world.py: all of the real one from its FUSE handlers down to its session, below a simulated
+kernel, with programs that read and write and note what they saw."""
 
 import math
 import os
@@ -13,7 +13,6 @@ import trio
 from harness.in_process.vfs_world import Inside
 from harness.native.compiled_part import CompiledPart, Programs
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Dispatcher
@@ -21,10 +20,9 @@ from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient
-from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from sim.broken import Broken
+from sim.kernel.linux import Kernel
 from sim.leases.file_histories import LogCall
-from sim.leases.file_kernel import FileKernel
 from sim.leases.hindered import Hindered
 from sim.leases.lease_group import ADDRESSES
 from sim.leases.lease_network import Line, parts_of
@@ -38,7 +36,6 @@ PLACES: dict[str, tuple[int, ...]] = {"small": (0, 40), "large": (0, 2_000)}
 LOG = "log"
 VALUE_BYTES = 8
 FIRST = b"0-000000"
-_PAGE_BYTES = 1 << 16
 
 
 class FileMount(Hindered, Inside):
@@ -47,8 +44,9 @@ class FileMount(Hindered, Inside):
     def __init__(self, world: "FileWorld", number: int) -> None:
         self.world, self.number = world, number
         self.line = Line(random.Random(world.chance.random()))
-        self.kernel = FileKernel()
-        self.handles = OpenHandles()
+        self.linux = Kernel(world.machine(number), world.chance, world.counts)
+        self.kernel = self.linux.device.cache
+        self.handles = OpenHandles(self.linux.device.native)
         self.compiled = CompiledPart(believed=lambda: bool(self.metadata.left_s()))
         self.parts: Parts | None = None  # until its session is open
         self.programs: Programs
@@ -62,7 +60,7 @@ class FileMount(Hindered, Inside):
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
         self.started: list[Running] = []
-        options = PartOptions(ordered_names=self.world.ordered_names, has_page_cache=False, clock=trio.current_time)
+        options = PartOptions(ordered_names=self.world.ordered_names, clock=trio.current_time)
         calls = Dispatcher(self.handles, NoLedger())
 
         def make(session: MdsClient) -> Parts:
@@ -83,6 +81,7 @@ class FileMount(Hindered, Inside):
                 self.programs = Programs(self.vfs, self.compiled)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(parts.run)
+                    self.linux.device.mount(parts, nursery)
                     task_status.started()
                     if self.world.files:
                         self.start_programs(nursery)
@@ -99,71 +98,6 @@ class FileMount(Hindered, Inside):
         """As SIGKILL together with the machine: nobody hears of it. What its programs had not heard they never will."""
         self.line.cut()
         self.scope.cancel()
-
-    # --- what the kernel makes of system calls -----------------------------------------------------------------------
-
-    async def open(self, ino: InodeId, flags: int) -> int:
-        number, caching = await self.vfs.files.open(ROOT, ino, flags)
-        await self.kernel.answered()
-        if not caching.keep and not caching.direct:
-            self.kernel.drop(ino)
-        return number
-
-    async def read(self, ino: InodeId, number: int) -> tuple[bytes, bool]:
-        """The whole file. False: from a page of which the kernel does not know whether it is old, because a write of
-        its own ended while it asked (docs/internals/leases.md, "Limits")."""
-        page = self.kernel.page(ino)
-        if page is not None:
-            self.world.counts["kernel"] += 1
-            return page, True
-        await self.kernel.answered()
-        asked = self.kernel.asks(ino)
-        inode = await self.vfs.attributes.getattr(ino)
-        left_s = self.vfs.attributes.attributes_left_s(ino, inode.version)
-        await self.kernel.answered()
-        told = self.kernel.learn(ino, asked, self.vfs.attributes.view(inode), left_s)
-        page = self.kernel.page_after_looking(ino)
-        if page is not None:
-            self.world.counts["unsure"] += not told
-            return page, told
-        with self.kernel.reading(ino) as take:
-            data = bytes(await self.vfs.files.read(number, 0, _PAGE_BYTES))
-            await self.kernel.answered()
-            take(data)
-        return data, True
-
-    async def write(self, ino: InodeId, number: int, offset: int, data: bytes) -> None:
-        await self.kernel.answered()
-        self.kernel.patch(ino, offset, data)
-        try:
-            await self.vfs.files.write(number, offset, data)
-        except BaseException:
-            self.kernel.drop(ino)
-            raise
-        await self.kernel.answered()
-        self.kernel.written(ino)
-
-    async def append(self, ino: InodeId, number: int, data: bytes) -> None:
-        """Through a handle whose pages the kernel does not keep."""
-        await self.kernel.answered()
-        try:
-            await self.vfs.files.write(number, self.kernel.size(ino), data)
-        finally:
-            self.kernel.drop(ino)
-        await self.kernel.answered()
-
-    async def close(self, number: int) -> None:
-        await self.kernel.answered()
-        try:
-            await self.vfs.files.flush(number)
-            await self.kernel.answered()
-        finally:
-            await self.vfs.files.release(number)
-
-    async def fsync(self, number: int) -> None:
-        await self.kernel.answered()
-        await self.vfs.files.fsync(number)
-        await self.kernel.answered()
 
 
 class Running:
@@ -203,7 +137,7 @@ class Program(Running):
         """A file that failed goes on failing until it is closed everywhere on the mount."""
         while self._opened:
             with suppress(ShoalError):
-                await self.mount.close(self._opened.popitem()[1])
+                await self.mount.linux.close(self._opened.popitem()[1])
 
     async def close_failed(self) -> None:
         if any(self.mount.handles.file(number).file.is_lost for number in self._opened.values()):
@@ -218,10 +152,10 @@ class Program(Running):
         elif draw < 0.15 and self._opened:
             name = self.chance.choice(sorted(self._opened))
             if name != LOG:
-                await self._committed_after(name, self.mount.fsync(self._opened[name]))
+                await self._committed_after(name, self.mount.linux.fsync(self._opened[name]))
         elif draw < 0.30 and self._opened:
             name = self.chance.choice(sorted(self._opened))
-            await self._committed_after(name, self.mount.close(self._opened.pop(name)))
+            await self._committed_after(name, self.mount.linux.close(self._opened.pop(name)))
         elif draw < 0.40 and (names := sorted(self._opened.keys() & PLACES)):
             await self._reopen(self.chance.choice(names))
         else:
@@ -234,7 +168,7 @@ class Program(Running):
 
         async def close() -> None:
             await trio.sleep(0.0005)
-            await self._committed_after(name, self.mount.close(old))
+            await self._committed_after(name, self.mount.linux.close(old))
 
         for result in await settle_all([close, partial(self._use, name, 0, is_write=True)]):
             if isinstance(result, ShoalError):
@@ -244,20 +178,17 @@ class Program(Running):
 
     async def _handle(self, name: str, flags: int = os.O_RDWR) -> int:
         if name not in self._opened:
-            self._opened[name] = await self.mount.open(self.world.files[name], flags)
+            self._opened[name] = await self.mount.linux.open(self.world.files[name], flags)
         return self._opened[name]
 
     async def _use(self, name: str, offset: int, *, is_write: bool) -> None:
         call = self.world.begin(self.mount, (name, offset), is_write=is_write)
-        number, ino = await self._handle(name), self.world.files[name]
-        counts = True
+        number = await self._handle(name)
         if is_write:
-            await self.mount.write(ino, number, offset, call.value)
+            await self.mount.linux.write(number, offset, call.value)
         else:
-            content, counts = await self.mount.read(ino, number)
-            call.value = content[offset : offset + VALUE_BYTES]
-        if counts:
-            call.ended = trio.current_time()
+            call.value = await self.mount.linux.read(number, offset, VALUE_BYTES)
+        call.ended = trio.current_time()
         self.world.counts["writes" if is_write else "reads"] += 1
 
     async def _committed_after(self, name: str, closing: Any) -> None:
@@ -269,18 +200,18 @@ class Program(Running):
         """A few records through one handle, with time between them for others to come."""
         world, mount = self.world, self.mount
         calls: list[LogCall] = []
-        number = await mount.open(world.files[LOG], os.O_WRONLY | os.O_APPEND)
+        number = await mount.linux.open(world.files[LOG], os.O_WRONLY | os.O_APPEND)
         try:
             for _ in range(self.chance.randint(1, 3)):
                 call = LogCall(mount.number, trio.current_time(), True, world.new_value(mount))
                 calls.append(call)
                 world.histories.log.append(call)
                 call.session = mount.session.session
-                await mount.append(world.files[LOG], number, call.value)
+                await mount.linux.write(number, None, call.value)
                 call.ended, call.session = trio.current_time(), mount.session.session
                 await trio.sleep(self.chance.choice((0.0, 0.1)))
         finally:
-            await mount.close(number)
+            await mount.linux.close(number)
         if lost := [call for call in calls if call.committed == math.inf]:
             raise Broken(f"the log was closed without an error, and lacks {lost}")
 
@@ -288,6 +219,5 @@ class Program(Running):
         call = LogCall(self.mount.number, trio.current_time(), False, b"")
         self.world.histories.log.append(call)
         number = await self._handle(LOG)
-        call.value, counts = await self.mount.read(self.world.files[LOG], number)
-        if counts:
-            call.ended = trio.current_time()
+        call.value = await self.mount.linux.read(number)
+        call.ended = trio.current_time()

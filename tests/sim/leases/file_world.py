@@ -2,8 +2,8 @@
 time, while lines are cut and reset, mounts stand still or are gone, sessions are evicted, and leaders change or crash.
 One seed, one history.
 
-What is real: all of a mount from :class:`~shoalfs.fs.vfs.vfs.Vfs` down to its session, and the metadata service with
-its leases. What is not: Raft (see lease_group.py), disks, the kernel (see file_kernel.py), and chunkservers, which are
+What is real: all of a mount from its FUSE handlers down to its session, and the metadata service with
+its leases. What is not: Raft (see lease_group.py), disks, the kernel (see sim/kernel), and chunkservers, which are
 a dictionary that never fails.
 
 What is checked (see file_histories.py): registers, and a log. Beside that, what only somebody who sees all can say, at
@@ -32,12 +32,12 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_store import load_map
 from shoalfs.mds.leases.coherence import GRACE_QUESTION_TTLS
-from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import extents, inline
 from shoalfs.mds.model.store_format import Layout
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import reads, scans
 from sim.broken import Broken
+from sim.kernel.inodes import Machine
 from sim.leases.file_histories import FileCall, Histories, Register, check_log, check_registers
 from sim.leases.file_mount import FIRST, LOG, PLACES, VALUE_BYTES, FileMount, Program, Running
 from sim.leases.lease_group import NODES, TTL_MS, Group, end_after, run_history, serve_node
@@ -53,6 +53,7 @@ CAUSES = ("reset", "cut", "stop", "kill", "evict", "leader", "crash")
 
 class FileWorld:
     ordered_names = False  # of its mounts
+    mount_count = MOUNTS
 
     def __init__(self, seed: int, calm_s: float) -> None:
         self.chance = random.Random(seed)
@@ -82,6 +83,9 @@ class FileWorld:
             self.group.apply(encode_entry(1, [(0, command(request, seq=0))]))
 
     # --- what programs do --------------------------------------------------------------------------------------------
+
+    def machine(self, number: int) -> Machine:
+        return Machine(is_recent=number != 1)
 
     def program(self, mount: FileMount) -> Running:
         return Program(mount)
@@ -118,7 +122,7 @@ class FileWorld:
         for offset in PLACES.get(name, ()):
             own = [c for c in self._write_of.values() if c.register == (name, offset) and c.mount == mount.number]
             last = max((c for c in own if c.ended < began), key=lambda c: c.ended, default=None)
-            if last is None or any(c.ended > last.began for c in own if c is not last):
+            if last is None or any(c.ended >= last.began for c in own if c is not last):
                 continue  # another one of this mount may have lain over it
             self.counts["commits checked"] += 1
             if last.committed == math.inf and last.session == mount.session.session:
@@ -217,7 +221,7 @@ class FileWorld:
             await self._start_node(nursery, node)
         self._elect(nursery, NODES[0])
         nursery.start_soon(self._keep_targets_up)
-        self.mounts = [FileMount(self, number) for number in range(MOUNTS)]
+        self.mounts = [FileMount(self, number) for number in range(self.mount_count)]
         for mount in self.mounts:
             await nursery.start(mount.run)
         await self._make_files(self.mounts[0])
@@ -240,11 +244,11 @@ class FileWorld:
     async def _make_files(self, mount: FileMount) -> None:
         made = {}
         for name in (*PLACES, LOG):
-            inode, number, _ = await mount.vfs.create(ROOT, ROOT_INODE, name.encode(), 0o644, os.O_RDWR)
+            number = await mount.linux.create((ROOT_INODE, name.encode()), os.O_RDWR)
+            made[name] = mount.linux.inode_of(number)
             for offset in PLACES.get(name, ()):
-                await mount.vfs.files.write(number, offset, FIRST)
-            await mount.close(number)
-            made[name] = inode.ino
+                await mount.linux.write(number, offset, FIRST)
+            await mount.linux.close(number)
         self.files.update(made)
 
     async def _keep_targets_up(self) -> None:
@@ -302,7 +306,7 @@ class FileWorld:
             if mount.scope.cancel_called:
                 self.mounts[number] = FileMount(self, number)
                 await nursery.start(self.mounts[number].run)
-            while mount.kernel.stopped:
+            while mount.linux.device.stops:
                 mount.go_on()
             while mount.line.cuts:
                 mount.line.heal()
@@ -313,7 +317,7 @@ class FileWorld:
         chance = random.Random(self.chance.random())
         while True:
             await trio.sleep(chance.expovariate(1 / self.calm_s))
-            kind, number = chance.choice(list(kinds)), chance.randrange(MOUNTS)
+            kind, number = chance.choice(list(kinds)), chance.randrange(self.mount_count)
             number = await self._aim(number)
             mount = self.mounts[number]
             long_s = chance.choice((0.05, 0.3, 0.5 * TTL_S, 1.5 * TTL_S, 2.5 * TTL_S))

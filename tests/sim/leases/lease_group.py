@@ -36,6 +36,7 @@ from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 from sim.broken import Broken
+from sim.kernel.device import patch_process
 
 TTL_MS = 4_000
 NODES = (1, 2)
@@ -165,6 +166,7 @@ def _now_ms() -> int:
 def run_history(seed: int, main: Callable[[], Any]) -> None:
     """Run ``main`` in virtual time, with all chance from the seed. Raises Broken."""
     with pytest.MonkeyPatch.context() as patch:
+        patch_process(patch)
         patch.setattr(client_module, "boot_time", trio.current_time)
         for module in (compiled_part, file_module, local_create, local_names, native_creates):
             patch.setattr(module, "time", SimpleNamespace(time_ns=lambda: int(trio.current_time() * 1e9)))

@@ -14,11 +14,12 @@ SECONDS = 14.0
 PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 80
 FOUND_BY = {
-    "readers_may_cache_what_somebody_writes": 9,
-    "a_close_reports_an_open_that_is_under_way": 15,
-    "a_writer_that_is_silent_is_not_waited_for": 3,
-    "appends_during_a_commit_count_as_committed": 3,
-    "a_lost_session_is_no_matter_to_what_was_written": 7,
+    "a_close_reports_an_open_that_is_under_way": 21,
+    "a_grant_that_comes_late_is_believed": 8,
+    "a_commit_that_was_called_back_ends_with_the_connection": 7,
+    "a_writer_that_is_silent_is_not_waited_for": 25,
+    "appends_during_a_commit_count_as_committed": 2,
+    "a_lost_session_is_no_matter_to_what_was_written": 2,
 }
 
 
@@ -31,7 +32,6 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
     assert counts["kernel"], "nothing was read from a cache"
     assert counts["records"]
     assert counts["commits checked"]
-    assert counts["unsure"] <= 1 + counts["reads"] / 50, counts
     excused = sum(count for what, count in counts.items() if what.startswith("excused"))
     assert excused < counts["writes"] / 2, counts
 
@@ -39,7 +39,7 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
 @pytest.mark.long
 def test_without_faults_nothing_fails_and_nothing_is_excused():
     world = simulate_files(1, SECONDS, ())
-    told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "unsure", "appended late"}
+    told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "appended late"}
     assert world.counts["appended late"] > 10, "few appends were kept in memory"
     assert set(world.counts) <= told, world.counts
 

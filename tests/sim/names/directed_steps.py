@@ -220,10 +220,10 @@ async def a_file_is_renamed_to_a_name_that_a_later_step_has_freed(world: StepWor
 
 
 async def _has_bytes(looker: Looker, file: Node, data: bytes) -> None:
-    number = await looker.mount.open(file.ino, os.O_RDONLY)
+    number = await looker.mount.linux.open(file.ino, os.O_RDONLY)
     if len(found := await looker.mount.vfs.files.read(number, 0, len(data) + 1)) != len(data) or found != data:
         raise Broken(f"file {file.ino} has {len(found)} other bytes")
-    await looker.mount.close(number)
+    await looker.mount.linux.close(number)
 
 
 @directed
@@ -338,7 +338,7 @@ async def the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step(world
     file = await _file_as_step(changer, top, b"a")
     await changer.sync()
     await changer.chmod(file)
-    await changer.mount.close(await changer.mount.open(file.ino, os.O_RDONLY))
+    await changer.mount.linux.close(await changer.mount.linux.open(file.ino, os.O_RDONLY))
     _has_steps(changer, 1)
     assert not changer.mount.metadata.has_write_lease(file.ino)
     await world.replace_leader()

@@ -212,7 +212,7 @@ class NameProgram(Running):
 
     async def make(self, name: str, *, may_close: bool = True) -> None:
         call = self.world.begin_name(self.mount, name, "make")
-        await self.mount.kernel.answered()
+        await self.mount.linux.device.running()
         flags = os.O_RDWR | os.O_EXCL
         try:
             ino, number = await self._programs.create(self.world.directory, name.encode(), flags)
@@ -221,7 +221,7 @@ class NameProgram(Running):
                 raise
             await self._answered(call, "exists")
             return
-        await self.mount.kernel.answered()
+        await self.mount.linux.device.running()
         self.world.counts["made by the native extension"] += ino in self.mount.compiled.made
         self.world.made(call, ino)
         self._open.append((call, number))
@@ -260,7 +260,7 @@ class NameProgram(Running):
 
     async def _remove(self, name: str) -> None:
         call = self.world.begin_name(self.mount, name, "remove")
-        await self.mount.kernel.answered()
+        await self.mount.linux.device.running()
         try:
             await self._programs.unlink(self.world.directory, name.encode())
         except PosixError as error:
@@ -272,12 +272,12 @@ class NameProgram(Running):
 
     async def see(self, name: str) -> None:
         call = self.world.begin_name(self.mount, name, "see")
-        await self.mount.kernel.answered()
+        await self.mount.linux.device.running()
         call.ino = await self._programs.lookup(self.world.directory, name.encode())
         await self._answered(call, "see")
 
     async def _answered(self, call: NameCall, kind: Kind) -> None:
-        await self.mount.kernel.answered()
+        await self.mount.linux.device.running()
         call.kind, call.ended = kind, trio.current_time()
 
 

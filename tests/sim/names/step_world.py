@@ -153,7 +153,7 @@ class Looker(Running):
         tree.check_attributes(since, node, await self._unless_gone(self.mount.programs.getattr(node.ino)))
 
     async def _unless_gone(self, call: Awaitable[Any]) -> Any:
-        await self.mount.kernel.answered()
+        await self.mount.linux.device.running()
         self.world.counts["looks"] += 1
         try:
             return await call
@@ -177,7 +177,7 @@ class Changer(Looker):
         if self.tree is None:
             await self.plant()
         for _ in range(self.chance.choice((1, 8, 20))):
-            await self.mount.kernel.answered()
+            await self.mount.linux.device.running()
             if self.tree.excused or self.mount.session.session != self.tree.session:
                 await self._start_again()
                 return
