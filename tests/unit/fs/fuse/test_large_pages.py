@@ -12,7 +12,7 @@ import pytest
 
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB, MIB
 from shoalfs.fs.fuse.kernel_cache import refuse_requests
-from shoalfs.transport.native.compile import LANGUAGE
+from shoalfs.transport.native.compile import LANGUAGE, ROOT
 
 NATIVE = Path(__file__).parents[4] / "fs/native"
 PROGRAM = r"""
@@ -41,7 +41,7 @@ def test_reply_to_init_allows_no_more_than_the_mount_is_made_for(tmp_path):
         assert "CI" not in os.environ, "CI has a compiler and the headers of libfuse"
         pytest.skip("no compiler, or no headers of libfuse")
     (tmp_path / "main.c").write_text(PROGRAM)
-    build = ["cc", *LANGUAGE, "-D_FILE_OFFSET_BITS=64", f"-I{NATIVE}", "-I/usr/include/fuse3", "main.c"]
+    build = ["cc", *LANGUAGE, "-D_FILE_OFFSET_BITS=64", f"-I{NATIVE}", f"-I{ROOT}", "-I/usr/include/fuse3", "main.c"]
     subprocess.run(build, cwd=tmp_path, check=True)
     found = [int(word) for word in subprocess.check_output([tmp_path / "a.out"]).split()]
     assert found == [FUSE_IO_BYTES_MAX, FUSE_IO_BYTES_MAX, FUSE_IO_BYTES_MAX // (64 * KIB)]
