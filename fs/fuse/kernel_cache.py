@@ -20,7 +20,7 @@ pages come, and requests each page again when a program needs it (filemap_update
 A thread that waits for a page cannot be killed, and keeps the connection to the kernel open even after the descriptor
 is closed. Then the process cannot end either, and reads on the mount get no answer. So no thread waits for a page while
 a read of it is known to be in progress. And before the descriptor is closed, :meth:`KernelCache.detach` rejects the
-kernel's remaining requests until no thread waits.
+kernel's remaining requests until no thread waits. If the process is killed, `fs/fuse/abort_helper.py` frees them.
 """
 
 import errno

@@ -14,6 +14,7 @@ closes the session (`host/previous_session.py`), or it ends after its TTL. That 
 import logging
 import os
 import socket
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -27,7 +28,7 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.read_engine import make_engine
-from shoalfs.fs.fuse import metrics, profile_socket, request_loop, takeover
+from shoalfs.fs.fuse import abort_helper, metrics, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
@@ -70,6 +71,7 @@ _LABEL_CHARS: Final = 400  # of the mount point in the name of its session, whic
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
+_ABORT_HELPER_S = 2.0  # by then it has failed, if it does
 _FLUSH_AT_END_S = 60.0
 _DRAIN_S = 5.0  # for handlers that still run after the unmount
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
@@ -450,8 +452,27 @@ async def _serve_kernel(
         nursery.start_soon(drain)
         nursery.start_soon(serve)
         nursery.start_soon(unmount)
+        if mount.held is None:  # a holder has a successor answer the requests
+            nursery.start_soon(_run_abort_helper, ours)
         await begun()
         mount.task_status.started()
+
+
+async def _run_abort_helper(device: str) -> None:
+    """Until cancelled. trio would start it from a worker thread, whose end it would take for that of the process."""
+    command, nothing = abort_helper.command(device), subprocess.DEVNULL
+    try:
+        process = subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing, cwd="/", process_group=0)  # noqa: ASYNC220 - see above
+        try:
+            await trio.sleep(_ABORT_HELPER_S)
+            if (code := process.poll()) is not None:
+                raise OSError(code, os.strerror(code))
+            await trio.sleep_forever()
+        finally:
+            process.kill()
+            process.wait()
+    except OSError as error:
+        log.info("cannot use /sys/fs/fuse/connections, so programs may hang if the mount is killed: %s", error.strerror)
 
 
 async def _complete_mount(options: MountOptions) -> None:

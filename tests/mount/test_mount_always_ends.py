@@ -214,3 +214,32 @@ def test_a_mount_ends_while_pages_wait_for_chunkservers(cluster: Cluster, mnt: P
     if way == "SIGKILL":
         cluster.run("umount", point, "--state", cluster.state)  # ends the session that is left, which others wait for
     assert not is_mounted(point)
+
+
+def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster, mnt: Path):
+    """The write keeps its last page locked, and the recall sends a thread after that."""
+
+    def waits_for_a_page() -> bool:
+        waits = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/wchan")]
+        return any("folio" in name or "page" in name for name in waits)
+
+    (mnt / "f").write_bytes(bytes(MIB))
+    point = cluster.mount("killed")
+    pid = cluster._mounts["killed"].pid
+    os.stat(mnt / "f")  # so the other mount gets no write lease
+    command = ["dd", "if=/dev/zero", f"of={point / mnt.name}/f", "bs=300001", "count=1", "conv=notrunc", "oflag=sync"]
+    with ThreadPoolExecutor(1) as pool, halted(cluster):
+        writer = subprocess.Popen(command)
+        wait_until(lambda: hex(300_001) in Path(f"/proc/{writer.pid}/syscall").read_text(), "dd has its block")
+        wait_until(lambda: waits_for_a_mount(writer.pid), "it writes")
+        pool.submit((mnt / "f").chmod, 0o600)
+        wait_until(waits_for_a_page, "a thread of the mount waits for the page")
+        os.kill(pid, signal.SIGKILL)
+        try:
+            assert writer.wait(SOON_S) == 1
+        except subprocess.TimeoutExpired:
+            subprocess.run(["umount", "-f", point], check=False)
+            raise
+        finally:
+            cluster.terminate("killed")
+            cluster.run("umount", point)

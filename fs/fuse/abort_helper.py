@@ -1,0 +1,55 @@
+"""A program that aborts a mount's connection to the kernel when the mount's process is killed.
+
+    python abort_helper.py PID CONNECTION
+
+A thread that waits for a page cannot be killed, and keeps /dev/fuse open (`fs/fuse/kernel_cache.py`). The READ that
+holds the page would then never fail, and the process and all programs on the mount would hang.
+
+It imports nothing of the package, and holds nothing of the mount.
+"""
+
+import ctypes
+import os
+import signal
+import sys
+
+_CONNECTIONS = "/sys/fs/fuse/connections"
+_FSOPEN, _FSCONFIG, _FSMOUNT, _FSCONFIG_CMD_CREATE = 430, 431, 432, 6  # glibc has these from 2.36 on only
+_PR_SET_PDEATHSIG = 1
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def command(device: str) -> list[str]:
+    """For the mount with this major:minor. Its main thread must start it."""
+    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), device.partition(":")[2]]
+
+
+def _open_abort_file(connection: str) -> int:
+    """Containers lack the control filesystem, so root mounts one that is attached nowhere. Raises OSError."""
+    try:
+        return os.open(f"{_CONNECTIONS}/{connection}/abort", os.O_WRONLY)
+    except OSError:
+        context = _libc.syscall(_FSOPEN, b"fusectl", 0)
+        is_created = context >= 0 and not _libc.syscall(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
+        if not is_created or (root := _libc.syscall(_FSMOUNT, context, 0, 0)) < 0:
+            raise
+        return os.open(f"{connection}/abort", os.O_WRONLY, dir_fd=root)
+
+
+def main(pid: str, connection: str) -> int:
+    """Returns an errno."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a service manager signals all processes
+    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGRTMIN)  # sent when the parent thread ends, whatever other threads do
+    try:
+        abort = _open_abort_file(connection)  # at once: later the number may be another mount's
+        if os.getppid() == int(pid):
+            signal.sigwait([signal.SIGRTMIN])
+            os.write(abort, b"1")
+    except OSError as error:
+        return error.errno or 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
