@@ -504,7 +504,6 @@ class Sender:
         self._files = core.files
         self._handles = core.handles
         self._releases = core.releases
-        self._kernel = core.kernel
         self._steps = steps
         self._losses = losses
         self._hooks = hooks
@@ -523,9 +522,8 @@ class Sender:
         shown = list(map(self._steps.shown, leased))
         named = [one for one, here in zip(leased, shown, strict=True) if one.nlink and here.nlink]
         self._cache.learn_inodes(asking, named)
-        for ino in changed:
-            if self._cache.inode(ino) is None:
-                self._kernel.forget_attributes(ino)  # no recall would
+        if unleased := [ino for ino in changed if self._cache.inode(ino) is None]:
+            self._metadata.replies.invalidate(unleased, ())  # no recall would
         if kept := self._files.kept_among(changed) - self._steps.files.keys():
             for inode in shown:
                 if inode.ino in kept:
@@ -534,7 +532,7 @@ class Sender:
             for ino, _ in answer.made:
                 self._cache.drop_write(ino)
             self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
-            self._kernel.forget_names()
+            self._metadata.replies.invalidate((), None)
         return answers
 
     def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
@@ -544,7 +542,7 @@ class Sender:
         self._metadata.drop_everything()
         for ino in inodes:
             self._cache.drop_write(ino)
-            self._kernel.forget_attributes(ino)
+        self._metadata.replies.invalidate(inodes, ())
 
     async def send_files(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
         """Send each as a command of its own."""
