@@ -67,7 +67,9 @@ nav:
   - Internals:
       - Architecture: internals/architecture.md
       - Data path: internals/data_path.md
+      - Read path: internals/read_path.md
       - Leases: internals/leases.md
+      - Steps: internals/steps.md
       - Native extension: internals/native.md
       - Replicated log: internals/raft.md
       - Chunk store: internals/chunk_store.md

@@ -1,4 +1,4 @@
-"""Permits: the leader's word that the holder of a name may use a chunk, which a chunkserver can check. Pure.
+"""Permits: the leader's proof that the holder of a name may use a chunk, which a chunkserver can check. Pure.
 
 A permit is two numbers and a keyed BLAKE2b hash. It has no end: chunks never change, their numbers are used once, and
 a chunkserver knows which grants exist.

@@ -434,7 +434,8 @@ def mirror_versions(
         ),
     ],
     every: Annotated[
-        str | None, typer.Option("--every", metavar="TIME", help="Keep running, and look again this often, such as 1m.")
+        str | None,
+        typer.Option("--every", metavar="TIME", help="Keep running, with this polling interval, such as 1m."),
     ] = None,
     config: ConfigOption = None,
     state: StateOption = None,

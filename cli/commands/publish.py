@@ -30,7 +30,7 @@ def publish(
         int | None, typer.Option(min=1, metavar="COUNT", help="Refuse a directory with another number of files.")
     ] = None,
     wait: Annotated[
-        int, typer.Option(min=0, max=86_400, metavar="SECONDS", help="Wait so long for files that are being written.")
+        int, typer.Option(min=0, max=86_400, metavar="SECONDS", help="Timeout for files that are open for writing.")
     ] = int(WAIT_S),
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,

@@ -1,5 +1,5 @@
 /*
- * The state of one read engine (docs/internals/data_path.md, "The read engine").
+ * The state of one read engine (docs/internals/read_path.md, "The read engine").
  *
  * A *request* waits for *runs*: adjacent blocks of one chunk, which are fetched and cached together. A run is routed to
  * the queue of a server or of the local disks, and a worker thread fetches it from there. If a connection fails, the

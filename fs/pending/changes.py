@@ -1,6 +1,6 @@
 """PendingChanges: all that a mount has changed under write leases and not committed yet, behind one class.
 
-A call that no other client can observe returns without a request (docs/internals/leases.md). The parts, from the
+A call that no other client can observe returns without a request (docs/internals/steps.md). The parts, from the
 bottom up:
 
 =================== ===========================================================================================

@@ -5,7 +5,7 @@ recalled. So close(2) of a new file need not wait for its commit. The commits of
 sent in one request and become one log entry. Files that do not fit into their inodes are stored on the chunkservers
 first, all at the same time, and are committed with their extents. If another client accesses a file, it is committed
 first. A stat on this mount returns times that the commit will keep. fsync, also of the directory, waits for the commit
-(docs/internals/leases.md, docs/decisions/0013-local-changes.md).
+(docs/internals/steps.md, docs/decisions/0013-local-changes.md).
 
 Steps of a batch, and what remains if this mount dies before the next step:
 

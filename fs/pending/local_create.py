@@ -1,6 +1,6 @@
 """LocalCreates: creates files without a request to the leader, in directories under a write lease of this mount.
 
-Other clients cannot observe the difference (docs/internals/leases.md). Until such a **pending file** is committed it is
+Other clients cannot observe the difference (docs/internals/steps.md). Until such a **pending file** is committed it is
 in the list (`fs/pending/step_list.py`), and its attributes and its name are changed here.
 """
 

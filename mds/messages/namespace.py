@@ -67,7 +67,7 @@ class NewAttributes(Message, frozen=True):
 class Create(Message, frozen=True):
     """Create a regular file. If the name exists: EEXIST if ``exclusive``, else that file is returned unchanged.
 
-    ``ino``: a number reserved for the session, which has created the file locally (docs/internals/leases.md). Then the
+    ``ino``: a number reserved for the session, which has created the file locally (docs/internals/steps.md). Then the
     file has ``data``, at most the inline bytes of such a file, or ``extents``: in order, without overlaps, at most
     CREATE_EXTENTS_MAX, with ``receipts`` as in CommitExtents. ``attributes`` are set last. If the name already leads to
     this inode, this is a retry: it succeeds, and sets the attributes again.

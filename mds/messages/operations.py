@@ -72,7 +72,7 @@ STEPS_TOGETHER_MAX: Final = 256
 
 
 class Step(Message, frozen=True):
-    """One change that a mount has made under write leases (docs/internals/leases.md)."""
+    """One change that a mount has made under write leases (docs/internals/steps.md)."""
 
     op: int  # one whose :class:`Footprint` allows it
     body: msgspec.Raw  # the operation's request struct

@@ -1,5 +1,5 @@
 /*
- * Passes READs to the read engine (docs/internals/data_path.md, "The read engine"). A READ that does not lie entirely
+ * Passes READs to the read engine (docs/internals/read_path.md, "The read engine"). A READ that does not lie entirely
  * in the extents of the inode's record goes to Python.
  */
 #pragma once

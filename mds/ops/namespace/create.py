@@ -1,6 +1,6 @@
 """CREATE: create a regular file, or find the one that has the name, as open(2) with O_CREAT.
 
-A session that creates files locally (docs/internals/leases.md) commits them here, with their contents and the
+A session that creates files locally (docs/internals/steps.md) commits them here, with their contents and the
 attributes that were set since. Everything is checked before the first write: a file that is refused because of its
 chunks does not exist. `mds/ops/namespace/file_run.py` must give the same result.
 """

@@ -116,7 +116,7 @@ def survive(data, cuts):
 
 
 @given(data=st.binary(max_size=500), cut=st.integers(1, 100))
-def test_arbitrary_bytes_are_refused(data, cut):
+def test_arbitrary_bytes_are_parsed_or_refused(data, cut):
     survive(data, [cut])
 
 
