@@ -13,13 +13,14 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
+from itertools import count
+from math import ceil, inf
 from typing import Final, NamedTuple
 
 import trio
 
 from shoalfs.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
-from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_id
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import (
     CHUNK_BYTES_DEFAULT,
     CLOSED_BYTES_MAX,
@@ -48,6 +49,9 @@ SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
+_SPLIT_SERVERS_MIN: Final = 3  # with fewer, consecutive batches keep all of them busy
+_PART_BYTES: Final = 256 * KIB  # a part of a batch is worth its own requests with this much,
+_PART_CHUNKS: Final = 32  # or with this many chunks
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
@@ -97,6 +101,7 @@ class ChunkWriter:
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
         self._placement = Placement(metadata.map)
+        self._batch_turns: dict[PoolId, tuple[InodeId, Iterator[int]]] = {}
 
     async def min_ack(self, pool: PoolId) -> int:
         """Receipts that a commit needs for each chunk of ``pool``. Fetches the cluster map if the pool is unknown.
@@ -131,7 +136,7 @@ class ChunkWriter:
                 if attempt >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
                     break
                 try:
-                    group = await self._group(inode, index)
+                    group = await self._group(inode.pool, inode.ino, index)
                 except TargetDown as error:  # all chunkservers may just be starting
                     errors = [error]
                     await self._recover(errors, pauses)
@@ -151,16 +156,20 @@ class ChunkWriter:
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
 
     async def store_many(self, writes: Sequence[Write], *, durable: bool) -> list[Stored | ShoalError]:
-        """As :meth:`store` for each, all at once. Small chunks go in batches, each with one group, and one request to
-        each of its targets. What a batch has not stored is stored by itself, with the usual retries."""
+        """As :meth:`store` for each, all at once. Small chunks go in batches, which are split among the servers: each
+        part has one group, and one request to each of its targets. What a batch has not stored is stored by itself,
+        with the usual retries."""
         results: dict[int, Stored | ShoalError] = {}
+
+        async def store_part(part: Mapping[int, Write]) -> None:
+            results.update(await self._store_together(part, durable=durable))
 
         async def store_batch(batch: dict[int, Write]) -> None:
             if len(batch) > 1:
                 with suppress(ShoalError):  # each meets it again below
                     is_long = sum([len(part) for one in batch.values() for part in one.payload]) > CHUNK_BYTES_DEFAULT
                     async with self._long_slots if is_long else self._slots:
-                        results.update(await self._store_together(batch, durable=durable))
+                        await settle_all([partial(store_part, part) for part in self._parts(batch)])
                 if (first := next(iter(batch))) in results:
                     self._outages.pop(batch[first].inode.pool, None)
             left = {
@@ -171,14 +180,33 @@ class ChunkWriter:
         await settle_all([partial(store_batch, batch) for batch in _batches(writes)])
         return [results[at] for at in range(len(writes))]
 
+    def _parts(self, batch: Mapping[int, Write]) -> Collection[Mapping[int, Write]]:
+        """Runs of about equal size, as many as it takes groups to reach every server. Neighbours stay together, because
+        they are often read with one request. Raises TargetDown if the map does not have the pool."""
+        pool = self._current().pool(next(iter(batch.values())).inode.pool)
+        servers = self._current().servers[pool.id]
+        if servers < _SPLIT_SERVERS_MIN:
+            return [batch]
+        sizes = [sum(map(len, write.payload)) for write in batch.values()]
+        total_bytes, before_bytes = max(1, sum(sizes)), 0
+        wanted = min(ceil(servers / pool.replicas), max(1, total_bytes // _PART_BYTES, len(batch) // _PART_CHUNKS))
+        parts: dict[int, dict[int, Write]] = {}
+        for (at, write), size_bytes in zip(batch.items(), sizes, strict=True):
+            parts.setdefault((before_bytes + size_bytes // 2) * wanted // total_bytes, {})[at] = write
+            before_bytes += size_bytes
+        return parts.values()
+
     async def _store_together(self, batch: Mapping[int, Write], *, durable: bool) -> dict[int, Stored]:
         """One attempt. Returns those that are stored: none if they need fragments or a chain, or a target was full."""
         first = next(iter(batch.values()))
         pool = self._current().pool(first.inode.pool)
         if pool.data > 1 or not self._fans_out:
             return {}
+        # All parts of all batches take consecutive turns, as if they were chunks of the first file.
+        ino, turns = self._batch_turns.setdefault(pool.id, (first.inode.ino, count()))
+        turn = next(turns)
         digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
-        group = await self._group(first.inode, first.offset_bytes // first.inode.chunk_bytes)
+        group = await self._group(pool.id, ino, turn)
         if not self._was_full.isdisjoint(group.targets):
             return {}
         chunks = [chunk_id(group.id, await self._metadata.chunk_sequence()) for _ in batch]
@@ -298,22 +326,22 @@ class ChunkWriter:
 
     def _current(self) -> Placement:
         if self._placement.epoch != self._metadata.map.epoch:
-            self._placement = Placement(self._metadata.map)
+            self._placement = Placement(self._metadata.map, self._placement)
         return self._placement
 
-    async def _group(self, inode: Inode, index: int) -> PlacementGroup:
+    async def _group(self, pool: PoolId, ino: InodeId, index: int) -> PlacementGroup:
         """A group that may take the chunk. Raises PosixError(ENOSPC), TargetDown."""
         for refreshed in (False, True):
             if refreshed:
                 await self._metadata.refresh_map()
             placement = self._current()
             full, failed = self._full.now(placement.target), self._failed.now(placement.target)
-            group = placement.choose(inode.pool, inode.ino, index, full, failed)
+            group = placement.choose(pool, ino, index, full, failed)
             if group is not None:
                 return group
         if full:
             raise PosixError(TargetFull.errno)
-        raise TargetDown(f"no placement group of pool {inode.pool} has enough targets that are up")
+        raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
     async def _put(
         self,

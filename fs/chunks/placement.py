@@ -1,15 +1,17 @@
 """Chooses the group for a new chunk and the order in which replicas are asked. Pure: uses the cluster map only.
 
-Adjacent groups have different first targets, and consecutive chunks of a file go to consecutive groups: a large file is
-written to and read from as many disks as there are. Each file begins at another group, by a hash of its inode number,
-so that many small files spread as well.
+Consecutive chunks of a file take consecutive turns of the pool's :mod:`~shoalfs.mds.client.group_schedule`: a large
+file is written to and read from as many disks as there are. A file begins at the turn of its inode number, so files
+that are created one after the other spread in the same way.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
+from functools import cached_property
 from typing import Final
 
 from shoalfs.base.errors import TargetDown
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
+from shoalfs.mds.client.group_schedule import GroupSchedule
 from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, PlacementGroup, Pool, Target, TargetState
 
 _UP: Final = frozenset({TargetState.UP, TargetState.SYNCING})
@@ -18,17 +20,16 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15  # 2^64 over the golden ratio: Fibonacci has
 
 
 class Placement:
-    """An index of the cluster map, made for one epoch of it."""
+    """An index of the cluster map, made for one epoch of it. It keeps the schedules of ``before`` that still fit."""
 
-    def __init__(self, cluster_map: ClusterMap) -> None:
+    def __init__(self, cluster_map: ClusterMap, before: "Placement | None" = None) -> None:
         self.epoch = cluster_map.epoch
         self._targets: dict[TargetId, Target] = {target.id: target for target in cluster_map.targets}
         self._groups: dict[PgId, PlacementGroup] = {group.id: group for group in cluster_map.groups}
         self._pools: dict[PoolId, Pool] = {pool.id: pool for pool in cluster_map.pools}
-        self._order: dict[PoolId, list[PlacementGroup]] = {
-            pool.id: _interleaved([group for group in cluster_map.groups if group.pool == pool.id])
-            for pool in cluster_map.pools
-        }
+        self._schedules: dict[PoolId, GroupSchedule] = {}
+        earlier = before._earlier | before._schedules if before else {}
+        self._earlier: dict[PoolId, GroupSchedule] = {pool: earlier[pool] for pool in self._pools if pool in earlier}
         cold = {target.id for target in cluster_map.targets if target.media == OBJECT_STORE}
         self._cold = {group.id: group.targets[0] for group in cluster_map.groups if group.targets[0] in cold}
         self.has_cold = bool(self._cold)
@@ -67,16 +68,41 @@ class Placement:
     ) -> PlacementGroup | None:
         """The group for chunk number ``index`` of a file: from its turn on, the first with all targets, or ``least`` of
         them, up and not in ``avoid``, and with none that is up and ``full``. None if there is none."""
-        groups = self._order.get(pool, [])
-        first = _hash(ino) + index
-        for step in range(len(groups)):
-            group = groups[(first + step) % len(groups)]
+        for group in self._candidates(pool, ino, index):
             if full and any(target in full and self._is_up(target) for target in group.targets):
                 continue
             usable = sum(self._is_up(target) and target not in avoid for target in group.targets)
             if usable >= (len(group.targets) if least is None else least):
                 return group
         return None
+
+    def _candidates(self, pool: PoolId, ino: InodeId, index: int) -> Iterator[PlacementGroup]:
+        """The schedule of the groups whose targets are all up; then every group, because some have no turn in it."""
+        groups = self._order.get(pool, [])
+        if pool not in self._schedules:
+            up = set(filter(self._is_up, self._targets))
+            whole = [group for group in groups if up.issuperset(group.targets)]
+            schedule = self._earlier.pop(pool, None)
+            if schedule is None or not schedule.still_fits(whole, self._targets):
+                schedule = GroupSchedule(whole, self._targets, _hash(ino) + index)
+            self._schedules[pool] = schedule
+        first = _hash(ino) + index
+        for due in self._schedules[pool].groups_from(ino + index, first):
+            group = self._groups.get(due.id)
+            if group is not None and (group.pool, group.targets) == (pool, due.targets):
+                yield group
+        for step in range(len(groups)):
+            yield groups[(first + step) % len(groups)]
+
+    @cached_property
+    def _order(self) -> dict[PoolId, list[PlacementGroup]]:
+        return {pool: _interleaved([g for g in self._groups.values() if g.pool == pool]) for pool in self._pools}
+
+    @cached_property
+    def servers(self) -> Mapping[PoolId, int]:
+        """How many chunkservers take new chunks of each pool."""
+        up = [target for target in self._targets.values() if target.state in _UP]
+        return {pool.id: len({target.node for target in up if pool.uses(target)}) for pool in self._pools.values()}
 
     def choose(
         self, pool: PoolId, ino: InodeId, index: int, full: Collection[TargetId], failed: Collection[TargetId]

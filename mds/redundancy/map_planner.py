@@ -3,7 +3,7 @@
 In this order: targets that were down for too long are out; targets that are complete again are up; groups whose members
 are all complete release their outgoing members; members that are out or draining are replaced; large pools get the
 groups that they lack, and groups their pool's number of members; and, unless an operator paused it, copies that
-are too close together are moved apart, and groups move off full targets.
+are too close together are moved apart, groups move off full targets, and to targets that get too little new data.
 
 Every move is: add the new member, which takes new chunks and copies the others; see that every member has every chunk;
 release the old one; delete its copies after the grace period. A chunk can always be read from at least as many places
@@ -30,6 +30,7 @@ from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import rebalancing
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.re_replication import Answers, ReReplication
+from shoalfs.mds.redundancy.write_shares import WriteShares
 
 TARGET_RETURN_MS: Final = 30_000  # a new leader declares no target out before this: servers may be starting
 GROUPS_MOVING_MAX: Final = 32  # placement groups that move at one time, unless a copy is missing
@@ -123,6 +124,7 @@ class Planner:
         self._rebalancing: Planning | None = None
         self._rebalanced_epoch = 0
         self._apart_epoch = 0  # of a map in which no copies are to be moved apart
+        self._write_shares = WriteShares()
 
     @property
     def is_rebalancing(self) -> bool:
@@ -262,7 +264,9 @@ class Planner:
             if moves := (yield from rebalancing.moved_apart(view.index)):
                 return moves
             self._apart_epoch = view.index.epoch
-        return (yield from rebalancing.evened_out(view.index, view.repairs.group_bytes))
+        bytes_of = view.repairs.group_bytes.copy()  # a change of leadership between two passes empties it
+        moves = yield from rebalancing.evened_out(view.index, bytes_of)
+        return moves or (yield from self._write_shares.moves(view.index, bytes_of))
 
 
 def is_whole(index: MapIndex, repairs: ReReplication, answers: Answers, group: PgId) -> bool:

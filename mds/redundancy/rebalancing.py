@@ -66,7 +66,7 @@ def _moves_max(index: MapIndex) -> int:
 
 def evened_out(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, list[Change]]:
     """Move groups from fuller targets to emptier ones, among those that the same pools use. ``bytes_of``: what files
-    use in each group, without garbage; it may change meanwhile. Nothing is decided before every target was swept."""
+    use in each group, without garbage. Nothing is decided before every target was swept."""
     if not index.groups.keys() <= bytes_of.keys():
         return []
     moves: dict[PgId, Change] = {}

@@ -245,7 +245,7 @@ async def test_read_of_a_chunk_that_is_being_fetched_waits_for_it(autojump_clock
 async def test_chunk_missing_in_a_bulk_fetch_is_read_elsewhere(autojump_clock) -> None:
     """Missing or damaged where it was asked for, or the target does not answer: a hint fails nobody, and what was found
     is reported as by any read."""
-    world = World()
+    world = World(targets=2)
     async with world.running() as mount:
         files = await small_files(world, mount, 12, 100_000)
         extents = chunks_of(world, files)

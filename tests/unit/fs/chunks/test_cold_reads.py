@@ -134,4 +134,6 @@ async def test_a_store_that_hangs_holds_up_no_read_from_a_disk(autojump_clock):
     async with trio.open_nursery() as nursery:
         for at in range(200):
             nursery.start_soon(read, at)
-    assert ended == [("read", 0)] * 100 + [("failed", COLD_TIMEOUT_S)] * 100
+    cold, hot = map(len, world.servers.chunks.values())
+    assert min(cold, hot) >= 98
+    assert ended == [("read", 0)] * hot + [("failed", COLD_TIMEOUT_S)] * cold

@@ -1,7 +1,6 @@
 """Where chunks go and who is asked first."""
 
 from collections import Counter
-from itertools import pairwise
 
 import msgspec
 
@@ -18,13 +17,13 @@ def with_state(cluster_map: ClusterMap, target: int, state: TargetState) -> Clus
     return msgspec.structs.replace(cluster_map, targets=targets)
 
 
-def test_consecutive_chunks_begin_on_different_targets() -> None:
+def test_consecutive_chunks_go_to_all_targets_in_turn() -> None:
     placement = Placement(make_map(targets=6))
     for ino in (2, 3, 99):
         groups = [placement.group_for(POOL, InodeId(ino), index, ()) for index in range(24)]
-        leaders = [group.targets[0] for group in groups if group]
-        assert all(a != b for a, b in pairwise(leaders))
-        assert set(Counter(leaders).values()) == {4}
+        members = [target for group in groups if group for target in group.targets]
+        assert all(len(set(members[at : at + 12])) == 6 for at in range(0, 36, 2))
+        assert set(Counter(members).values()) <= {7, 8, 9}
 
 
 def test_first_chunks_of_many_files_spread() -> None:

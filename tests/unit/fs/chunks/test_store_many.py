@@ -24,7 +24,7 @@ def copies(world, results):
 
 @pytest.mark.parametrize("durable", [False, True])
 async def test_batches_keep_to_the_limits_of_a_request(durable):
-    world, contents = World(replicas=2), [noise(513 * KIB), *[noise(512 * KIB)] * 23, *SMALL * 30]
+    world, contents = World(targets=2), [noise(513 * KIB), *[noise(512 * KIB)] * 23, *SMALL * 30]
     results = await store(world, contents, durable=durable)
     assert copies(world, results) == [[data] * 2 for data in contents]
     assert {stored.durable_receipts for stored in results} == {2 * durable}
@@ -38,8 +38,15 @@ async def test_another_group_takes_what_a_target_refuses(error, min_ack):
     assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
 
 
+async def test_only_the_failed_part_of_a_batch_is_sent_again():
+    world, contents = World(), [noise(128 * KIB, seed) for seed in range(8)]
+    world.servers.on_put = lambda target, chunk: PeerUnreachable() if target == 1 else None
+    assert copies(world, await store(world, contents)) == [[data] * 2 for data in contents]
+    assert len(world.servers.puts) == 2 * (8 + 4)
+
+
 async def test_min_ack_receipts_are_enough():
-    world = World(replicas=3, min_ack=2)
+    world = World(targets=3, replicas=3, min_ack=2)
     world.servers.on_put = lambda target, chunk: PeerUnreachable() if target == 1 else None
     assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
     assert len(world.servers.puts) == 3 * len(SMALL)
