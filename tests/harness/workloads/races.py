@@ -22,6 +22,9 @@ READERS = 6
 RECORD_BYTES = 24  # so records cross pages
 CHANGES_MIN = 3
 HANG_S = 60
+# Linux marks attributes as valid before it stores them, and stat(2) takes no lock (docs/internals/leases.md, "Limits").
+# Pollers hit that about once in 25,000 changes. A reply that was installed late stays, and exceeds this at once.
+TORN_STATS_MAX = 2
 
 
 def record(state: int) -> bytes:
@@ -37,6 +40,7 @@ class Log:
     """Readers follow a growing file through open descriptors, while others stat and list it."""
 
     is_local = False  # the readers use the writer's mount
+    stat_readers = (0,)
     flags = os.O_APPEND
 
     def change(self, top, state):
@@ -110,6 +114,7 @@ class Replace:
     """New inodes take one name, and get another owner at once. Readers meet them by lookups and listings."""
 
     is_local = False
+    stat_readers = range(READERS)
 
     def change(self, top, state):
         if state % 2:
@@ -130,6 +135,7 @@ class Directory:
     """The size of a directory is its number of entries."""
 
     is_local = True
+    stat_readers = range(READERS)
 
     def change(self, top, state):
         (os.mkdir, Path.touch, Path.touch, Path.touch)[state % 4](top / str(state))
@@ -165,11 +171,15 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
         if starved and reader % 2:
             os.nice(19)
         together.wait()
-        low = -1
+        low, torn_left = -1, TORN_STATS_MAX if reader in getattr(race, "stat_readers", ()) else 0
         while not 0 <= ended.value <= low:
             step()
             low = confirmed.value
             found = race.observe(here if race.is_local else there, low, reader)
+            if found < low and torn_left:
+                torn_left -= 1
+                time.sleep(0.001)
+                continue
             assert low <= found <= announced.value, f"reader {reader} found state {found} after {low} was confirmed"
             step()
 
