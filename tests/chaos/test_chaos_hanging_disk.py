@@ -3,8 +3,10 @@ kernel, where no signal reaches it. One of two targets of a running server is on
 """
 
 import os
+import shutil
 import signal
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -95,7 +97,8 @@ class Prober(threading.Thread):
 def freezer() -> Iterator[Freezer]:
     if os.geteuid() != 0:
         pytest.skip("NOT RUN: root is needed for loop devices")
-    with small_disk(256) as point:
+    # New data goes by capacity, so the disk must not be tiny beside the others. Its image is sparse.
+    with small_disk(shutil.disk_usage(tempfile.gettempdir()).total // 2 >> 20) as point:
         yield Freezer(point)
 
 

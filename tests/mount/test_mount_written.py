@@ -73,7 +73,8 @@ def parent_of(pid: str) -> int:
 
 def errand_of(cluster: Cluster) -> processes.Identity:
     pid = cluster.process_at(cluster.root / "written").pid
-    (child,) = [number for number in filter(str.isdigit, os.listdir("/proc")) if parent_of(number) == pid]
+    children = [number for number in filter(str.isdigit, os.listdir("/proc")) if parent_of(number) == pid]
+    (child,) = [number for number in children if b"page_helper" in Path(f"/proc/{number}/cmdline").read_bytes()]
     return processes.identity(int(child))
 
 
