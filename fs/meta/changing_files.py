@@ -57,6 +57,7 @@ class _KernelState:
     size_bytes_coming: int = 0  # what that becomes when the running extension ends
     has_shrunk: bool = False  # a reply that lowers its size may be in flight
     rights: tuple[int, int, int] | None = None  # None also after they have changed
+    has_new_rights: bool = False
     extending: trio.Lock = field(default_factory=trio.Lock)
 
 
@@ -96,6 +97,11 @@ class ChangingFiles:
         self.watch(ino, inode)
         self._drop_pages(ino)
 
+    def opened(self, inode: Inode) -> None:
+        """The kernel has just checked the permissions, so it has them even if a recall came before they were known."""
+        if (state := self._files.get(inode.ino)) is not None and state.rights is None and not state.has_new_rights:
+            state.rights = _rights(inode)
+
     def leased(self, ino: InodeId) -> None:
         """The newest attributes are leased, so a recall precedes the next change."""
         if (inode := self._observe(ino)) is not None and self._is_up_to_date(inode):
@@ -103,12 +109,13 @@ class ChangingFiles:
         self._unleased.discard(ino)
 
     def closed(self, ino: InodeId) -> bool:
-        """Returns whether the kernel may have outdated pages."""
-        self._observe(ino)
+        """Returns whether the kernel may have outdated pages, or too small a size."""
+        inode = self._observe(ino)
+        is_outdated = self.kernel.is_forgetting(ino) if inode is None else not self._is_up_to_date(inode)
         self._files.pop(ino, None)
         self._read_ranges.pop(ino, None)
         self._unleased.discard(ino)
-        return self.kernel.is_forgetting(ino)
+        return is_outdated
 
     # --- pages -------------------------------------------------------------------------------------------------------
 
@@ -265,6 +272,6 @@ class ChangingFiles:
             state.has_shrunk = True
             state.size_bytes_min = min(state.size_bytes_min, inode.size_bytes)
             state.size_bytes_coming = min(state.size_bytes_coming, inode.size_bytes)
-        if state.rights != _rights(inode):
-            state.rights = None
+        if state.rights not in (None, _rights(inode)):
+            state.rights, state.has_new_rights = None, True
         return inode

@@ -100,14 +100,16 @@ class OpenFiles:
             if is_open:
                 self._attributes.seen(inode)
             file.refresh(inode, inline)
+            self._changing.opened(inode)
             if flags & os.O_TRUNC:
                 await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True))
                 keep = False
                 self._changing.before_attributes(ino)
-            elif is_open or ino in self._changing:
-                await self._attributes.update_kernel(ino, is_for_read=True)
-            elif not keep:
-                self._kernel.extend_closed(ino, file.size_bytes)  # it may have discarded the reply before this open
+            else:
+                if not keep and not is_open:
+                    self._kernel.extend_closed(ino, file.size_bytes)  # it may have discarded the replies so far
+                if is_open or ino in self._changing:
+                    await self._attributes.update_kernel(ino, is_for_read=True)
             if not keep and not is_open:
                 file.pages_dropped()
         except BaseException:
@@ -345,7 +347,7 @@ class OpenFiles:
         if not self._handles.unhold(ino):
             return
         self._fresh.discard(ino)
-        has_old_pages = self._changing.closed(ino)
+        is_outdated = self._changing.closed(ino)
         self._metadata.closed(ino)
         self._pending.forget(ino)
         is_removed = file is not None and not file.committed_inode.nlink
@@ -353,7 +355,7 @@ class OpenFiles:
             self.forget_removed(ino)
         elif file is not None:
             file.closed()
-            if file.is_mixed or has_old_pages:
+            if file.is_mixed or is_outdated:
                 self._pages.spoiled(ino)
             else:
                 # The kernel wrote what this mount committed, so it knows that size.

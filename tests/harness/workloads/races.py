@@ -75,7 +75,11 @@ class ReopenedLog(Log):
                 with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
                     return mapped[offset : offset + 8192]
             with tempfile.TemporaryFile() as sent:
-                return os.pread(sent.fileno(), os.sendfile(sent.fileno(), file.fileno(), offset, 8192), 0)
+                size = os.fstat(file.fileno()).st_size
+                assert os.sendfile(sent.fileno(), file.fileno(), size - 1, 1), (
+                    "the kernel's size is below that of fstat"
+                )
+                return os.pread(sent.fileno(), os.sendfile(sent.fileno(), file.fileno(), offset, 8192), 1)
 
 
 class Overwrite:

@@ -1,0 +1,45 @@
+"""The kernel's size is raised even if it has discarded every reply about a file."""
+
+import os
+
+import pytest
+
+from harness.in_process.vfs_world import world
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+
+
+@pytest.fixture
+async def mounts(tmp_path):
+    """A writer, a reader, and the sizes to which the reader has extended files."""
+    async with world(tmp_path) as cluster, cluster.client() as one, cluster.client() as two:
+        sizes = [0]
+
+        async def extend(ino, size_bytes):
+            sizes.append(size_bytes)
+
+        two.kernel.extend, two.kernel.extend_closed = extend, lambda ino, size_bytes: sizes.append(size_bytes)
+        yield one, two, sizes
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_recall_during_the_first_open_leaves_no_small_size(mounts, is_known):
+    one, two, sizes = mounts
+    ino = await one.write_file(b"f", b"12")
+    two.parts.core.changing.recalled(ino, await one.vfs.attributes.getattr(ino) if is_known else None)
+    two.cache.learn_inode = lambda asking, inode: None
+    await two.vfs.files.open(ROOT, ino, os.O_RDONLY)
+    assert sizes[-1] == 2
+    await one.write_file(b"f", b"1234")
+    await two.vfs.attributes.stat(ino)
+    assert sizes[-1] == 4
+
+
+async def test_growth_that_was_seen_before_the_close_is_applied_at_the_next_open(mounts):
+    one, two, sizes = mounts
+    ino = await one.write_file(b"f", b"12")
+    number, _ = await two.open(b"f", os.O_RDONLY)
+    await one.write_file(b"f", b"1234")
+    await two.vfs.attributes.getattr(ino)
+    await two.close(number)
+    await two.open(b"f", os.O_RDONLY)
+    assert sizes[-1] == 4
