@@ -152,7 +152,7 @@ class Listing:
 
 @lru_cache(maxsize=4096)  # not at each listing
 def _log_link(path: bytes) -> None:
-    """S3 has no way to tell the client. If its files were listed, a recursive delete would remove them."""
+    """S3 cannot report this to the client. If its files were listed, a recursive delete would remove them."""
     log.warning("%r is a symlink to a directory: its files are listed only for a prefix that names it", path.decode())
 
 

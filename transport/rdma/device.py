@@ -39,7 +39,7 @@ _IS_AS_DECLARED: Final = QP.__base__ is PyverbsCM and QP.__basicsize__ == Pyverb
 
 
 def native_address(pair: QP) -> int | None:
-    """Where the pair's `struct ibv_qp` is. None: this pyverbs does not tell."""
+    """Where the pair's `struct ibv_qp` is. None: this pyverbs does not expose it."""
     if _HAS_ACCESSOR:
         return int(pair.qp)
     return ctypes.c_void_p.from_address(id(pair) + PyverbsCM.__basicsize__).value if _IS_AS_DECLARED else None

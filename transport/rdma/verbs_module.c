@@ -80,7 +80,7 @@ static PyObject *next_event(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (fcntl(fd, F_SETFL, O_NONBLOCK))
         return PyErr_SetFromErrno(PyExc_OSError);
     unlocked = PyEval_SaveThread();
-    poll(&(struct pollfd){.fd = fd, .events = POLLIN}, 1, timeout_ms); /* the next call tells the outcome */
+    poll(&(struct pollfd){.fd = fd, .events = POLLIN}, 1, timeout_ms); /* the next call returns the outcome */
     PyEval_RestoreThread(unlocked);
     if (ibv_get_async_event(pair->context, &event))
         return errno == EAGAIN ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
