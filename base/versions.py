@@ -44,8 +44,17 @@ SCRATCH: Final = Feature("scratch", 7)
 SEALED_FILES: Final = Feature("sealed-files", 7)
 WHOLE_FILES: Final = Feature("whole-files", 8)
 LISTED_KINDS: Final = Feature("listed-kinds", 9)
+SNAPSHOTS: Final = Feature("snapshots", 10)
 # Those after the first version.
-FEATURES: Final[tuple[Feature, ...]] = (INLINE_EXTENTS, LINK_STEPS, SCRATCH, SEALED_FILES, WHOLE_FILES, LISTED_KINDS)
+FEATURES: Final[tuple[Feature, ...]] = (
+    INLINE_EXTENTS,
+    LINK_STEPS,
+    SCRATCH,
+    SEALED_FILES,
+    WHOLE_FILES,
+    LISTED_KINDS,
+    SNAPSHOTS,
+)
 
 OLDEST_VERSION: Final = FIRST_VERSION
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)
