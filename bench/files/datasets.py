@@ -22,11 +22,13 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from bench.peers import programs, workloads
-from bench.peers.__main__ import running
-from bench.peers.hosts import open_hosts, wait_for
-from bench.peers.systems import MooseFS, Shoalfs, System
-from bench.peers.workloads import Result, Row
+from bench.peers import measuring, programs
+from bench.peers.hosts import Host, open_hosts, wait_for
+from bench.peers.measuring import Result
+from bench.peers.rows import Row
+from bench.peers.systems import MooseFS, Roles, Setup, Shoalfs, System, running
+
+from shoalfs.cli.bench import workloads
 
 SHOAL = Path(sys.executable).with_name("shoal")
 MIB = 1 << 20
@@ -39,13 +41,13 @@ class Frozen(Shoalfs):
     version = cache_options = ""
     metrics_port = 9742
 
-    def mount(self) -> None:
+    def mount_on(self, host: Host) -> None:
         if self.version:
             self.metrics_port += 1  # the last mount's process may still be ending
             options = f"metrics=127.0.0.1:{self.metrics_port},{self.cache_options}"
             self.client.run(SHOAL, "dataset", "mount", self.version, self.point, "-o", options)
         else:
-            super().mount()
+            super().mount_on(host)
 
     def sent_bytes(self) -> int:
         """All that has left the host of the servers."""
@@ -71,7 +73,7 @@ def report(
 
 
 def measure(system: Frozen, title: str, row: Row, beside: tuple[str, float] | None = None) -> None:
-    sent, turn = system.sent_bytes(), workloads.measure(system, row, 3600)
+    sent, turn = system.sent_bytes(), measuring.measure(system, row, 3600)
     traffic = f"{(system.sent_bytes() - sent) / MIB:6.0f} MiB sent{system.leader_requests():4} at the leader"
     report(title, [turn], beside, traffic)
 
@@ -89,7 +91,8 @@ def freeze_rounds(system: Frozen, kib: int, count: int, rounds: int) -> None:
     """Each round makes a data set of its own, whose version v1 has the files as they were written."""
     tree, firsts, updates = system.point / "tree", [], []
     tree.mkdir()
-    (system.point / f"{kib}k").rename(tree / f"{kib}k")
+    top = Path(workloads.sample(kib, 0).path).parts[0]
+    (system.point / top).rename(tree / top)
     changed = programs.data_set(kib, count)[::100]
     for number in range(rounds):
         firsts.append(freeze(system, f"/set{number}:v1", tree.name))
@@ -108,23 +111,23 @@ def freeze_rounds(system: Frozen, kib: int, count: int, rounds: int) -> None:
 
 def versions(directory: str, kib: int, count: int) -> None:
     print(f"{count:,} files of {kib} KiB")
-    with running(partial(Frozen, SHOAL, ""), directory, 1) as system:
-        workloads.measure(system, Row("write", "files", programs.write_files, {"kib": kib, "count": count}, 4), 3600)
+    with running(partial(Frozen, SHOAL, ""), directory, Setup()) as system:
+        measuring.measure(system, Row("write", "files", workloads.write_files, {"kib": kib, "count": count}, 4), 3600)
         freeze_rounds(system, kib, count, 1)
 
 
 def epochs(directory: str, kib: int, count: int, rounds: int) -> None:
     if not all(map(shutil.which, MooseFS.TOOLS)):
         sys.exit(f"MooseFS is missing: apt install {MooseFS.PACKAGES}")
-    files = {"kib": kib, "count": count}
-    write = Row("write", "files", programs.write_files, files, 4)
-    warm, stat = Row("warm", "files", programs.epoch, files, 8), Row("stat", "files", programs.stat_files, files)
-    cold, run = warm._replace(needs=("write",)), partial(workloads.measure, seconds=3600)
+    files = {"kib": kib, "written": [count]}
+    write = Row("write", "files", workloads.write_files, {"kib": kib, "count": count}, 4)
+    warm, stat = Row("warm", "files", workloads.epoch, files, 8), Row("stat", "files", programs.stat_files, files)
+    cold, run = warm._replace(needs=("write",)), partial(measuring.measure, seconds=3600)
     print(f"{count:,} files of {kib} KiB")
     with (
-        running(MooseFS, directory, 1) as moosefs,
-        running(System, directory, 1) as disk,
-        running(partial(Frozen, SHOAL, ""), directory, 1) as frozen,
+        running(MooseFS, directory, Setup()) as moosefs,
+        running(System, directory, Setup()) as disk,
+        running(partial(Frozen, SHOAL, ""), directory, Setup()) as frozen,
     ):
         turns: dict[System, list[Result]] = {moosefs: [], disk: [], frozen: []}
         for system in turns:
@@ -192,7 +195,7 @@ def watch_memory(system: Frozen, *words: object, given: Iterable[bytes] = ()) ->
 
 def many(directory: str, readers: int, count: int) -> None:
     print(f"{count:,} tiny files from a tar stream")
-    with running(partial(Frozen, SHOAL, ""), directory, 1) as system:
+    with running(partial(Frozen, SHOAL, ""), directory, Setup()) as system:
         system.unmount()
         system.version = "many:v1"
         watch_memory(system, "create", system.version, "-", given=tiny_archive(count))
@@ -206,7 +209,7 @@ def many(directory: str, readers: int, count: int) -> None:
 def model(directory: str, count: int, mib: int) -> None:
     """The last host is killed when a third of the model has been sent."""
     with TemporaryDirectory(dir=directory) as root, open_hosts(Path(root), 2 + count) as hosts, ExitStack() as stack:
-        system, group = Frozen(SHOAL, "", hosts[:2]), f"{root}/group"
+        system, group = Frozen(SHOAL, "", Roles(hosts[:1], hosts[1:2], hosts[1:2])), f"{root}/group"
         system.start()
         stack.callback(system.detach)
         system.mount()
@@ -216,7 +219,9 @@ def model(directory: str, count: int, mib: int) -> None:
         system.client.run(SHOAL, "cache", "group", group, *(f"{host.address}:7420" for host in hosts[2:]))
         for host in hosts[2:]:
             host.run(SHOAL, "cluster", "join", system._token("client"), "--name", host.name)
-            node = Shoalfs(SHOAL, f"cache={host.home},cache_size={3 * mib}MiB,cache_group={group}", [host])
+            node = Shoalfs(
+                SHOAL, f"cache={host.home},cache_size={3 * mib}MiB,cache_group={group}", Roles([host], [], [])
+            )
             stack.callback(node.detach)
             node.mount()
         before, began = system.sent_bytes(), time.monotonic()

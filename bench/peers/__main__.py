@@ -1,94 +1,177 @@
-"""Reads and writes of a training node on shoalfs, MooseFS and a local disk, with the processor time of each process.
+"""The work of a training cluster on shoalfs, MooseFS and a local disk, with the processor time of each process.
 
-The systems take turns. Each is set up afresh in network namespaces, with the mount on another host than the servers,
-and is removed afterwards. shoalfs uses TLS; MooseFS does not. Before a cold row the filesystem is mounted again, and
-the page cache of this machine is emptied. Rows that write without a sync end at the last close. Needs root.
+The systems take turns. Each is set up in network namespaces, with mounts on other hosts than the servers, and is
+removed afterwards. shoalfs uses TLS; MooseFS does not. Before a cold row the filesystem is mounted again; in the table
+`node` the page cache of this machine is emptied, too. The set-up needs root; the programs run as an ordinary user.
 """
 
 import argparse
 import importlib.util
 import os
+import re
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.peers import interpreter_lock, report, workloads
-from bench.peers.hosts import Failed, Host, open_hosts
-from bench.peers.systems import MooseFS, Shoalfs, System
-from bench.peers.workloads import Row
+from bench.peers import interpreter_lock, report
+from bench.peers.hosts import Failed
+from bench.peers.measuring import measure
+from bench.peers.rows import TABLES, USER, Rows, pack_standard_library, rows
+from bench.peers.systems import METADATA_NODES_MAX, MooseFS, Roles, Setup, Shoalfs, System, running
 
 PROGRAM = "python -m bench peers"
-Maker = Callable[[list[Host]], System]
+REPLICATED = f"shoalfs-{METADATA_NODES_MAX}"
+CHANGES = ("servers", "copies", "mounts", "mbit", "delay_ms")
+Maker = Callable[[Roles], System]
 
 
 def parse() -> argparse.Namespace:
-    listing = "\n".join(f"  {key:<12} {row.title}" for key, row in workloads.rows(1, Path()).items())
+    listing, known = [], rows(1, Path(), {})
+    for table, title in TABLES.items():
+        listing += [
+            f"\n{table}: {title}",
+            *(f"  {key:<20} {row.title}" for key, row in known.items() if row.table == table),
+        ]
     parser = argparse.ArgumentParser(
-        PROGRAM, description=__doc__, epilog=f"rows:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter
+        PROGRAM, description=__doc__, epilog="\n".join(listing), formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add, names = parser.add_argument, partial(str.split, sep=",")
-    add("--only", type=names, metavar="ROW,...", help="these rows, and those that write their files")
-    add("--systems", type=names, default="shoalfs,moosefs,local", metavar="NAME,...", help="default: %(default)s")
+    add("--only", type=names, default="node", metavar="NAME,...", help="tables, rows, or patterns; default: node")
+    add(
+        "--systems",
+        type=names,
+        default="shoalfs,moosefs,local",
+        metavar="NAME,...",
+        help=f"default: %(default)s; {REPLICATED} has three metadata nodes",
+    )
     add("--shoal", action="append", default=[], metavar="NAME=PATH", help="a further column: VENV/bin/shoal")
-    add("--scale", type=float, default=1.0, help="times the files; below 1 also times the size of large ones")
-    add("--copies", type=int, default=1, choices=range(1, 9), metavar="N", help="each on a host of its own; default: 1")
-    add("--seconds", type=float, default=10.0, help="epochs, random reads and appends end after this; default: 10")
+    add("--scale", type=float, default=1.0, help="times the files, and the size of large ones")
+    add("--seconds", type=float, default=10.0, help="rows without a fixed amount of work end after this; default: 10")
     add("--rounds", type=int, default=1, help="turns of each system; default: 1")
+    add("--servers", type=int, choices=range(1, 65), metavar="N", help="instead of the table's, as the next four")
+    add("--copies", metavar="N|K+M", help="in the table `node`, each has a server of its own")
+    add("--mounts", type=int, choices=range(1, 65), metavar="N")
+    add("--mbit", type=float, help="of each server's link; 0: no limit")
+    add("--delay-ms", type=float, metavar="MS", help="added to each round trip of a mount")
     add("--options", default="", metavar="OPTION,...", help="of the mounts of shoalfs")
     add("--directory", type=Path, default="/var/tmp", help="on the disk to use; default: %(default)s")
     add("--profile", type=Path, metavar="DIR", help="sample shoalfs with perf(1), and keep the samples there")
     add("--lock", action="store_true", help="also measure the time under the interpreter's lock, which slows it a bit")
-    add("--json", type=Path, metavar="FILE", help="also write all results there")
+    add("--json", type=Path, metavar="FILE", help="also write the results there")
     arguments = parser.parse_args()
     if not all(0 < value < 1e6 for value in (arguments.scale, arguments.seconds, arguments.rounds)):
         parser.error("--scale, --seconds and --rounds must be above 0 and below a million")
+    if not all(0 <= (value or 0) < 1e6 for value in (arguments.mbit, arguments.delay_ms)):
+        parser.error("--mbit and --delay-ms must be from 0 to a million")
+    if not re.fullmatch(r"[1-8]|[1-9]\d?\+[1-8]", arguments.copies or "1"):
+        parser.error("--copies must be from 1 to 8, or like 4+2")
     return arguments
 
 
 def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
     own = partial(Shoalfs, Path(sys.executable).with_name("shoal"), arguments.options)
-    known = {"shoalfs": own, "moosefs": MooseFS, "local": System}
+    known = {"shoalfs": own, REPLICATED: partial(own, nodes=METADATA_NODES_MAX), "moosefs": MooseFS, "local": System}
     if unknown := set(arguments.systems) - known.keys():
         raise Failed(f"--systems: {min(unknown)}: choose from {', '.join(known)}")
     if "moosefs" in arguments.systems and not all(map(shutil.which, MooseFS.TOOLS)):
         raise Failed(f"MooseFS is missing: apt install {MooseFS.PACKAGES}, or use --systems shoalfs,local")
     systems = {name: known[name] for name in arguments.systems}
     for name, _, path in (one.partition("=") for one in arguments.shoal):
-        if name in systems or not os.path.isfile(path):
+        if name in known | systems or not os.path.isfile(path):
             raise Failed(f"--shoal {name}={path}: give a new name, and the path of `shoal` in a virtual environment")
         systems[name] = partial(Shoalfs, Path(path).absolute(), arguments.options)
     return systems
 
 
-def chosen_rows(arguments: argparse.Namespace, archive: Path) -> dict[str, Row]:
-    rows = workloads.rows(arguments.scale, archive)
-    wanted = set(arguments.only or rows)
-    if unknown := wanted - rows.keys():
-        raise Failed(f"--only: {min(unknown)}: choose from {', '.join(rows)}")
-    wanted.update(*(rows[key].needs for key in wanted))
+def chosen_rows(arguments: argparse.Namespace, archive: Path) -> tuple[Rows, set[str]]:
+    """The rows to run, and those of them that only write files for others to read, which need to run once."""
+    known = rows(
+        arguments.scale, archive, {key: value for key in CHANGES if (value := vars(arguments)[key]) is not None}
+    )
+    wanted = set()
+    for name in arguments.only:
+        if not (found := {key for key, row in known.items() if name == row.table or fnmatchcase(key, name)}):
+            raise Failed(f"--only: {name}: no such table or row: --help lists them")
+        wanted |= found
     if "loader" in wanted and importlib.util.find_spec("torch") is None:
         print("the row `loader` is left out: it needs PyTorch", file=sys.stderr)
         wanted.remove("loader")
-    if "untar" in wanted:
-        workloads.pack_standard_library(archive)
-    return {key: row for key, row in rows.items() if key in wanted}
+    needed = {need for key in wanted for need in known[key].needs}
+    for key in wanted | needed:
+        setup = known[key].setup
+        if setup.width > setup.servers or (known[key].beside and setup.mounts < 2):
+            raise Failed(f"{key}: too few servers for the copies, or too few mounts: raise --servers or --mounts")
+    if "untar" in wanted | needed:
+        pack_standard_library(archive)
+    is_once = {key for key in needed if key not in wanted or known[key].is_preparation}
+    return {key: row for key, row in known.items() if key in wanted | needed}, is_once
 
 
-@contextmanager
-def running(make: Maker, directory: str, copies: int) -> Iterator[System]:
-    with TemporaryDirectory(dir=directory) as root, open_hosts(Path(root), 1 + copies) as hosts:
-        system = make(hosts)
-        try:
-            system.start()
-            system.mount()
-            yield system
-        finally:
-            system.detach()
+def can_run(name: str, setup: Setup, chosen: Rows) -> bool:
+    if name == "moosefs":
+        return not setup.is_coded and not all(row.is_for_shoalfs_only for row in chosen.values())
+    return {"local": not setup.is_spread, REPLICATED: setup.is_spread}.get(name, True)
+
+
+class Run:
+    def __init__(self, arguments: argparse.Namespace, directory: str) -> None:
+        self.arguments, self.directory = arguments, directory
+        self.systems = chosen_systems(arguments)
+        self.rows, self.once = chosen_rows(arguments, Path(directory, "tree.tar"))
+        self.results: report.Results = {key: {} for key in self.rows}
+
+    def measure_on(self, setup: Setup) -> None:
+        """Small clusters with much data are set up for each turn. The others are set up once, side by side."""
+        chosen = {key: row for key, row in self.rows.items() if row.setup == setup}
+        makers = {name: make for name, make in self.systems.items() if can_run(name, setup, chosen)}
+        if not setup.is_spread:
+            for name, make in [*makers.items()] * self.arguments.rounds:
+                with running(make, self.directory, setup) as system:
+                    os.chown(system.point, USER, USER)
+                    for key in chosen:
+                        self._measure(name, system, key, ".")
+            return
+        with ExitStack() as stack:
+            systems = {name: stack.enter_context(running(make, self.directory, setup)) for name, make in makers.items()}
+            for number in range(self.arguments.rounds):
+                for name, system in systems.items():
+                    self._turn(name, system, chosen, number)
+
+    def _turn(self, name: str, system: System, chosen: Rows, number: int) -> None:
+        (system.point / f"round{number}").mkdir()
+        os.chown(system.point / f"round{number}", USER, USER)
+        once = self.once - {need for row in chosen.values() if row.removes for need in row.needs}
+        is_slow = None
+        for key, row in chosen.items():
+            if not number or key not in once:
+                if is_slow != row.one_is_slow:
+                    system.limit_links(one_is_slow=(is_slow := row.one_is_slow))
+                self._measure(name, system, key, f"round{0 if once.intersection(row.needs) else number}")
+
+    def _measure(self, name: str, system: System, key: str, directory: str) -> None:
+        row, profile = self.rows[key], self.arguments.profile
+        if isinstance(system, Shoalfs) or not row.is_for_shoalfs_only:
+            samples = profile / f"{name}-{key}.data" if profile and isinstance(system, Shoalfs) else None
+            placed = nullcontext(directory)
+            if row.condition:
+                (system.point / directory / key).mkdir()
+                os.chown(system.point / directory / key, USER, USER)
+                placed = system.under(row.condition, f"{directory}/{key}")
+            with placed as place:
+                result = measure(system, row, self.arguments.seconds, samples, place)
+            self.results[key].setdefault(name, []).append(result)
+            print(f"{name}: {key}: {report.progress(row, result)}", file=sys.stderr)
+            if self.arguments.json:  # after each row, so that a run that is interrupted leaves its results
+                settings = {
+                    key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)
+                }
+                self.arguments.json.write_text(report.as_json(self.rows, self.results, settings))
 
 
 def main() -> None:
@@ -98,25 +181,18 @@ def main() -> None:
     if arguments.profile and not shutil.which("perf"):
         raise Failed("--profile: perf is missing: apt install linux-perf")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    systems, results = chosen_systems(arguments), {}
     with TemporaryDirectory(prefix="peers-", dir=arguments.directory.resolve()) as directory:
-        rows = chosen_rows(arguments, Path(directory, "tree.tar"))
+        run = Run(arguments, directory)
         if arguments.lock:
             os.environ.update(interpreter_lock.preloading(Path(directory)))
-        for name, make in [*systems.items()] * arguments.rounds:
-            with running(make, directory, arguments.copies) as system:
-                for key, row in rows.items():
-                    if isinstance(system, Shoalfs) or not row.is_for_shoalfs_only:
-                        is_sampled = arguments.profile and isinstance(system, Shoalfs)
-                        samples = arguments.profile / f"{name}-{key}.data" if is_sampled else None
-                        result = workloads.measure(system, row, arguments.seconds, samples)
-                        results.setdefault(key, {}).setdefault(name, []).append(result)
-                        value = report.number(report.value_of(row, result))
-                        print(f"{name}: {key}: {value} {report.unit_of(row)}", file=sys.stderr)
-    print(report.tables(rows, [*systems], {key: results[key] for key in rows if key in results}))
-    if arguments.json:
-        settings = {key: getattr(arguments, key) for key in ("scale", "copies", "seconds", "options")}
-        arguments.json.write_text(report.as_json(rows, results, settings))
+        for setup in dict.fromkeys(row.setup for row in run.rows.values()):
+            run.measure_on(setup)
+    results = {key: by_system for key, by_system in run.results.items() if by_system}
+    if not results:
+        raise Failed("none of these systems can run these rows: choose others with --systems")
+    print(
+        report.tables(run.rows, [name for name in run.systems if any(name in one for one in results.values())], results)
+    )
 
 
 if __name__ == "__main__":

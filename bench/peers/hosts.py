@@ -1,10 +1,12 @@
 """Hosts as network namespaces, which nothing outside can reach, and the processor time of what runs on them."""
 
+import json
 import os
 import signal
 import subprocess
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -61,6 +63,17 @@ class Host:
     def ip(self, arguments: str) -> None:
         run("ip", "-n", self.namespace, *arguments.split())
 
+    def limit(self, switch: "Host", mbit: float) -> None:
+        """Limit the link to the bridge on ``switch``, in both directions."""
+        rule = f"root tbf rate {mbit}mbit burst 128kb limit 2mb".split()
+        run("tc", "-n", self.namespace, "qdisc", "replace", "dev", "eth0", *rule)
+        run("tc", "-n", switch.namespace, "qdisc", "replace", "dev", self.name, *rule)
+
+    def carried_bytes(self) -> dict[str, int]:
+        """By link, in both directions. The links of the bridge have the names of their hosts."""
+        links = json.loads(run("ip", "-n", self.namespace, "-j", "-s", "link"))
+        return {link["ifname"]: link["stats64"]["rx"]["bytes"] + link["stats64"]["tx"]["bytes"] for link in links}
+
     def pids(self) -> list[int]:
         return [*map(int, run("ip", "netns", "pids", self.namespace).split())]
 
@@ -76,8 +89,8 @@ class Host:
 
 
 @contextmanager
-def open_hosts(root: Path, count: int) -> Iterator[list[Host]]:
-    """Each is connected to a bridge on the first."""
+def open_hosts(root: Path, count: int, distant: Collection[int] = (), delay_ms: float = 0) -> Iterator[list[Host]]:
+    """Each is connected to a bridge on the first. ``delay_ms`` is added to the round trips of those at ``distant``."""
     first, *others = hosts = [Host(root, number) for number in range(1, count + 1)]
     with ExitStack() as stack:
         for host in hosts:
@@ -85,8 +98,12 @@ def open_hosts(root: Path, count: int) -> Iterator[list[Host]]:
             stack.callback(host.remove)
             host.ip("link set lo up")
         first.ip("link add eth0 address 02:00:00:00:00:01 type bridge")
-        for host in others:
-            first.ip(f"link add {host.name} type veth peer name eth0 netns {host.namespace}")
+        for index, host in enumerate(others, 1):
+            if delay_ms and index in distant:
+                first.run(sys.executable, Path(__file__).with_name("delay_line.py"), host.name, "far", delay_ms / 2)
+                first.ip(f"link set far netns {host.namespace} name eth0")
+            else:
+                first.ip(f"link add {host.name} type veth peer name eth0 netns {host.namespace}")
             first.ip(f"link set {host.name} master eth0 up")
         for host in hosts:
             host.ip(f"addr add {host.address}/24 dev eth0")
@@ -124,6 +141,8 @@ def read_clocks(hosts: list[Host]) -> dict[Clock, float]:
 def _name_of(words: list[str]) -> str:
     if any(word.endswith("peers/programs.py") for word in words):
         return "program"
+    if any(word.endswith("peers/delay_line.py") for word in words):
+        return "delay"
     if "python" in words[0]:
         return next((word for word in words if word in ("mount", "chunkserver", "mds")), "other")
     return os.path.basename(words[0].partition(" ")[0])

@@ -1,81 +1,37 @@
-"""What runs on the client's host: ``python programs.py NAME ARGUMENTS_AS_JSON``, in the mount.
+"""What runs on a client's host: ``python programs.py NAME RANK_AS_JSON ARGUMENTS_AS_JSON UID``, in the mount.
 
-A program is a generator. It prepares, yields, does the work that is timed, and yields how much it has done. Each byte
-that is read is compared. This imports nothing of the benchmark, because the python of another release runs it, too.
+The programs are the workloads of `shoal bench`, and further ones of the same form. This imports nothing of the
+benchmark, because the python of another release runs it, too.
 """
 
 import json
 import os
-import random
+import struct
 import subprocess
 import sys
+import threading
 import time
+from contextlib import AsyncExitStack, suppress
+from itertools import count as numbers
 from pathlib import Path
 
-KIB, MIB = 1 << 10, 1 << 20
-BLOB = random.Random(1).randbytes(5 * MIB)
-FILES_PER_DIRECTORY = 500
+import shoalfs.cli
+
+shoalfs.cli.__path__.append(str(Path(__file__).parents[2] / "cli"))  # for a release without `shoal bench`
+
+from shoalfs.cli.bench import workloads as w  # noqa: E402
+from shoalfs.cli.bench.workloads import BLOB, FILES_PER_DIRECTORY, KIB, MIB, SMALL_BYTES, check  # noqa: E402
+
 BATCH = 256
+TEAM = 60_077  # a further group of the user
 
 
 def data_set(kib, count):
-    """Path, place in BLOB and size of each file. Sizes are log-normal, as those of photographs, with that mean."""
-    rng = random.Random(kib)
-    return [
-        (
-            f"{kib}k/{number // FILES_PER_DIRECTORY:05}/{number:08}.jpg",
-            rng.randrange(2 * MIB),
-            min(int(rng.lognormvariate(-0.125, 0.5) * kib * KIB), 2 * MIB),
-        )
-        for number in range(count)
-    ]
+    return [w.sample(kib, number) for number in range(count)]
 
 
-def shuffled(kib, count, rank, ranks):
-    return random.Random(2).sample(data_set(kib, count), count)[rank::ranks]
-
-
-def check(data, path, start, size):
-    if isinstance(data, Exception):
-        raise data
-    if len(data) != size or not BLOB.startswith(data, start):
-        sys.exit(f"{path}: wrong bytes")
-    return 1
-
-
-def within(seconds, items):
-    end_s = time.monotonic() + seconds
-    for item in items:
-        yield item
-        if time.monotonic() > end_s:
-            return
-
-
-def read(path):
-    with open(path, "rb") as file:
-        return file.read()
-
-
-def write_files(kib, count, rank, ranks, **_):
-    files = data_set(kib, count)
-    directories = [files[at : at + FILES_PER_DIRECTORY] for at in range(0, count, FILES_PER_DIRECTORY)][rank::ranks]
-    yield
-    for directory in directories:
-        os.makedirs(os.path.dirname(directory[0][0]))
-        for path, start, size in directory:
-            with open(path, "wb") as file:
-                file.write(memoryview(BLOB)[start : start + size])
-    yield sum(map(len, directories))
-
-
-def epoch(kib, count, rank, ranks, seconds):
-    files = shuffled(kib, count, rank, ranks)
-    yield
-    yield sum(check(read(file[0]), *file) for file in within(seconds, files))
-
-
-def stat_files(kib, count, rank, ranks, **_):
-    files = shuffled(kib, count, rank, ranks)
+def stat_files(me, kib, written):
+    files = w.share_of_epoch(me, kib, written)
     yield
     assert all(os.stat(path).st_size == size for path, _, size in files)
     yield len(files)
@@ -86,75 +42,54 @@ def tiny_path(number):
     return f"{number // FILES_PER_DIRECTORY:05}/{number:08}.jpg"
 
 
-def tiny_epoch(count, rank, ranks, **_):
-    numbers = random.Random(2).sample(range(count), count)[rank::ranks]
+def tiny_epoch(me, count):
+    paths = [*map(tiny_path, w.shuffled(range(count), 2)[me.number :: me.total])]
     yield
-    assert all(read(path) == path.encode() for path in map(tiny_path, numbers))
-    yield len(numbers)
+    for path in paths:
+        with open(path, "rb") as file:
+            assert file.read() == path.encode()
+    yield len(paths)
 
 
-def read_many(kib, count, rank, ranks, seconds):
-    import shoalfs
-
-    files, done = shuffled(kib, count, rank, ranks), 0
+def read_many(me, kib, written):
+    files, done = w.share_of_epoch(me, kib, written), 0
     with shoalfs.connect() as client:
         client.stat("/")
         yield
-        for at in within(seconds, range(0, len(files), BATCH)):
+        for at in me.within(range(0, len(files), BATCH)):
             batch = files[at : at + BATCH]
-            found = client.read_many([f"/{path}" for path, _, _ in batch])
-            done += sum(check(data, *file) for data, file in zip(found, batch, strict=True))
+            for data, file in zip(client.read_many([f"/{file.path}" for file in batch]), batch, strict=True):
+                if isinstance(data, Exception):
+                    raise data
+                check(data, *file)
+            done += len(batch)
         yield done
 
 
-def epoch_loader(kib, count, seconds, **_):
+def epoch_loader(me, kib, written):
     from shoalfs.torch import EpochLoader, FileDataset
 
-    files = data_set(kib, count)
+    files = data_set(kib, *written)
     by_content = {(BLOB[start : start + 16], size): (path, start, size) for path, start, size in files}
 
     def checked(batch):
-        return sum(check(data, *by_content[data[:16], len(data)]) for data in batch)
+        return len([check(data, *by_content[data[:16], len(data)]) for data in batch])
 
     dataset = FileDataset([f"/{path}" for path, _, _ in files])
     loader = EpochLoader(dataset, 64, num_workers=2, collate_fn=checked, multiprocessing_context="fork")
     yield
-    yield sum(within(seconds, loader))
+    yield sum(me.within(loader))
 
 
-def place_of(offset):
-    """Where BLOB has the bytes of a large file from this offset to the end of its MiB."""
-    return offset // MIB * 4099 % (4 * MIB) + offset % MIB
-
-
-def write_large(name, mib, rank, **_):
-    yield
-    with open(f"{name}-{rank}", "wb") as file:
-        for offset in range(0, mib * MIB, MIB):
-            file.write(memoryview(BLOB)[place_of(offset) :][:MIB])
-        file.flush()
-        os.fsync(file)
-    yield mib
-
-
-def read_large(name, mib, rank, **_):
-    buffer = memoryview(bytearray(MIB))
-    yield
-    with open(f"{name}-{rank}", "rb") as file:
-        for offset in range(0, mib * MIB, MIB):
-            check(buffer[: file.readinto(buffer)], file.name, place_of(offset), MIB)
-    yield mib
-
-
-def read_at_random(name, mib, rank, ranks, seconds):
+def read_at_random(me, name, mib):
     """So few reads that they seldom meet what another has fetched."""
-    offsets = random.Random(3).sample(range(0, mib * MIB, 4 * KIB), 4 * mib)[rank::ranks]
+    offsets = w.shuffled(range(0, mib * MIB, 4 * KIB), 3)[me.number : 4 * mib : me.total]
     yield
     fd = os.open(f"{name}-0", os.O_RDONLY)
-    yield sum(check(os.pread(fd, 4 * KIB, at), name, place_of(at), 4 * KIB) for at in within(seconds, offsets))
+    yield len([check(os.pread(fd, 4 * KIB, at), name, w.place_of(at), 4 * KIB) for at in me.within(offsets)])
 
 
-def create_names(count, **_):
+def create_names(me, count):
     os.mkdir("names")
     yield
     for number in range(count):
@@ -162,23 +97,23 @@ def create_names(count, **_):
     yield count
 
 
-def list_names(count, **_):
+def list_names(me, count):
     yield
     assert sum(1 for _ in os.scandir("names")) == count
     yield count
 
 
-def append(count, seconds, **_):
+def append(me, count):
     fd, done = os.open("log", os.O_CREAT | os.O_WRONLY | os.O_APPEND), 0
     yield
-    for _ in within(seconds, range(count)):
+    for _ in me.within(range(count)):
         os.write(fd, BLOB[: 4 * KIB])
         os.fsync(fd)
         done += 1
     yield done
 
 
-def stat_written(count, **_):
+def stat_written(me, count):
     os.mkdir("written")
     paths = [Path(f"written/{number}") for number in range(count)]
     for path in paths:
@@ -188,16 +123,141 @@ def stat_written(count, **_):
     yield count
 
 
-def command(words, **_):
+def command(me, words):
     yield
     subprocess.run(words, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     yield 1
 
 
-if __name__ == "__main__":
-    began_s = 0.0
-    for amount in globals()[sys.argv[1]](**json.loads(sys.argv[2])):
-        print(json.dumps([began_s, time.monotonic(), amount]), flush=True)
-        if not sys.stdin.readline():  # meanwhile the benchmark reads the clocks of all processes
+def create_for_team(me, directory, **arguments):
+    """In a directory that is set-group-id."""
+    os.mkdir(directory)
+    os.chown(directory, -1, TEAM)
+    os.chmod(directory, 0o2775)
+    yield from w.create_files(me, directory, **arguments)
+    assert os.stat(f"{directory}/0").st_gid == TEAM
+
+
+def create_with_acl(me, directory, **arguments):
+    """After `setfacl -d -m g:TEAM:rwx`. An entry has its tag, permissions and id."""
+    entries = [(0x01, 7, -1), (0x04, 5, -1), (0x08, 7, TEAM), (0x10, 7, -1), (0x20, 5, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.mkdir(directory)
+    os.setxattr(directory, "system.posix_acl_default", acl)
+    yield from w.create_files(me, directory, **arguments)
+    assert os.getxattr(f"{directory}/0", "system.posix_acl_access")
+
+
+def overwrite(me, directory, size, count):
+    """Files that it has written before the clock starts: as many as it had time for."""
+    for written in w.create_files(me, directory, size, count):
+        if written:
             break
+    yield from w.create_files(me, directory, size, written, version=1)
+
+
+def watch(me, directory):
+    """As TensorBoard does: list the directory ten times a second, and look at the last files."""
+    os.makedirs(directory, exist_ok=True)
+    yield
+    for _ in me.within(numbers()):
+        for name in os.listdir(directory)[-20:]:
+            os.stat(f"{directory}/{name}")
+        time.sleep(0.1)
+    yield 0
+
+
+def walk(me, top, remove):
+    """`find` or `rm -r`, of every directory below ``top`` that is this rank's."""
+    parts = [f"{top}/{name}" for name in sorted(os.listdir(top))[me.number :: me.total]]
+    return command(me, ["rm", "-r", *parts] if remove else ["find", *parts, "-size", "+1G"])
+
+
+def probe(me):
+    """Creates and syncs small files, each of which needs the leader. Yields when each began, and how long it took."""
+    directory, calls = f"probe{os.getpid()}", []
+    os.mkdir(directory)
+    yield
+    for number in me.within(numbers()):
         began_s = time.monotonic()
+        with open(f"{directory}/{number}", "wb", buffering=0) as file:
+            file.write(BLOB[:SMALL_BYTES])
+            os.fsync(file)
+        calls.append((began_s, time.monotonic() - began_s))
+        time.sleep(0.001)
+    yield calls
+
+
+def crowd(me, directory, sessions, uid):
+    """So many clients, each with its own session, make the calls that the kernel makes on a mount to create a file."""
+    import trio
+
+    ready, go, finished, ended = (threading.Event() for _ in range(4))
+    counts = []
+    path = os.path.relpath(directory, next(filter(os.path.ismount, [Path.cwd(), *Path.cwd().parents])))
+
+    async def create(client, prefix):
+        vfs, who = client.shared.vfs, client.user
+        parent = (await client.stat(path)).ino
+        for number in me.within(numbers()):
+            name = b"%s-%d" % (prefix, number)
+            assert await vfs.lookup_or_none(who, parent, name) is None
+            _, handle, _ = await vfs.create(who, parent, name, 0o644, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+            await vfs.files.write(handle, 0, BLOB[:SMALL_BYTES])
+            await vfs.files.flush(handle)
+            await vfs.files.release(handle)
+        handle = vfs.opendir(who, parent)
+        await vfs.fsyncdir(handle)
+        vfs.releasedir(handle)
+        counts.append(number + 1)
+
+    async def run():
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(shoalfs.connect_async()) for _ in range(sessions)]
+            ready.set()
+            await trio.to_thread.run_sync(go.wait)
+            async with trio.open_nursery() as nursery:
+                for number, client in enumerate(clients):
+                    nursery.start_soon(create, client.as_user(uid, uid), b"%d-%d" % (me.number, number))
+            finished.set()
+            await trio.to_thread.run_sync(ended.wait)
+
+    def wait(event):
+        while not event.wait(0.1):
+            assert loop.is_alive(), "the clients have failed: see above"
+
+    os.makedirs(directory, exist_ok=True)
+    os.chown(directory, uid, uid)
+    loop = threading.Thread(target=trio.run, args=(run,), daemon=True)
+    loop.start()
+    wait(ready)
+    yield
+    go.set()
+    wait(finished)
+    amounts = yield sum(counts)
+    ended.set()
+    loop.join()
+    assert len(os.listdir(directory)) == sum(amounts)
+
+
+def main(name, rank, arguments, uid):
+    program = globals().get(name) or getattr(w, name)
+    if uid:
+        os.setgroups([TEAM])
+        os.setgid(uid)
+        os.setuid(uid)
+    steps = program(w.Rank(*rank), **arguments)
+    next(steps)
+    print("[]", flush=True)
+    if not sys.stdin.readline():  # meanwhile the benchmark reads the clocks of all processes
+        return
+    began_s = time.monotonic()
+    amount = next(steps)
+    print(json.dumps([began_s, time.monotonic(), amount]), flush=True)
+    if amounts := sys.stdin.readline():
+        with suppress(StopIteration):
+            steps.send(json.loads(amounts))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], *map(json.loads, sys.argv[2:]))

@@ -1,11 +1,68 @@
-"""The filesystems that are compared. Each has a host for the mount, and one for each copy of the data."""
+"""The filesystems that are compared, and the clusters that they are set up as."""
 
+import json
 import os
 import re
 import sys
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
-from bench.peers.hosts import Host, run, wait_for
+from bench.peers.hosts import Host, open_hosts, run, wait_for
+
+PAYLOAD = 1448 / 1514  # of a frame of Ethernet with TCP
+SLOW = 0.1  # the speed of a slow server
+METADATA_NODES_MAX = 3
+
+
+class Setup(NamedTuple):
+    """``copies``: a number, or K+M fragments. ``mbit``: of each server's link; 0: no limit. ``delay_ms``: added to each
+    round trip of a mount. Unless ``is_spread``, the first server also has the metadata, and the client the bridge."""
+
+    servers: int = 1
+    copies: str = "1"
+    mounts: int = 1
+    mbit: float = 0
+    delay_ms: float = 0
+    is_spread: bool = False
+
+    @property
+    def is_coded(self) -> bool:
+        return "+" in self.copies
+
+    @property
+    def width(self) -> int:
+        """The number of servers that a chunk is on."""
+        return sum(map(int, self.copies.split("+")))
+
+    def links_mib(self, *, writing: bool, one_is_slow: bool = False) -> float:
+        """The bytes of files that the links of all servers can carry, in MiB/s."""
+        stored = self.width / (int(self.copies.partition("+")[0]) if self.is_coded else 1) if writing else 1
+        return (self.servers - (1 - SLOW) * one_is_slow) * self.mbit * 1e6 / 8 * PAYLOAD / 2**20 / stored
+
+
+class Condition(NamedTuple):
+    """Arguments of `shoal` that begin and end it, and options of the mount. {path} is the row's directory, and {name}
+    that of the mount's machine."""
+
+    begin: str = ""
+    end: str = ""
+    options: str = ""
+
+
+class Roles(NamedTuple):
+    clients: list[Host]
+    servers: list[Host]
+    metadata: list[Host]
+    setup: Setup = Setup()
+
+
+def at_once(work: Callable[[Host], object], hosts: Iterable[Host]) -> None:
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(work, hosts))
 
 
 class System:
@@ -13,56 +70,116 @@ class System:
 
     python = sys.executable
 
-    def __init__(self, hosts: list[Host]) -> None:
-        self.hosts = hosts
-        self.client, *self.servers = hosts
+    def __init__(self, roles: Roles) -> None:
+        self.clients, self.servers, self.metadata, self.setup = roles
+        self.hosts = [*dict.fromkeys(self.clients + self.servers + self.metadata)]
+        self.client = self.clients[0]
         self.point = self.client.disk
 
     def start(self) -> None:
         """Start the servers."""
 
-    def mount(self) -> None:
-        """Mount it at ``point``."""
+    def mount_on(self, host: Host) -> None:
+        """Mount it at the host's ``disk``."""
 
-    def unmount(self) -> None:
+    def unmount_on(self, host: Host) -> None:
         """Returns when all that was written is with the servers."""
 
-    def detach(self) -> None:
-        """Take the mount away, in whatever state it is."""
-        if f" {self.point} " in Path("/proc/self/mounts").read_text().replace("\\040", " "):
-            run("umount", "--lazy", "--internal-only", "--no-canonicalize", self.point)
+    def prepare(self) -> None:
+        """Once it is mounted: set the redundancy, and wait until all servers take data."""
 
-    def remount(self) -> None:
-        self.unmount()
-        self.mount()
+    def mount(self) -> None:
+        at_once(self.mount_on, self.clients)
+
+    def unmount(self) -> None:
+        at_once(self.unmount_on, self.clients)
+
+    def remount(self, hosts: Iterable[Host]) -> None:
+        at_once(lambda host: (self.unmount_on(host), self.mount_on(host)), hosts)
+
+    def detach(self) -> None:
+        """Take the mounts away, in whatever state they are."""
+        for host in self.clients:
+            if f" {host.disk} " in Path("/proc/self/mounts").read_text().replace("\\040", " "):
+                run("umount", "--lazy", "--internal-only", "--no-canonicalize", host.disk)
+
+    def limit_links(self, *, one_is_slow: bool) -> None:
+        for number, host in enumerate(self.servers if self.setup.mbit else ()):
+            host.limit(self.metadata[0], self.setup.mbit * (SLOW if one_is_slow and not number else 1))
+
+    def carried_bytes(self) -> list[int]:
+        """By the link of each server."""
+        links = self.metadata[0].carried_bytes() if self.setup.is_spread else {}
+        return [links[host.name] for host in self.servers if links]
 
 
 class Shoalfs(System):
-    """As the guide sets it up: with TLS, and one metadata node. ``shoal`` lies beside the python that runs it."""
+    """As the guide sets it up, with TLS. ``shoal`` lies beside the python that runs it."""
 
-    def __init__(self, shoal: Path, options: str, hosts: list[Host]) -> None:
-        super().__init__(hosts)
+    def __init__(self, shoal: Path, options: str, roles: Roles, nodes: int = 1) -> None:
+        super().__init__(roles._replace(metadata=roles.metadata[:nodes]))
         self.shoal, self.python = shoal, str(shoal.with_name("python"))
-        self.options = ["-o", options] if options else []
+        self.options = [options] if options else []
 
     def start(self) -> None:
-        first, *others = self.servers
-        self._set_up(first, "init", "--replicas", len(self.servers), "--disk", first.disk)
+        first, *others = self.metadata
+        self._set_up(first, "init", "--replicas", 2 if self.setup.is_coded else self.setup.copies)
         for host in others:
-            self._set_up(host, "join", self._token("storage"), "--disk", host.disk)
-        self.client.run(self.shoal, "cluster", "join", self._token("client"), "--name", self.client.name)
+            self._set_up(host, "join", self._token("metadata"))
+        at_once(self._join, [host for host in self.servers + self.clients if host is not first])
+
+    def _join(self, host: Host) -> None:
+        if host in self.servers:
+            self._set_up(host, "join", self._token("storage"))
+        else:
+            host.run(self.shoal, "cluster", "join", self._token("client"), "--name", host.name)
 
     def _set_up(self, host: Host, *arguments: object) -> None:
-        host.run(self.shoal, "cluster", *arguments, "--name", host.name, "--address", host.address)
+        disk = ["--disk", host.disk] if host in self.servers else []
+        host.run(self.shoal, "cluster", *arguments, *disk, "--name", host.name, "--address", host.address)
+
+    def _operate(self, *arguments: object) -> str:
+        return self.metadata[0].run(self.shoal, *arguments)
 
     def _token(self, role: str) -> str:
-        return re.findall(r"cluster join (\S+)", self.servers[0].run(self.shoal, "cluster", "token", "create", role))[0]
+        return re.findall(r"cluster join (\S+)", self._operate("cluster", "token", "create", role))[0]
 
-    def mount(self) -> None:
-        self.client.run(self.shoal, "mount", "-d", "shoal:", self.point, *self.options)
+    def prepare(self) -> None:
+        if self.setup.is_coded:
+            self._operate("pool", "create", "coded", "--erasure", self.setup.copies)
+            self.client.run(self.shoal, "pool", "use", "coded", self.point)
+        if self.setup.is_spread:
+            wait_for("the placement groups to settle", self._is_settled)
 
-    def unmount(self) -> None:
-        self.client.run(self.shoal, "umount", self.point)
+    def _is_settled(self) -> bool:
+        return not json.loads(self._operate("rebalance", "status", "--json"))["groups_moving"]
+
+    def mount_on(self, host: Host) -> None:
+        host.run(self.shoal, "mount", "-d", "shoal:", host.disk, *["-o", ",".join(self.options)] * bool(self.options))
+
+    def unmount_on(self, host: Host) -> None:
+        host.run(self.shoal, "umount", host.disk)
+
+    @contextmanager
+    def under(self, condition: Condition, directory: str) -> Iterator[str]:
+        """Holds for the first mount meanwhile. Yields where that has the directory."""
+        begin, end, options = (part.format(path=f"/{directory}", name=self.client.name).split() for part in condition)
+        usual = self.options
+        if options:
+            self.unmount_on(self.client)
+        if begin:
+            self._operate(*begin)
+        if options:
+            self.options = [*usual, *options]
+            self.mount_on(self.client)
+        yield "." if "subdir=" in condition.options else directory
+        if options:
+            self.unmount_on(self.client)
+        if end:
+            self._operate(*end)
+        if options:
+            self.options = usual
+            self.mount_on(self.client)
 
 
 class MooseFS(System):
@@ -72,13 +189,15 @@ class MooseFS(System):
     PACKAGES = "moosefs-master moosefs-chunkserver moosefs-client"
 
     def start(self) -> None:
-        master = self.servers[0]
+        master = self.metadata[0]
         (exports := master.home / "exports.cfg").write_text("* / rw,alldirs,admin,maproot=0:0\n")
         (master.home / "metadata.mfs").write_text("MFSM NEW")
         self._serve(master, "mfsmaster", EXPORTS_FILENAME=exports, TOPOLOGY_FILENAME=os.devnull)
-        for host in self.servers:
-            (disks := host.home / "disks.cfg").write_text(f"{host.disk}\n")
-            self._serve(host, "mfschunkserver", HDD_CONF_FILENAME=disks, MASTER_HOST=master.address)
+        at_once(self._serve_chunks, self.servers)
+
+    def _serve_chunks(self, host: Host) -> None:
+        (disks := host.home / "disks.cfg").write_text(f"{host.disk}\n")
+        self._serve(host, "mfschunkserver", HDD_CONF_FILENAME=disks, MASTER_HOST=self.metadata[0].address)
 
     def _serve(self, host: Host, program: str, **settings: object) -> None:
         settings |= {"WORKING_USER": "root", "WORKING_GROUP": "root", "DATA_PATH": host.home}
@@ -86,16 +205,39 @@ class MooseFS(System):
         config.write_text("".join(f"{key} = {value}\n" for key, value in settings.items()))
         host.run(program, "-c", config, "start")
 
-    def mount(self) -> None:
-        self.client.run("mfsmount", self.point, "-H", self.servers[0].address)
-        self.client.run("mfssetgoal", len(self.servers), self.point)
-        nearly_all = (len(self.servers) - 0.5) * _free_bytes(self.client.home)
-        wait_for("the chunkservers of MooseFS", lambda: _free_bytes(self.point) > nearly_all)
+    def prepare(self) -> None:
+        self.client.run("mfssetgoal", self.setup.copies, self.point)
+        nearly_all = len(self.servers) - 0.5
+        wait_for("the chunkservers", lambda: _free_bytes(self.point) > nearly_all * _free_bytes(self.client.home))
 
-    def unmount(self) -> None:
-        run("umount", self.point)
+    def mount_on(self, host: Host) -> None:
+        host.run("mfsmount", host.disk, "-H", self.metadata[0].address)
+
+    def unmount_on(self, host: Host) -> None:
+        run("umount", host.disk)
 
 
 def _free_bytes(path: Path) -> int:
     found = os.statvfs(path)
     return found.f_bavail * found.f_frsize
+
+
+@contextmanager
+def running(make: Callable[[Roles], System], directory: str, setup: Setup) -> Iterator[System]:
+    first_client = METADATA_NODES_MAX if setup.is_spread else 0
+    first_server = first_client + setup.mounts
+    with (
+        TemporaryDirectory(dir=directory) as root,
+        open_hosts(
+            Path(root), first_server + setup.servers, range(first_client, first_server), setup.delay_ms
+        ) as hosts,
+    ):
+        servers = hosts[first_server:]
+        system = make(Roles(hosts[first_client:first_server], servers, hosts[:first_client] or servers[:1], setup))
+        try:
+            system.start()
+            system.mount()
+            system.prepare()
+            yield system
+        finally:
+            system.detach()
