@@ -21,7 +21,7 @@ from shoalfs.cli.ui import budget
 from shoalfs.host.connection import Reach, connect
 from shoalfs.mds.messages import CHUNKSERVER, STATUS
 from shoalfs.mds.messages.backups import GET_BACKUP
-from shoalfs.mds.messages.insight import LIST_HOLDUPS, LIST_USAGE, USAGES_LISTED_MAX, ListUsage
+from shoalfs.mds.messages.insight import LIST_CONTENDED, LIST_HOLDUPS, LIST_USAGE, USAGES_LISTED_MAX, ListUsage
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.link_status import ACTIVITY
@@ -37,7 +37,7 @@ async def cost_s(node, work, times: int) -> float:
 
 async def poll(leader) -> None:
     """The requests of cli/ui/watch.py, without decoding the replies."""
-    for method in (STATUS, GET_BACKUP, ACTIVITY, LIST_HOLDUPS):
+    for method in (STATUS, GET_BACKUP, ACTIVITY, LIST_HOLDUPS, LIST_CONTENDED):
         await leader.call(replace(method, reply=Nothing), method.request())
 
 

@@ -148,6 +148,11 @@ def _sample_until_end(job: "subprocess.Popen[bytes]", sampler: threads.Sampler) 
     return code, sampler.waits(time.monotonic(), threads.read_bytes() - before_bytes)
 
 
+def _file_line(row: Mapping[str, Any]) -> str:
+    note = "  (contended: {recalls:,} recalls, {waits:,} waits)".format(**row["contended"]) if row["contended"] else ""
+    return f"{row['total_ms'] / 1000:8.2f} s  {row['path'] or 'inode ' + str(row['ino'])}{note}"
+
+
 def lines(report: Mapping[str, Any]) -> list[str]:
     """What :func:`run` returns, for people; the verdict comes last."""
     passed_s, waited_s = report["passed_ms"] / 1000, report["waited_ms"] / 1000
@@ -157,7 +162,7 @@ def lines(report: Mapping[str, Any]) -> list[str]:
         found += ["", "Its bytes came from:", *sources]
     if files := [row for row in report["files"][:_FILES_SHOWN] if row["total_ms"] >= 5]:
         found += ["", "Its requests took longest for:"]
-        found += [f"{row['total_ms'] / 1000:8.2f} s  {row['path'] or 'inode ' + str(row['ino'])}" for row in files]
+        found += map(_file_line, files)
     found += ["", *(f"Not counted in full: {trouble}" for trouble in report["troubles"])]
     note = "    # needs an operator's rights" * (report["command"] in ("shoal ui", "shoal top"))
     command = [f"  {report['command']}{note}"] if report["command"] else []

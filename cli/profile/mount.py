@@ -150,6 +150,7 @@ def file_rows(mount: Mount, profile: Profile) -> list[dict[str, Any]]:
             "requests": file.spent.requests,
             "total_ms": _ms(file.spent.total_s),
             "longest_ms": _ms(file.spent.longest_s),
+            "contended": file.contended and msgspec.structs.asdict(file.contended),
         }
         for file in profile.files
     ]
@@ -197,6 +198,12 @@ def show(report: Mapping[str, Any]) -> None:
                 (title, "requests", "time", "mean", "longest"),
                 [(_label(row), *_cells(row), f"{row['longest_ms']:.2f} ms") for row in rows],
             )
+    if rows := [(_label(row), row["contended"]) for row in report["files"] if row["contended"]]:
+        print_line()
+        print_table(
+            ("contended with other clients", "recalls", "waits", "time of all clients"),
+            [(label, one["recalls"], one["waits"], f"{one['waited_ms'] / 1000:.2f} s") for label, one in rows],
+        )
 
 
 def _label(row: Mapping[str, Any]) -> str:

@@ -16,7 +16,7 @@ from shoalfs.base.limits import KIB
 from shoalfs.cli.profile.mount import file_rows
 from shoalfs.cli.readable import size
 from shoalfs.client.datasets.catalog import SHORT, SUFFIX, digest_in
-from shoalfs.fs.base.profile import FILES_SHOWN_MAX, Profile
+from shoalfs.fs.base.profile import FILES_SHOWN_MAX, Profile, SlowFile
 from shoalfs.host.mountinfo import Mount
 
 LIMITING_PERCENT: Final = 20  # of the time
@@ -25,7 +25,7 @@ SMALL_FILE_BYTES: Final = 512 * KIB
 _COLD_PERCENT: Final = 10  # of the fetched bytes: an object store is ten times slower, or more
 _REPEATED_PERCENT: Final = 30
 _ONE_READER: Final = 1.5
-_UNLEASED_MIN: Final = 16  # lookups in one directory
+_CONTENDED_WAITS: Final = 16  # for one directory or file
 _CHANGES: Final = "write fsync fsyncdir create mknod mkdir unlink rmdir rename link symlink setattr fallocate"
 _ACTIVITIES: Final = {"read": "reading", "ioctl": "reading", "setlkw": "locking", "copy_file_range": "writing"}
 _ACTIVITIES.update(dict.fromkeys(_CHANGES.split(), "writing"))
@@ -105,7 +105,7 @@ def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool
         sources.update(_sources(profile))
     sources["memory"] += max(0, waits.read_bytes - sources.total())
     files = [row for mount, profile in used.items() for row in file_rows(mount, profile)]
-    unknown = dict.fromkeys(("ino", "requests", "longest_ms"))
+    unknown = dict.fromkeys(("ino", "requests", "longest_ms", "contended"))
     files += [{"path": path, "total_ms": round(1000 * took_s), **unknown} for path, took_s in waits.frozen_s.items()]
     if used:
         found = _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
@@ -163,13 +163,26 @@ def _judge_hidden(waits: Waits, used: Mapping[Mount, Profile]) -> Verdict:
     return Verdict("unknown", finding, advice, hint.command)
 
 
-def _shared_directory(mount: Mount, profile: Profile) -> str | None:
-    """The slowest directory that other clients kept changing, if such directories took a quarter of the time."""
-    shared = [one for one in profile.files if one.unleased >= max(_UNLEASED_MIN, one.spent.requests / 10)]
+def _is_contended(file: SlowFile) -> bool:
+    """Often, or for half of the time that the requests for it took."""
+    counted = file.contended
+    return counted is not None and (counted.waits >= _CONTENDED_WAITS or counted.waited_ms >= 500 * file.spent.total_s)
+
+
+def _judge_contended(mount: Mount, profile: Profile) -> Verdict | None:
+    """Names the slowest of the contended directories and files, if these took a quarter of the time."""
+    shared = [*filter(_is_contended, profile.files)]
     if 4 * sum(one.spent.total_s for one in shared) <= _total_s(profile):
         return None
     row = file_rows(mount, profile)[profile.files.index(shared[0])]
-    return str(row["path"] or f"inode {row['ino']}")
+    path = row["path"] or f"inode {row['ino']}"
+    if row["contended"]["is_dir"]:
+        finding = f"The limit was a directory that other machines used at the same time: {path}."
+        return Verdict(
+            "shared-directory", finding, "Give each machine its own directory for the files that it creates."
+        )
+    finding = f"The limit was a file that other machines used at the same time: {path}."
+    return Verdict("shared-file", finding, "Let each machine write a file of its own, or one large part of this one.")
 
 
 def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
@@ -180,11 +193,8 @@ def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
     if activity == "locking":
         advice = "Give each process a file of its own. The page's view of clients shows who holds the lock:"
         return Verdict("locks", "The limit was a file lock that another process held.", advice, "shoal ui")
-    if activity != "reading" and (directory := _shared_directory(mount, profile)):
-        finding = f"The limit was a directory that other machines changed at the same time: {directory}."
-        return Verdict(
-            "shared-directory", finding, "Give each machine its own directory for the files that it creates."
-        )
+    if contended := _judge_contended(mount, profile):
+        return contended
     if activity == "writing":
         advice = "Write from a background thread, in fewer and larger files, and sync once at the end."
         return Verdict("writes", "The limit was writing.", advice)

@@ -21,7 +21,7 @@ _TARGET_S: Final = 25e-6
 _GROUP_S: Final = 1e-6
 _SESSION_S: Final = 30e-6
 _TIMED_REQUEST_S: Final = 4e-6
-_REQUESTS_PER_POLL: Final = 5
+_REQUESTS_PER_POLL: Final = 6
 _SAVED_S_MAX: Final = 0.2
 
 

@@ -5,6 +5,7 @@ import math
 import time
 from typing import Final
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
@@ -16,7 +17,7 @@ from shoalfs.cli.ui import budget, view
 from shoalfs.cli.ui.trends import History, Point, Tasks
 from shoalfs.host.connection import Operator, Reach
 from shoalfs.mds.messages import MDS, MdsStatus
-from shoalfs.mds.messages.insight import LIST_HOLDUPS
+from shoalfs.mds.messages.insight import LIST_CONTENDED, LIST_HOLDUPS
 
 log: Final = logging.getLogger("shoal.ui")
 
@@ -101,6 +102,7 @@ class Watch:
             "servers": load["servers"],
             "clients": clients,
             "holdups": await self._holdups(status),
+            "contended": await self._contended(),
             "tasks": [task._asdict() for task in self._tasks.update(status)],
         }
 
@@ -110,3 +112,11 @@ class Watch:
             return view.holdups(status, (await self._operator.leader.call(LIST_HOLDUPS, Nothing())).body.items)
         except UnknownMethod:
             return None
+
+    async def _contended(self) -> list[view.Row] | None:
+        """None: the leader's release does not count them."""
+        try:
+            found = (await self._operator.leader.call(LIST_CONTENDED, Nothing())).body.items
+        except UnknownMethod:
+            return None
+        return [*map(msgspec.structs.asdict, found)]

@@ -45,6 +45,15 @@ class Spent(msgspec.Struct):
         self.longest_s = max(self.longest_s, took_s)
 
 
+class Contended(msgspec.Struct, frozen=True):
+    """What the leader has counted for an inode meanwhile, for all clients: see `mds/locks/contention.py`."""
+
+    is_dir: bool
+    recalls: int
+    waits: int
+    waited_ms: int
+
+
 class SlowFile(msgspec.Struct, frozen=True):
     """``path``: from the mount's root; None if the mount knows no name of it."""
 
@@ -52,7 +61,7 @@ class SlowFile(msgspec.Struct, frozen=True):
     path: bytes | None
     spent: Spent
     was_read: bool = False
-    unleased: int = 0  # lookups in this directory that could not be cached, because other clients were changing it
+    contended: Contended | None = None
 
 
 class Sources(msgspec.Struct, frozen=True):
@@ -124,7 +133,6 @@ class Recording:
         self._files = defaultdict[int, Spent](Spent)
         self._read_bytes = self._read_files = 0
         self.read_inodes: set[int] = set()  # among those of ``_files``
-        self.unleased = Counter[int]()  # likewise; see SlowFile
         self.polled_s = 0.0
         self._refused_s: dict[int, float] = {}  # by inode: when its lock was last refused
         self._readers: set[int] = set()
@@ -169,7 +177,6 @@ class Recording:
             if len(self._files) >= 2 * FILES_KEPT:
                 self._files = defaultdict(Spent, self.slowest(FILES_KEPT))
                 self.read_inodes.intersection_update(self._files)
-                self.unleased = Counter({ino: n for ino, n in self.unleased.items() if ino in self._files})
 
     def slowest(self, count: int) -> dict[int, Spent]:
         """By inode, the slowest first."""

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from shoalfs.base.errors import Overloaded, ShoalError
+from shoalfs.base.errors import Overloaded
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import A, Method, Nothing, Q
 from shoalfs.base.metrics.registry import REGISTRY
@@ -37,16 +37,15 @@ from shoalfs.fs.base.profile import (
     Sources,
 )
 from shoalfs.fs.fuse.binding import loader, pyfuse3
+from shoalfs.fs.fuse.contended_files import ask_contended
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.job_threads import JobThreads
 from shoalfs.fs.fuse.raw_handlers import Handler
 from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import Unknown
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
-from shoalfs.mds.client.inode_path import find_path
 from shoalfs.mds.messages import OBJECT_STORE
 from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
 from shoalfs.transport.rpc.service import Call
@@ -59,7 +58,6 @@ _LEADER: Final = -1  # in place of a user
 _KINDS: Final = {1: "lookup", 3: "getattr", 14: "open", 15: "read", 16: "write", 22: "getxattr", 35: "create"}
 _KINDS.update({opcode.value: opcode.name.lower() for opcode in Opcode})
 _PATH_BYTES_MAX: Final = 4_096  # so that an answer fits the 64 KiB of an attribute
-_NAMING_S: Final = 2.0
 _OF_FILE_HANDLES: Final = frozenset({"read", "write", "flush", "fsync", "release"})
 _OF_NO_INODE: Final = frozenset({"readdir", "releasedir", "fsyncdir", "statfs"})
 _TIMED: Final = [name for name, one in vars(Operations).items() if hasattr(one, "__wrapped__") and name[0] != "_"]
@@ -213,7 +211,11 @@ class Profiler:
         before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
         slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
         paths = await self._paths_for(slowest, is_owner=is_owner)
-        paths |= await self._ask_paths([ino for ino in slowest if recording.unleased[ino] and ino not in paths][:1])
+        unnamed = slowest.keys() - paths.keys()
+        contended, named = await ask_contended(
+            self._ask, slowest, unnamed, now.at_s - began.at_s, self._root.ino, is_owner=is_owner
+        )
+        paths |= {ino: path for ino, path in named.items() if len(path) < _PATH_BYTES_MAX}
         profile = Profile(
             passed_s=now.at_s - began.at_s,
             user_s=now.usage.ru_utime - began.usage.ru_utime,
@@ -223,7 +225,7 @@ class Profiler:
             native=now.native - began.native,
             called={key: (n - before[key][0], s - before[key][1]) for key, (n, s) in now.called.items()},
             files=[
-                SlowFile(ino, paths.get(ino), spent, ino in recording.read_inodes, recording.unleased[ino])
+                SlowFile(ino, paths.get(ino), spent, ino in recording.read_inodes, contended.get(ino))
                 for ino, spent in slowest.items()
             ],
             native_requests=recording.native_requests,
@@ -249,19 +251,8 @@ class Profiler:
         found = await self._paths({above for above, _ in places.values()})
         return {ino: (found[at] + b"/" + name).strip(b"/") for ino, (at, name) in places.items() if at in found}
 
-    async def _ask_paths(self, directories: Iterable[int]) -> dict[int, bytes]:
-        """A directory that other clients change is not cached. If the leader fails, the report shows its inode."""
-
-        async def ask(method: Method[Q, A], request: Q) -> A:
-            return (await self._core.session.read(method, request)).body
-
-        found = {}
-        with trio.move_on_after(_NAMING_S), suppress(ShoalError):
-            for ino in directories:
-                path = await find_path(ask, InodeId(ino), self._root.ino)
-                if path is not None and len(path) < _PATH_BYTES_MAX:
-                    found[ino] = path
-        return found
+    async def _ask(self, method: Method[Q, A], request: Q) -> A:
+        return (await self._core.session.read(method, request)).body
 
     async def _paths(self, wanted: set[int]) -> dict[int, bytes]:
         """Search the cached names."""
@@ -307,8 +298,7 @@ class Profiler:
             return await handler(*arguments)
         current = None if loader.shim is None else loader.shim.current()
         ino = self._inode_of(kind, arguments[0]) if current is None else self._root.inode(current[2])
-        name = arguments[1] if kind == "lookup" else b""
-        return await self._timed(kind, ino, 0 if current is None else current[1], handler(*arguments), name)
+        return await self._timed(kind, ino, 0 if current is None else current[1], handler(*arguments))
 
     async def _of_native(self, kind: str, handler: Handler, request: Request) -> Any:
         return await self._timed(kind, self._root.inode(request.ino), request.unique, handler(request))
@@ -319,8 +309,7 @@ class Profiler:
             return self._handles.file(first).file.ino if self._handles.has(first) else InodeId(0)
         return InodeId(0) if kind in _OF_NO_INODE else self._root.inode(first)
 
-    async def _timed(self, kind: str, ino: InodeId, unique: int, work: Awaitable[Any], name: bytes = b"") -> Any:
-        """``name``: of a lookup."""
+    async def _timed(self, kind: str, ino: InodeId, unique: int, work: Awaitable[Any]) -> Any:
         traced = None if loader.shim is None else loader.shim.claim_traced(unique)
         origin, began_s, result = Origin(*traced or ()), monotonic(), None
         self._unanswered[work] = kind, ino, began_s
@@ -337,8 +326,6 @@ class Profiler:
                     recording.add_read(ino, origin, len(result))
                 elif kind == "setlk":
                     recording.add_lock_attempt(ino, began_s, took_s, is_refused=result is None)
-                elif name and isinstance(self._cache.name(ino, name), Unknown):
-                    recording.unleased[ino] += 1
 
     def _take_trace(self, for_s: float) -> None:
         """Record what the native extension has answered, and have it trace for so much longer."""

@@ -18,6 +18,7 @@ from shoalfs.base.method import AnyMethod, Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import above, ids
 from shoalfs.mds.grants.reach import Reach
+from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.messages.membership import WHO_LEADS
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.permission import READ, WRITE
@@ -184,7 +185,7 @@ def _get_usage(reach: Reach, request: m.GetUsage) -> Any:
     return _as_caller(reach, InodeId(request.account.id), request)
 
 
-def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList) -> Any:
+def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList | GetContention) -> Any:
     if len(request.inos) > m.INODES_LISTED_MAX:
         return request  # it is refused for that
     return replace(request, inos=tuple(ino for ino in request.inos if reach.covering(reach.find(ino))))
@@ -210,6 +211,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.GET_USAGE: _get_usage,
     m.COUNT_READS: _covered_ones,
     m.FIND_WRITTEN: _covered_ones,
+    GET_CONTENTION: _covered_ones,
 }
 """For MUTATE see :mod:`shoalfs.mds.grants.commands`."""
 

@@ -38,6 +38,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
 from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
 from shoalfs.mds.ops.invalidation import touched_by
@@ -105,7 +106,8 @@ class Coherence:
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX)
         self.recalls = Recalls(nursery, sessions, is_current)
-        self.holdups = Holdups(now_ms)
+        self.contention = Contention(now_ms)
+        self.holdups = Holdups(now_ms, self.contention.waited)
         self._sessions = sessions
         self._is_current = is_current
         self._ended = trio.lowlevel.ParkingLot()  # tasks that wait for a change to end
@@ -372,6 +374,7 @@ class Coherence:
             event.set()
 
         self.table.called_back(ino, self._now_ms())
+        self.contention.recalled(ino)
         self.recalls.write_back(writer, ino, done)
         return event
 
@@ -434,7 +437,8 @@ class Coherence:
 
     async def _wait_recalled(self, change: Change) -> None:
         dropped = trio.Event()
-        ino = next(iter(change.touched.inodes), InodeId(0))
+        ino = next(iter(change.recalls.values())).subject
+        self.contention.recalled(ino, len(change.recalls))
         wait = self.holdups.begin(change.session, change.recalls, "cache", ino)
         self._recall(change, lambda _: dropped.set(), wait)
         await dropped.wait()

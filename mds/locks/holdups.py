@@ -32,10 +32,12 @@ class Waiting:
 
 
 class Holdups:
-    """A pair's sums begin again after HOLDUPS_KEPT_MS without a wait."""
+    """A pair's sums begin again after HOLDUPS_KEPT_MS without a wait. ``on_end`` gets the inode and the milliseconds
+    of each wait."""
 
-    def __init__(self, now_ms: Callable[[], int]) -> None:
+    def __init__(self, now_ms: Callable[[], int], on_end: Callable[[InodeId, int], None] = lambda *_: None) -> None:
         self._now_ms = now_ms
+        self._on_end = on_end
         self._waiting: dict[Waiting, None] = {}  # the oldest first
         self._ended = OrderedDict[_Key, tuple[int, Holdup | None]]()  # with the end of the last wait, in that order
 
@@ -48,6 +50,7 @@ class Holdups:
         """``holder``: the last session that it waited for."""
         del self._waiting[wait]
         now_ms, key = self._now_ms(), (wait.waiter, holder, wait.cause)
+        self._on_end(wait.ino, now_ms - wait.began_ms)
         at_ms, before = self._ended.pop(key, (0, None))
         before = before if now_ms - at_ms < HOLDUPS_KEPT_MS else None
         self._ended[key] = now_ms, wait.added_to(before, holder, now_ms, is_waiting=False)

@@ -1,13 +1,14 @@
-"""What `shoal ui` asks the leader besides its status. All of it only reads. Pure: data only."""
+"""What `shoal ui` and `shoal profile` ask the leader. All of it only reads. Pure: data only."""
 
 from typing import Final
 
 from shoalfs.base.ids import InodeId, PoolId, SessionId
 from shoalfs.base.method import Message, Method, Nothing
-from shoalfs.mds.messages import MDS, OPERATORS, Quota, Usage
+from shoalfs.mds.messages import CLIENTS, MDS, OPERATORS, Quota, Usage
 
 USAGES_LISTED_MAX: Final = 250  # in one reply
 HOLDUPS_KEPT_MS: Final = 300_000
+CONTENDED_LISTED_MAX: Final = 32
 PROFILE_MS: Final = 3_000
 
 
@@ -57,6 +58,29 @@ class HoldupList(Message, frozen=True):
     items: tuple[Holdup, ...]
 
 
+class Contended(Message, frozen=True):
+    """``recalls``: of leases on a file, or on a directory and its names, for the sake of another session. ``waits``:
+    requests of all sessions that have waited for those."""
+
+    ino: InodeId
+    recalls: int
+    waits: int
+    waited_ms: int
+
+
+class GetContention(Message, frozen=True):
+    """Of these inodes, in the last ``within_ms``; at most in the last HOLDUPS_KEPT_MS."""
+
+    inos: tuple[InodeId, ...]
+    within_ms: int
+
+
+class ContendedList(Message, frozen=True):
+    """The most contended first, and at most CONTENDED_LISTED_MAX."""
+
+    items: tuple[Contended, ...]
+
+
 class ProfileSession(Message, frozen=True):
     """Have the mount with this session record a profile for PROFILE_MS. Raises UnknownMethod if it is no mount."""
 
@@ -71,3 +95,5 @@ LIST_USAGE: Final = Method(440, "mds.list_usage", ListUsage, UsageListing, roles
 LIST_HOLDUPS: Final = Method(441, "mds.list_holdups", Nothing, HoldupList, roles=OPERATORS)
 PROFILE_SESSION: Final = Method(442, "mds.profile_session", ProfileSession, Profiled, roles=OPERATORS)
 RECORD_PROFILE: Final = Method(443, "client.record_profile", Nothing, Profiled, roles=frozenset({MDS}))
+LIST_CONTENDED: Final = Method(444, "mds.list_contended", Nothing, ContendedList, roles=OPERATORS)
+GET_CONTENTION: Final = Method(445, "mds.get_contention", GetContention, ContendedList, roles=CLIENTS)

@@ -39,6 +39,11 @@ class WriteSet:
     def __bool__(self) -> bool:
         return bool(self.names or self.inodes or self.directories)
 
+    @property
+    def subject(self) -> InodeId:
+        """The inode by which reports name it: a directory with a name in it, or else the oldest inode; 0 if empty."""
+        return min({parent for parent, _ in self.names} or self.directories or self.inodes, default=InodeId(0))
+
     def add(self, other: "WriteSet") -> None:
         self.names |= other.names
         self.inodes |= other.inodes

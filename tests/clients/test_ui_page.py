@@ -97,6 +97,11 @@ def test_views_show_names_as_text_and_fit_a_phone():
             finally:
                 waiter.kill()
                 waiter.wait()
+        for point in (cluster.point, other) * 30:
+            with open(point / SCRIPT / "log", "a") as log:
+                log.write("a line")
+        contended = page.locator("section", has_text="Contended directories and files")
+        expect(contended.get_by_role("cell", name=f"/{SCRIPT}/log")).to_be_visible()
         expect(page.locator("main img, main script")).to_have_count(0)
 
         page.set_viewport_size({"width": 360, "height": 700})

@@ -92,6 +92,19 @@ def test_narrowed_mount_works_as_any_other(site, top, options):
     assert sorted(os.listdir(top / "team")) == ["clone", "link", "small"]
 
 
+def test_profile_of_a_narrowed_mount_names_only_its_own_contended_files(site, top):
+    name = site.machine()
+    site.allow(name, inside(top))
+    point, second = site.mount(name, f"subdir={inside(top)}"), site.mount("admin")
+    turns = [point / "small", top / "team/small", top / "other/small", second / top.name / "other/small"]
+    job = 'for n in $(seq 20); do for file; do echo $n >> "$file"; done; done'
+    done = shoal("profile", point, "--json", "--", "sh", "-c", job, "sh", *turns)
+    contended = [row["path"] for row in json.loads(done.stdout)["files"] if row["contended"]]
+    assert (str(point / "small") in contended, "other/" in done.stdout) == (True, False)
+    site.umount(point)
+    site.umount(second)
+
+
 def test_data_sets_follow_the_grants_of_their_directories(site, top):
     writer, reader, own, other = site.machine(), site.machine(), inside(top, "team/set"), inside(top, "other/set")
     site.allow(writer, inside(top))

@@ -232,6 +232,21 @@ def test_directory_is_shared_only_with_another_mount(own):
     assert f"{point}/jobs/shared" in found["finding"]
 
 
+def test_file_that_another_mount_writes_too_is_named_with_its_counts(own):
+    write = "for n in $(seq %d); do echo $n >> */log; done"
+    path = Path("both", "a\x1b[31m\nb", "log")
+    (own.point / path).parent.mkdir(parents=True)
+    (own.point / path).touch()
+    with slow_mount(own) as point, subprocess.Popen(["bash", "-c", write % 200_000], cwd=own.point / "both") as other:
+        try:
+            found = profiled(point, f"cd both; exec bash -c '{write % 40}'")
+        finally:
+            other.kill()
+    assert (found["cause"], found["files"][0]["path"]) == ("shared-file", str(point / path))
+    assert str(point / path) in found["finding"]
+    assert found["files"][0]["contended"]["recalls"] > 0 < found["files"][0]["contended"]["waits"]
+
+
 def test_blocked_job_with_a_direct_client_is_unknown(own):
     program = f"""
 import time; began = time.time()

@@ -1,10 +1,11 @@
-// Who reads and writes how much, what limits a mount, and who holds whom up.
+// Who reads and writes how much, what limits a mount, what clients contend for, and who holds whom up.
 
 import { h } from "./dom.js";
 import { byName, count, millis, percent, plural, rate, share, size, speed } from "./format.js";
 import { asked, bar, card, choice, empty, search, table } from "./parts.js";
 
 const ROWS_SHOWN = 12;
+const CONTENDED_SHOWN = 5; // the leader is asked for the path of each
 const SOURCES = { chunkservers: "chunkservers", cold_tier: "cold tier", node_cache: "node's cache", memory: "mount's memory", metadata: "metadata service" };
 const CAUSES = { lock: "a file lock", write: "uncommitted writes", cache: "a cache to be dropped" };
 const ORDERS = {
@@ -34,6 +35,7 @@ export function clients({ cluster }, [chosen]) {
       rows.length > ROWS_SHOWN && h("small", `${count(rows.length - ROWS_SHOWN)} more: find them by name.`)),
     picked && card("What limits this mount", h("span", name(picked.client)),
       isMount(picked) ? asked(`profile?${settings.session}`, 2, profile, "Recording its requests…") : empty("This client is no mount, so it has no profile.")),
+    card("Contended directories and files", "in the last five minutes", contended(cluster.contended)),
     card("Who holds whom up", "pairs with a wait in the last five minutes", holdups(cluster.holdups)),
   ];
 }
@@ -67,6 +69,19 @@ function profile(found) {
         h("span.path", { title: file.path }, h("bdi", file.path ?? `inode ${file.ino}`)), h("span", millis(file.total_ms))))));
 }
 
+const pathBy = (ino) => asked(`path?${ino}`, 300, ({ path }) => h("bdi", path ?? `inode ${ino}`), "", `inode ${ino}`);
+
+function contended(rows) {
+  if (!rows) return empty("The leader runs an older release, which does not record this.");
+  if (!rows.length) return empty("No lease was recalled for another client.");
+  return table([
+    ["Path", (row) => pathBy(row.ino)],
+    ["Recalls", (row) => count(row.recalls), "number"],
+    ["Waits", (row) => count(row.waits), "number"],
+    ["In all", (row) => millis(row.waited_ms), "number"],
+  ], rows.slice(0, CONTENDED_SHOWN));
+}
+
 /** A pair that waits for one new file after another would ask the leader at each poll, so it keeps one for a while. */
 const named = new Map();
 
@@ -74,8 +89,7 @@ function pathOf(row) {
   for (const [key, { until }] of named) if (until < Date.now()) named.delete(key);
   const key = JSON.stringify([row.holder, row.waiter, row.cause]);
   if (!named.has(key)) named.set(key, { ino: row.ino, until: Date.now() + 30_000 });
-  const { ino } = named.get(key);
-  return asked(`path?${ino}`, 300, ({ path }) => h("bdi", path ?? `inode ${ino}`), "", `inode ${ino}`);
+  return pathBy(named.get(key).ino);
 }
 
 function holdups(rows) {

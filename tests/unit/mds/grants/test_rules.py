@@ -13,6 +13,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, ids, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
+from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.model import acl, permission
 from shoalfs.mds.ops.table import OPERATIONS
 
@@ -65,6 +66,7 @@ def test_session_reclaims_from_a_new_leader_only_what_is_covered(fs):
         reach = Reach(txn, fs.restricted)
         renew = requests.RULES[m.RENEW](reach, m.Renew(fs.session, inos, inos))
         told = requests.RULES[m.RECLAIM_LOCKS](reach, m.ReclaimLocks(fs.session, 1, locks))
+        assert requests.RULES[GET_CONTENTION](reach, GetContention(inos, 1)).inos == (own,)
     assert renew.opens == renew.writes == tuple(lock.ino for lock in told.locks) == (own, unborn)
     assert reach.used == {1}
 
