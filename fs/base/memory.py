@@ -9,7 +9,8 @@ from typing import Final
 
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, DIRTY_BYTES_DEFAULT, MIB, READ_CACHE_BYTES_DEFAULT
 
-GETS_IN_FLIGHT_MAX: Final = 32  # from disks, and as many from object stores; a chunk each at most
+FETCHES_MAX: Final = 256  # of the read engine, which uses fewer with few cores and servers; a chunk each at most
+GETS_IN_FLIGHT_MAX: Final = 32  # of Python: from disks, and as many from object stores
 
 _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads, and the buffers of connections
 # At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
@@ -28,7 +29,7 @@ class Budget:
 
     dirty_bytes: int = DIRTY_BYTES_DEFAULT
     cache_bytes: int = READ_CACHE_BYTES_DEFAULT
-    gets: int = GETS_IN_FLIGHT_MAX
+    gets: int = FETCHES_MAX
     share: float = 1.0
     ceiling_bytes: int = 0
 

@@ -12,7 +12,7 @@ read is rebuilt from the others at once (`fs/chunks/degraded_read.py`), without 
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import repeat, takewhile
 from typing import Final, TypeAlias
@@ -82,11 +82,11 @@ class ChunkReader:
         self._flights: dict[_Block, _Flight] = {}
         self._failed = FailedTargets()
         self._placement = Placement(metadata.map)
-        self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask)
+        self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask_whole)
 
     def limit_gets(self, count: int) -> None:
         """Fetch at most this many ranges at a time from disks, and as many from object stores."""
-        self._slots.total_tokens = self.cold.slots.total_tokens = count
+        self._slots.total_tokens = self.cold.slots.total_tokens = min(count, GETS_IN_FLIGHT_MAX)
         if self._engine is not None:
             self._engine.native.limit_threads(count)
 
@@ -129,11 +129,10 @@ class ChunkReader:
                 if views is not None:
                     came(small.pop(chunk).chunk, views[0] if len(views) == 1 else memoryview(b"".join(views)))
         of_target: dict[TargetId, list[Piece]] = {}
-        placement = self._current()
-        session, avoid = self._metadata.session, self._failed.now(placement.target)
+        avoid = self._failed.now(self._current().target)
         for piece in small.values():
             if self.cache.get(piece.chunk, 0) is None:  # if it is there, it is now the last to be evicted
-                for target in placement.replicas(piece.chunk, session, avoid)[:1]:
+                for target in self._replicas(piece, avoid)[:1]:
                     of_target.setdefault(target.id, []).append(piece)
         await settle_all([partial(self._fetch_from, target, pieces, came) for target, pieces in of_target.items()])
 
@@ -250,6 +249,8 @@ class ChunkReader:
             return [view]
         if self._engine is not None and (read := (await self._engine.read([(piece, start, end)]))[0]):
             return read
+        if self._engine is not None and (trouble := self._engine.trouble(piece))[1]:
+            raise TargetDown(f"target {trouble[0]} is slow with a fragment of chunk {piece.chunk:#x}")
         blocks = range(start // BLOCK_BYTES, -(-end // BLOCK_BYTES))
         views: dict[int, memoryview] = {}
         while missing := [block for block in blocks if block not in views]:
@@ -347,7 +348,7 @@ class ChunkReader:
         placement = self._current()
         avoid = self._failed.now(placement.target)
         if piece.place is None:
-            return placement.replicas(piece.chunk, self._metadata.session, avoid)
+            return self._replicas(piece, avoid)
         holders = placement.fragments(piece.chunk, avoid).get(piece.place, [])
         likely = [target for target in holders if not placement.is_doubtful(target, avoid)]
         if not likely:
@@ -355,6 +356,19 @@ class ChunkReader:
                 f"the fragment of chunk {piece.chunk:#x} at place {piece.place} is on no target that is up"
             )
         return likely
+
+    def _replicas(self, piece: Piece, avoid: Collection[TargetId]) -> list[Target]:
+        """A copy that the engine could not read comes first, so that its damage is met here, and reported."""
+        placement = self._current()
+        replicas = placement.replicas(piece.chunk, self._metadata.session, avoid)
+        suspect = 0 if self._engine is None else self._engine.trouble(piece)[0]
+        return sorted(replicas, key=lambda target: target.id != suspect or placement.is_doubtful(target, avoid))
+
+    async def _ask_whole(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
+        """As :meth:`_ask`, but through the engine if it can: its readahead may be fetching the same bytes."""
+        if self._engine is not None and (views := (await self._engine.read([(piece, offset, offset + length)]))[0]):
+            return views[0] if len(views) == 1 else memoryview(b"".join(views))
+        return await self._ask(target, piece, offset, length)
 
     async def _ask(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """Fetch a range of a piece from one target. Raises its error, which is recorded."""

@@ -4,7 +4,7 @@ It fetches as many whole fragments as it needs, and compares what it computes wi
 never data. Rebuilt and fetched fragments go to the cache for the next reader of the chunk.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
@@ -94,7 +94,7 @@ class DegradedReads:
         found = self._cached(extent, pool, range(pool.replicas))
         pauses = Backoff()
         while True:
-            failures = await self._fetch(extent, pool, found)
+            failures = await self._fetch(extent, pool, found, wanted)
             if len(found) >= pool.data:
                 break
             silent = [t for t, error in failures.items() if not isinstance(error, _SPEAKS_OF_THE_COPY)]
@@ -115,12 +115,17 @@ class DegradedReads:
         whole = {place: self._cache.whole(p.id, p.piece_bytes) for place, p in zip(places, pieces, strict=True)}
         return {place: data for place, data in whole.items() if data is not None}
 
-    async def _fetch(self, extent: Extent, pool: Pool, found: _Found) -> dict[TargetId, ShoalError]:
+    async def _fetch(
+        self, extent: Extent, pool: Pool, found: _Found, wanted: Collection[int]
+    ) -> dict[TargetId, ShoalError]:
         """Fetch missing fragments into ``found``, as many at a time as are needed, until there are enough or all
-        targets were asked. Returns the targets' errors."""
+        targets were asked. Those ``wanted`` have just failed or were late, and come after the others that are likely to
+        respond. Returns the targets' errors."""
         placement = self._placement()
-        holders = placement.fragments(extent.chunk, self._failed.now(placement.target))
-        untried: Iterator[tuple[int, list[Target]]] = ((p, t) for p, t in holders.items() if p not in found)
+        avoid = self._failed.now(placement.target)
+        holders = placement.fragments(extent.chunk, avoid)
+        places = sorted(holders, key=lambda place: (placement.is_doubtful(holders[place][0], avoid), place in wanted))
+        untried = ((place, holders[place]) for place in places if place not in found)
         failures: dict[TargetId, ShoalError] = {}
         while (lacking := pool.data - len(found)) > 0 and (asked := list(islice(untried, lacking))):
             pieces = [fragment(extent, place, pool.data) for place, _ in asked]

@@ -1,8 +1,8 @@
 """ReadEngine: supplies the native read engine (fs/engine/engine.h), and reads through it.
 
-The engine decides nothing. It gets the cluster map from here, connections that were dialled and greeted as any other,
-and the locations of chunks on local disks. What it fails to read, `fs/chunks/chunk_reader.py` requests again in Python,
-and learns why.
+The engine only chooses among copies. It gets the cluster map from here, connections that were dialled and greeted as
+any other, and the locations of chunks on local disks. What it fails to read, `fs/chunks/chunk_reader.py` requests again
+in Python, and learns why.
 """
 
 import errno
@@ -36,12 +36,13 @@ from shoalfs.transport.native import loading
 
 log = logging.getLogger("shoal.fs.read_engine")
 
-TIMEOUT_MS: Final = 2_000  # of a dial or a request; then the next copy is tried, and after the last one Python
+TIMEOUT_MS: Final = 2_000  # of a dial, or without progress; then the next copy is tried, and after the last one Python
 IDLE_MS: Final = 30_000  # until an unused connection is closed
 REDIAL_MS: Final = 5_000  # after a dial has failed
 UNFIT_MS: Final = 600_000  # after a connection could not be handed over
 _SPENT_BYTES: Final = 8 * MIB  # for readers that follow each other closely, past the page cache
 _LOOK_S: Final = 1.0
+_REVIEW_S: Final = 0.025
 _NO_CHUNK: Final = (0, 0, 0, 0, 0, 0, b"", b"")
 
 Span: TypeAlias = tuple[Piece, int, int]
@@ -74,6 +75,7 @@ class ReadEngine:
         self._locating: set[int] = set()  # targets
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
+        self._signalled = trio.Event()
         if (node_cache := chunks.node_cache) is not None:
             node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks), has_page_cache)
             node_cache.on_pause(0)
@@ -94,6 +96,10 @@ class ReadEngine:
             result = waiter.result or [[] for _ in spans]
         pairs = zip(spans, result, strict=True)
         return [views if sum(map(len, views)) == end - start else None for (_, start, end), views in pairs]
+
+    def trouble(self, piece: Piece) -> tuple[int, bool]:
+        """The target because of which the engine has not read it, or 0; and whether that was merely slow."""
+        return self.native.trouble(piece.chunk, 0 if piece.place is None else piece.place + 1)
 
     def _range(self, piece: Piece, start: int, end: int) -> tuple[int | bytes, ...]:
         permit, which = self._session.permits.of(piece.chunk), 0 if piece.place is None else piece.place + 1
@@ -139,6 +145,7 @@ class ReadEngine:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._local.run)
                 nursery.start_soon(self._look_often)
+                nursery.start_soon(self._review_while_busy)
                 while True:
                     await trio.lowlevel.wait_readable(self._wake)
                     os.eventfd_read(self._wake)
@@ -150,6 +157,7 @@ class ReadEngine:
                 waiter.done.set()
 
     def _serve(self, nursery: trio.Nursery) -> None:
+        self._signalled.set()
         for ticket, result in self.native.finished():
             if (waiter := self._waiters.get(ticket)) is not None:
                 waiter.result = result
@@ -171,6 +179,13 @@ class ReadEngine:
             self._close_links()
             if self.native.give_up(DISK_SHED_MS):
                 log.warning("a local disk has not answered for %d ms: asking its chunkserver", DISK_SHED_MS)
+
+    async def _review_while_busy(self) -> Never:
+        while True:
+            await self._signalled.wait()
+            await trio.sleep(_REVIEW_S)
+            if not self.native.review():
+                self._signalled = trio.Event()
 
     def _close_links(self) -> None:
         for server, failure in self.native.close_links(IDLE_MS):

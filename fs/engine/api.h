@@ -39,4 +39,5 @@ struct engine_api {
     /* Fetches into the cache, after all that programs wait for. This is a hint. */
     void (*prefetch)(struct engine_api *engine, const struct range *ranges, size_t count);
     size_t cache_bytes;
+    _Atomic size_t ahead_bytes; /* the readahead, of all streams together, that keeps the servers busy */
 };

@@ -1,11 +1,13 @@
 /* The life of an engine, and the loop of its workers. */
 #include "engine.h"
 
+#include <sched.h>
 #include <stdlib.h>
 #include <unistd.h>
 
 #define WRITTEN_SHARE 4 /* of the cache: however much is written, the rest keeps what was fetched */
 #define SPARE_SHARE 8 /* of the cache's size, for buffers that are not in use */
+#define FIRST_US_PER_BYTE 0.02 /* 50 MB/s, until a server was measured */
 #define SHRINK_STEP_BYTES (1u << 20) /* at most 256 runs */
 
 /* The handlers of fork(2) get no argument. */
@@ -159,6 +161,13 @@ static void watch_forks(void)
 
 /* --- beginning and end -------------------------------------------------------------------------------------------- */
 
+static unsigned usable_cores(void)
+{
+    cpu_set_t cores;
+
+    return sched_getaffinity(0, sizeof cores, &cores) ? CPU_SETSIZE : (unsigned)CPU_COUNT(&cores); /* or has more */
+}
+
 struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, int timeout_ms, int wake)
 {
     struct engine *engine = calloc(1, sizeof *engine);
@@ -176,12 +185,15 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
         free(engine);
         return NULL;
     }
-    engine->api = (struct engine_api){engine_read, engine_prefetch, cache_bytes};
+    engine->api = (struct engine_api){engine_read, engine_prefetch, cache_bytes, 0};
+    engine->typical_us_per_byte = FIRST_US_PER_BYTE;
+    engine->hedge_bytes = HEDGE_BYTES_MAX;
     engine->index_mask = buckets - 1;
     engine->users = 1;
     engine->wake.fd = wake;
     engine->timeout_ms = timeout_ms;
-    engine->workers.fetching_max = threads;
+    engine->workers.allowed = threads;
+    engine->workers.cores = usable_cores();
     engine->workers.main = work;
     engine->buffers.engine_lock = &engine->lock;
     engine->buffers.spare_bytes_max = cache_bytes / SPARE_SHARE;
@@ -198,6 +210,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     STAILQ_INIT(&engine->answerable);
     STAILQ_INIT(&engine->finished);
     TAILQ_INIT(&engine->wanted);
+    TAILQ_INIT(&engine->batches);
     STAILQ_INIT(&engine->to_dial);
     queue_init(&engine->unlocated);
     queue_init(&engine->disks);

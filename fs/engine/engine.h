@@ -11,6 +11,7 @@
 void queue_init(struct queue *queue);
 struct run *queue_first(struct queue *queue);
 void queue_add(struct queue *queue, struct run *run);
+void queue_add_first(struct queue *queue, struct run *run);
 void queue_remove(struct run *run);
 
 /* --- cache.c --- */
@@ -29,13 +30,40 @@ void cache_shrink(struct engine *engine, size_t bytes_max);
 void run_retain(struct engine *engine, struct run *run);
 void run_release(struct engine *engine, struct run *run);
 
+/* --- pace.c --- */
+
+/* Brings its measurements up to date. */
+void pace_update(struct server *server, int64_t now_us);
+/* The server owes so many bytes more, or fewer. */
+void pace_begin(struct server *server, size_t bytes, int64_t now_us);
+void pace_end(struct server *server, size_t bytes, int64_t now_us);
+/* A reply has begun after this time. ``was_idle``: the server owed no other. */
+void pace_note_wait(struct target *target, int64_t wait_us, bool was_idle, int64_t now_us);
+double pace_us_per_byte(const struct engine *engine, const struct server *server);
+/* How much later its replies begin than those of the other targets of its server; 0 unless that is much. */
+int64_t pace_disk_lag_us(const struct target *target, int64_t now_us);
+/* A server that owes this much is asked for no further readahead. */
+size_t pace_window_bytes(const struct engine *engine, const struct server *server);
+/* Updates all servers, the typical speed, and ``ahead_bytes``. */
+void pace_survey(struct engine *engine, int64_t now_us);
+
+/* --- troubles.c --- */
+
+void troubles_note(struct engine *engine, const struct run *run, uint32_t target, bool is_late);
+/* NULL: none is remembered. */
+const struct trouble *troubles_find(struct engine *engine, const struct range *of, int64_t now_us);
+
 /* --- servers.c --- */
 
 /* Adds it if it is new. In Python's thread, without the lock. NULL: there is no memory, or the number is too high. */
 struct server *server_numbered(struct engine *engine, uint32_t number);
 /* Makes server_with_work() look at it again. */
 void server_enlist(struct engine *engine, struct server *server);
-/* A server with queued runs and an idle link, or NULL. Asks Python for the links that are missing. */
+/* The queued run to request next, or NULL if there is none or the server's window is full. */
+struct run *server_next_run(const struct engine *engine, struct server *server);
+/* Whether further requests would have to wait for a link or a worker that is busy now. */
+bool server_lacks_links(const struct engine *engine, const struct server *server);
+/* A server with such a run and an idle link, or NULL. Asks Python for the links that are missing. */
 struct server *server_with_work(struct engine *engine);
 /* The next one that Python has to dial, or NULL. */
 struct server *server_begin_dial(struct engine *engine);
@@ -52,6 +80,8 @@ struct target *map_target(const struct map *map, uint32_t id);
  * struct map. False: they are malformed, or there is no memory. */
 bool map_set_targets(struct engine *engine, struct map *map, const uint32_t *pairs, size_t count);
 bool map_set_groups(struct map *map, const uint32_t *groups, size_t words);
+/* With the lock: copies what the engine has learnt of the targets of ``before``. */
+void map_inherit(struct map *map, const struct map *before);
 void map_free(struct map *map);
 
 /* --- locations.c --- */
@@ -66,11 +96,21 @@ void locations_set(struct engine *engine, const struct location *location);
 
 /* Whether the engine has a copy to try. */
 bool routes_reach(struct engine *engine, const struct range *range);
-/* Queues a pending run, or ends it if no copy is left. */
+/* The best copy on another server than this, or NULL. */
+struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
+                                 int64_t now_us);
+/* Takes a run out of a server's queue, where it waits behind so many bytes, if that is much too slow. */
+bool routes_move(struct engine *engine, struct run *run, size_t before_bytes, int64_t now_us);
+/* Queues a pending run, or ends it if no copy is left. One that a batch still has is left to that. */
 void route(struct engine *engine, struct run *run);
 /* Routes the runs of this target (0: of all) again. */
 void queue_reroute(struct engine *engine, struct queue *queue, uint32_t target);
 void server_avoid(struct engine *engine, struct server *server, int64_t ms);
+
+/* --- hedges.c --- */
+
+/* False: no server was asked since the last call, so none is needed until the engine wakes Python. */
+bool hedges_review(struct engine *engine);
 
 /* --- workers.c --- */
 

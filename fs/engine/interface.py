@@ -15,6 +15,8 @@ COUNTERS: Final = (
     "local_reads_missed",
     "fetched_bytes",
     "node_cache_bytes",
+    "reads_hedged",
+    "gets_pipelined",
 )
 
 Result: TypeAlias = list[list[memoryview]]
@@ -56,6 +58,16 @@ class Engine(Protocol):
 
     def close_links(self, idle_ms: int, /) -> list[tuple[int, int]]:
         """Close those that have failed, or were unused for so long. Returns the server of each, and an errno or 0."""
+
+    def review(self) -> bool:
+        """Move and hedge what waits for slow servers. Call it after each signal of the eventfd, and then often for as
+        long as it returns True."""
+
+    def trouble(self, chunk: int, fragment: int, /) -> tuple[int, bool]:
+        """The target because of which a recent read of this has failed, or 0; and whether it was merely slow."""
+
+    def ahead_bytes(self) -> int:
+        """The readahead, of all streams together, that keeps the servers busy."""
 
     def unlocated(self, target: int, /) -> list[tuple[int, int, int]]:
         """Target, number and size of chunks that may be on local disks, at most GET_MANY_CHUNKS_MAX. Unless ``target``

@@ -13,6 +13,13 @@ static int compare_ids(const void *id, const void *target)
     return (one > other) - (one < other);
 }
 
+static int compare_servers(const void *first, const void *second)
+{
+    uint32_t one = (*(struct server *const *)first)->number, other = (*(struct server *const *)second)->number;
+
+    return (one > other) - (one < other);
+}
+
 struct target *map_target(const struct map *map, uint32_t id)
 {
     return map->targets ? bsearch(&id, map->targets, map->targets_count, sizeof *map->targets, compare_ids) : NULL;
@@ -22,18 +29,33 @@ bool map_set_targets(struct engine *engine, struct map *map, const uint32_t *pai
 {
     assert_not_held(&engine->lock);
     map->targets = calloc(count + 1, sizeof *map->targets);
-    if (!map->targets)
+    map->servers = calloc(count + 1, sizeof(struct server *));
+    if (!map->targets || !map->servers)
         return false;
     map->targets_count = count;
     for (struct target *target = map->targets; target < map->targets + count; target++, pairs += 2) {
-        const struct target *before = map_target(&engine->map, pairs[0]);
-
-        *target = (struct target){pairs[0], server_numbered(engine, pairs[1]), before ? before->remote_until_ms : 0};
+        *target = (struct target){.id = pairs[0], .server = server_numbered(engine, pairs[1])};
         if (!target->server)
             return false;
-        map->has_several_servers |= target->server != map->targets->server;
+        map->servers[target - map->targets] = target->server;
     }
+    qsort(map->servers, count, sizeof(struct server *), compare_servers);
+    for (size_t i = 0; i < count; i++)
+        if (!i || map->servers[i] != map->servers[map->servers_count - 1])
+            map->servers[map->servers_count++] = map->servers[i];
     return true;
+}
+
+void map_inherit(struct map *map, const struct map *before)
+{
+    for (struct target *target = map->targets; target < map->targets + map->targets_count; target++) {
+        const struct target *old = map_target(before, target->id);
+        struct server *server = target->server;
+
+        if (old)
+            *target = *old;
+        target->server = server;
+    }
 }
 
 bool map_set_groups(struct map *map, const uint32_t *groups, size_t words)
@@ -54,6 +76,7 @@ bool map_set_groups(struct map *map, const uint32_t *groups, size_t words)
 void map_free(struct map *map)
 {
     free(map->targets);
+    free(map->servers);
     free(map->groups);
     free(map->group_at);
 }

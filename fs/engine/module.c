@@ -11,7 +11,7 @@ static PyObject *unlocked(struct engine *engine)
 
 static unsigned bounded_threads(unsigned count)
 {
-    return count ? (unsigned)smaller(count, FETCHING_MAX) : 1;
+    return count ? (unsigned)smaller(count, FETCHES_MAX) : 1;
 }
 
 static PyObject *method_set_map(PyObject *self, PyObject *args)
@@ -31,7 +31,9 @@ static PyObject *method_set_map(PyObject *self, PyObject *args)
     engine_lock(engine);
     if (!engine_has_worker(engine))
         workers_reserve(engine);
+    map_inherit(&map, &old);
     engine->map = map;
+    pace_survey(engine, now_in_us());
     engine_unlock(engine);
     map_free(&old);
     Py_RETURN_NONE;
@@ -148,6 +150,39 @@ static PyObject *method_close_links(PyObject *self, PyObject *args)
     unsigned idle_ms;
 
     return PyArg_ParseTuple(args, "I", &idle_ms) ? close_links(self, idle_ms) : NULL;
+}
+
+/* --- slow servers ------------------------------------------------------------------------------------------------- */
+
+static PyObject *method_review(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    struct engine *engine = locked(self);
+    bool is_busy = !engine->is_closed && hedges_review(engine);
+
+    engine_unlock(engine);
+    return PyBool_FromLong(is_busy);
+}
+
+static PyObject *method_trouble(PyObject *self, PyObject *args)
+{
+    struct trouble trouble = {0};
+    const struct trouble *found;
+    unsigned long long chunk;
+    struct engine *engine;
+    uint8_t fragment;
+
+    if (!PyArg_ParseTuple(args, "Kb", &chunk, &fragment))
+        return NULL;
+    engine = locked(self);
+    if ((found = troubles_find(engine, &(struct range){.chunk = chunk, .fragment = fragment}, now_in_us())))
+        trouble = *found;
+    engine_unlock(engine);
+    return Py_BuildValue("IN", trouble.target, PyBool_FromLong(trouble.is_late));
+}
+
+static PyObject *method_ahead_bytes(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    return PyLong_FromSize_t(engine_of(self)->api.ahead_bytes);
 }
 
 /* --- local disks -------------------------------------------------------------------------------------------------- */
@@ -286,7 +321,7 @@ static PyObject *method_limit_threads(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "I", &count))
         return NULL;
     engine = locked(self);
-    engine->workers.fetching_max = bounded_threads(count);
+    engine->workers.allowed = bounded_threads(count);
     return unlocked(engine);
 }
 
@@ -348,6 +383,9 @@ static PyTypeObject engine_type = {
             METHOD(add_link, METH_VARARGS),
             METHOD(no_link, METH_VARARGS),
             METHOD(close_links, METH_VARARGS),
+            METHOD(review, METH_NOARGS),
+            METHOD(trouble, METH_VARARGS),
+            METHOD(ahead_bytes, METH_NOARGS),
             METHOD(unlocated, METH_VARARGS),
             METHOD(set_location, METH_VARARGS),
             METHOD(located, METH_VARARGS),

@@ -5,6 +5,7 @@ void queue_init(struct queue *queue)
 {
     TAILQ_INIT(&queue->urgent);
     TAILQ_INIT(&queue->ahead);
+    queue->bytes = queue->urgent_bytes = 0;
 }
 
 struct run *queue_first(struct queue *queue)
@@ -17,16 +18,31 @@ static struct runs *list_of(const struct run *run)
     return run->is_urgent ? &run->queue->urgent : &run->queue->ahead;
 }
 
-void queue_add(struct queue *queue, struct run *run)
+static void enter(struct queue *queue, struct run *run)
 {
     assert(run->state == PENDING && !run->queue);
     run->queue = queue;
+    queue->bytes += run_weight(run);
+    queue->urgent_bytes += run->is_urgent ? run_weight(run) : 0;
+}
+
+void queue_add(struct queue *queue, struct run *run)
+{
+    enter(queue, run);
     TAILQ_INSERT_TAIL(list_of(run), run, in_list);
+}
+
+void queue_add_first(struct queue *queue, struct run *run)
+{
+    enter(queue, run);
+    TAILQ_INSERT_HEAD(list_of(run), run, in_list);
 }
 
 void queue_remove(struct run *run)
 {
     assert(run->queue);
     TAILQ_REMOVE(list_of(run), run, in_list);
+    run->queue->bytes -= run_weight(run);
+    run->queue->urgent_bytes -= run->is_urgent ? run_weight(run) : 0;
     run->queue = NULL;
 }

@@ -1,6 +1,7 @@
 /*
- * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). A link has one request in
- * flight. Nothing of a reply is trusted: sizes come from the metadata, and bytes count only if they have its hash.
+ * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). If links or threads are
+ * short, several requests are pipelined on a link. Nothing of a reply is trusted: sizes come from the metadata, and
+ * bytes count only if they have its hash.
  */
 #include "engine.h"
 
@@ -10,20 +11,17 @@
 #include "transport/native/msgpack.h"
 
 #define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
-#define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */
+#define PIPELINE_MAX 4
 #define CLOSED_AVOID_MS 1000 /* it may have restarted */
 #define LATE_AVOID_MS 10000 /* by then the map shows whether it is down */
 
-struct batch {
-    uint32_t target;
-    size_t count;
-    struct item {
-        struct run *run; /* without the lock only its range may be used */
-        char *buffer;
-        bool is_verified;
-    } items[BATCH_RUNS_MAX];
+/* The requests that one worker has on a link. Their replies may come in any order. */
+struct pipeline {
+    struct engine *engine;
     struct link *link;
-    int64_t deadline_ms;
+    size_t count;
+    struct batch batches[PIPELINE_MAX]; /* ``link`` NULL: it has ended */
+    int64_t wait_us; /* for the beginning of the last reply */
 };
 
 /* --- without the lock; these return 0 or an errno ----------------------------------------------------------------- */
@@ -56,34 +54,43 @@ static void pack_get_many(struct packer *to, const struct batch *batch)
         pack_bytes(to, batch->items[i].run->at.permit, batch->items[i].run->at.permit_bytes);
 }
 
+/* A server is late if it makes no progress for so long. One that is merely slow is measured, and gets less to do. */
+static int receive(const struct pipeline *line, void *buffer, size_t size)
+{
+    return stream_receive(line->link->stream, buffer, size, stream_now_ms() + line->engine->timeout_ms);
+}
+
 static int send_request(const struct batch *batch, int timeout_ms)
 {
     unsigned char bytes[FRAME_HEADER_BYTES + CONTROL_BYTES_MAX];
     struct packer to = {.at = bytes + FRAME_HEADER_BYTES, .left = CONTROL_BYTES_MAX};
     /* The server must not give up first: its error would hide that it is slow. */
-    struct frame frame = {
-        .kind = FRAME_REQUEST, .request_id = ++batch->link->last_request, .deadline_ms = 2u * timeout_ms};
+    struct frame frame = {.kind = FRAME_REQUEST, .request_id = batch->request_id, .deadline_ms = 2u * timeout_ms};
 
     frame.method = batch->count > 1 ? METHOD_GET_MANY : METHOD_GET;
     (batch->count > 1 ? pack_get_many : pack_get)(&to, batch);
     frame.control_bytes = (uint32_t)(CONTROL_BYTES_MAX - to.left);
     frame_encode(bytes, &frame);
-    return stream_send(batch->link->stream, &(struct iovec){bytes, (size_t)(to.at - bytes)}, 1, batch->deadline_ms);
+    return stream_send(batch->link->stream, &(struct iovec){bytes, (size_t)(to.at - bytes)}, 1,
+                       stream_now_ms() + timeout_ms);
 }
 
-static int receive_blocks(const struct batch *batch, struct item *item, const unsigned char *hashes,
+static int receive_blocks(const struct pipeline *line, struct item *item, const unsigned char *hashes,
                           size_t hashes_bytes)
 {
     const struct range *at = &item->run->at;
     bool fits =
         hashes_bytes == checksum_hashes_bytes(at->chunk_bytes) && checksum_hashes_fit(hashes, hashes_bytes, at->hash);
 
+    if (!(item->buffer = buffer_take(&line->engine->buffers, at->length)))
+        return ENOMEM;
     for (size_t done = 0; done < at->length; done += VERIFIED_BYTES) {
         size_t size = smaller(at->length - done, VERIFIED_BYTES);
-        int failure = stream_receive(batch->link->stream, item->buffer + done, size, batch->deadline_ms);
+        int failure = receive(line, item->buffer + done, size);
 
         if (failure)
             return failure;
+        line->link->server->received_bytes += round_up(size, PAGE_BYTES);
         fits =
             fits && checksum_blocks_fit(item->buffer + done, size, hashes + checksum_hashes_bytes(at->offset + done));
     }
@@ -92,7 +99,7 @@ static int receive_blocks(const struct batch *batch, struct item *item, const un
 }
 
 /* A ChunkRead. */
-static int receive_one(struct batch *batch, struct unpacker *from, size_t payload_bytes)
+static int receive_one(struct pipeline *line, struct batch *batch, struct unpacker *from, size_t payload_bytes)
 {
     size_t fields = unpack_array(from), hashes_bytes = 0;
     const unsigned char *hashes;
@@ -101,11 +108,11 @@ static int receive_one(struct batch *batch, struct unpacker *from, size_t payloa
     hashes = unpack_bytes(from, &hashes_bytes);
     if (from->failed || fields < 3 || payload_bytes != batch->items[0].run->at.length)
         return EBADMSG;
-    return receive_blocks(batch, batch->items, hashes, hashes_bytes);
+    return receive_blocks(line, batch->items, hashes, hashes_bytes);
 }
 
 /* A ChunksRead. */
-static int receive_many(struct batch *batch, struct unpacker *from, size_t payload_bytes)
+static int receive_many(struct pipeline *line, struct batch *batch, struct unpacker *from, size_t payload_bytes)
 {
     if (!unpack_array(from) || unpack_array(from) != batch->count)
         return EBADMSG;
@@ -118,53 +125,43 @@ static int receive_many(struct batch *batch, struct unpacker *from, size_t paylo
         unpack_skip(from, fields > 3 ? fields - 3 : 0);
         if (from->failed || fields < 2 || (is_sent && (size != item->run->at.length || size > payload_bytes)))
             return EBADMSG;
-        if (is_sent && (failure = receive_blocks(batch, item, hashes, hashes_bytes)))
+        if (is_sent && (failure = receive_blocks(line, item, hashes, hashes_bytes)))
             return failure;
         payload_bytes -= is_sent ? size : 0;
     }
     return payload_bytes ? EBADMSG : 0;
 }
 
-static int exchange(struct batch *batch, int timeout_ms)
+static struct batch *batch_numbered(struct pipeline *line, uint64_t request_id)
+{
+    for (struct batch *batch = line->batches; batch < line->batches + line->count; batch++)
+        if (batch->link && batch->request_id == request_id)
+            return batch;
+    return NULL;
+}
+
+/* Sets ``answered`` when it knows whose reply this is. */
+static int receive_reply(struct pipeline *line, struct batch **answered)
 {
     unsigned char control[CONTROL_BYTES_MAX];
-    struct stream *stream = batch->link->stream;
     struct unpacker from = {.at = control};
+    int64_t began_us = now_in_us();
     struct frame frame;
     int failure;
 
-    batch->deadline_ms = stream_now_ms() + timeout_ms;
-    if ((failure = send_request(batch, timeout_ms)) ||
-        (failure = stream_receive(stream, control, FRAME_HEADER_BYTES, batch->deadline_ms)))
+    if ((failure = receive(line, control, FRAME_HEADER_BYTES)))
         return failure;
+    line->wait_us = now_in_us() - began_us;
     if (!frame_decode(control, &frame) || frame.control_bytes > sizeof control)
         return EBADMSG;
-    if (frame.request_id != batch->link->last_request)
+    if (!(*answered = batch_numbered(line, frame.request_id)))
         return frame.kind == FRAME_ERROR ? ECONNRESET : EBADMSG;
-    if ((failure = stream_receive(stream, control, frame.control_bytes, batch->deadline_ms)))
+    if ((failure = receive(line, control, frame.control_bytes)))
         return failure;
     if (frame.kind != FRAME_REPLY)
         return frame.kind == FRAME_ERROR && !frame.payload_bytes ? 0 : EBADMSG;
     from.left = frame.control_bytes;
-    return (batch->count > 1 ? receive_many : receive_one)(batch, &from, frame.payload_bytes);
-}
-
-/* Afterwards only the verified items have buffers. Without memory none is requested, and Python reads them. */
-static int fetch(struct engine *engine, struct batch *batch)
-{
-    struct item *end = batch->items + batch->count;
-    bool has_memory = true;
-    int failure;
-
-    for (struct item *item = batch->items; has_memory && item < end; item++) {
-        item->buffer = buffer_take(&engine->buffers, item->run->at.length);
-        has_memory = item->buffer != NULL;
-    }
-    failure = has_memory ? exchange(batch, engine->timeout_ms) : 0;
-    for (struct item *item = batch->items; item < end; item++)
-        if (!item->is_verified)
-            buffer_return(&engine->buffers, item->buffer, item->run->at.length);
-    return failure;
+    return ((*answered)->count > 1 ? receive_many : receive_one)(line, *answered, &from, frame.payload_bytes);
 }
 
 /* --- with the lock ------------------------------------------------------------------------------------------------ */
@@ -174,20 +171,23 @@ static bool is_whole_and_small(const struct run *run)
     return run->at.length == run->at.chunk_bytes && run->at.length <= GET_MANY_CHUNK_BYTES_MAX;
 }
 
-static void take(struct batch *batch, struct run *run)
+static void take(struct engine *engine, struct batch *batch, struct run *run)
 {
     queue_remove(run);
+    run_retain(engine, run);
+    run->fetches++;
+    batch->bytes += run_weight(run);
     batch->items[batch->count++] = (struct item){.run = run};
 }
 
 /* The first run, and the small chunks of the same target that wait close behind it. */
-static void take_batch(struct batch *batch, struct run *first)
+static void take_batch(struct engine *engine, struct batch *batch, struct run *first)
 {
     struct run *next = is_whole_and_small(first) ? TAILQ_NEXT(first, in_list) : NULL;
     size_t bytes = first->at.length;
 
     batch->target = first->target;
-    take(batch, first);
+    take(engine, batch, first);
     for (size_t seen = 0; next && batch->count < BATCH_RUNS_MAX && seen < 4 * BATCH_RUNS_MAX; seen++) {
         struct run *run = next;
 
@@ -196,44 +196,139 @@ static void take_batch(struct batch *batch, struct run *first)
             continue;
         if ((bytes += run->at.length) > BATCH_BYTES_MAX)
             return;
-        take(batch, run);
+        take(engine, batch, run);
     }
 }
 
-static void end_item(struct engine *engine, const struct item *item, int failure)
+static void begin_batch(struct pipeline *line, struct run *first)
 {
+    struct engine *engine = line->engine;
+    struct batch *batch = &line->batches[line->count++];
+    struct server *server = line->link->server;
+
+    batch->link = line->link;
+    batch->request_id = ++line->link->last_request;
+    batch->count = batch->bytes = 0;
+    take_batch(engine, batch, first);
+    batch->sent_us = now_in_us();
+    pace_begin(server, batch->bytes, batch->sent_us);
+    batch->received_before = server->received_bytes;
+    batch->owed_bytes = server->owed_bytes;
+    TAILQ_INSERT_TAIL(&engine->batches, batch, in_engine);
+    if (engine->review == NO_REVIEWS)
+        engine_wake_python(engine);
+    engine->review = REVIEW_WANTED;
+}
+
+/* Further requests wait behind the first, so a link takes only its share of the queue, and only if no other can. */
+static void fill_pipeline(struct pipeline *line)
+{
+    struct server *server = line->link->server;
+    struct run *next = queue_first(&server->queue);
+    size_t share_bytes = server_lacks_links(line->engine, server) ? server->queue.bytes / server->links : 0, bytes = 0;
+
+    do {
+        begin_batch(line, next);
+        bytes += line->batches[line->count - 1].bytes;
+    } while (line->count < PIPELINE_MAX && bytes < share_bytes && (next = server_next_run(line->engine, server)));
+}
+
+/* Afterwards the item has a buffer only if that is to be returned. */
+static void end_item(struct engine *engine, struct item *item, uint32_t target, int failure)
+{
+    struct run *run = item->run;
+
+    run->fetches--;
+    if (run->state != PENDING)
+        return; /* a hedge has ended it */
     if (item->is_verified) {
-        engine->counters[COUNTER_FETCHED_BYTES] += item->run->at.length;
-        cache_fill(engine, item->run, item->buffer, FETCHED);
+        if (run->queue)
+            queue_remove(run);
+        engine->counters[COUNTER_FETCHED_BYTES] += run->at.length;
+        engine->hedge_bytes = smaller(engine->hedge_bytes + run_weight(run) / HEDGE_SHARE, HEDGE_BYTES_MAX);
+        cache_fill(engine, run, item->buffer, FETCHED);
+        item->buffer = NULL;
+    } else if (run->queue || run->fetches) {
         return;
+    } else if (failure && failure != EBADMSG && failure != ENOMEM) {
+        route(engine, run);
+    } else {
+        troubles_note(engine, run, target, false);
+        cache_fill(engine, run, NULL, FETCHED);
     }
-    if (failure && failure != EBADMSG)
-        route(engine, item->run);
-    else
-        cache_fill(engine, item->run, NULL, FETCHED);
+}
+
+/* Unlocks meanwhile if it has buffers to return. */
+static void end_batch(struct engine *engine, struct batch *batch, struct server *server, int failure)
+{
+    struct item *end = batch->items + batch->count;
+    bool has_buffers = false;
+
+    TAILQ_REMOVE(&engine->batches, batch, in_engine);
+    batch->link = NULL;
+    pace_end(server, batch->bytes, now_in_us());
+    server_enlist(engine, server);
+    for (struct item *item = batch->items; item < end; item++) {
+        end_item(engine, item, batch->target, failure);
+        has_buffers |= item->buffer != NULL;
+    }
+    if (has_buffers) {
+        engine_unlock(engine);
+        for (struct item *item = batch->items; item < end; item++)
+            buffer_return(&engine->buffers, item->buffer, item->run->at.length);
+        engine_lock(engine);
+    }
+    for (struct item *item = batch->items; item < end; item++)
+        run_release(engine, item->run);
+}
+
+static void count_reply(struct pipeline *line, const struct batch *batch)
+{
+    struct engine *engine = line->engine;
+    struct target *target = map_target(&engine->map, batch->target);
+
+    if (target)
+        pace_note_wait(target, line->wait_us, batch->owed_bytes == batch->bytes, now_in_us());
+    engine->counters[COUNTER_NATIVE_GETS]++;
+    engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch->count > 1 ? batch->count : 0;
+    engine->counters[COUNTER_GETS_PIPELINED] += batch != line->batches;
 }
 
 void remote_fetch(struct engine *engine, struct server *server)
 {
-    struct batch batch = {.link = link_take(engine, server)};
-    int failure;
+    struct pipeline line; /* not zeroed: it is large */
+    int failure = 0;
 
-    take_batch(&batch, queue_first(&server->queue));
+    line.engine = engine;
+    line.link = link_take(engine, server);
+    line.count = 0;
     engine->workers.fetching++;
+    fill_pipeline(&line);
     engine_unlock(engine);
-    failure = fetch(engine, &batch);
-    engine_lock(engine);
-    engine->workers.fetching--;
-    if (failure) {
-        link_end(engine, batch.link, failure);
-        server_avoid(engine, server, failure == ETIMEDOUT ? LATE_AVOID_MS : CLOSED_AVOID_MS);
-    } else {
-        link_make_idle(engine, batch.link);
-        engine->counters[COUNTER_NATIVE_GETS]++;
-        engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch.count > 1 ? batch.count : 0;
+    for (size_t i = 0; i < line.count && !failure; i++)
+        failure = send_request(&line.batches[i], engine->timeout_ms);
+    for (size_t left = line.count; left && !failure; left--) {
+        struct batch *batch = NULL;
+
+        if ((failure = receive_reply(&line, &batch)))
+            break;
+        engine_lock(engine);
+        count_reply(&line, batch);
+        end_batch(engine, batch, server, 0);
+        if (left > 1)
+            engine_unlock(engine);
     }
-    for (size_t i = 0; i < batch.count; i++)
-        end_item(engine, &batch.items[i], failure);
+    if (failure) {
+        engine_lock(engine);
+        server_avoid(engine, server, failure == ETIMEDOUT ? LATE_AVOID_MS : CLOSED_AVOID_MS);
+        for (struct batch *batch = line.batches; batch < line.batches + line.count; batch++)
+            if (batch->link)
+                end_batch(engine, batch, server, failure);
+        link_end(engine, line.link, failure);
+    } else {
+        link_make_idle(engine, line.link);
+    }
+    engine->workers.fetching--;
     if (engine->is_closed)
         pthread_cond_signal(&engine->link_returned);
 }

@@ -4,6 +4,8 @@
 #include <stdlib.h>
 
 #define SERVERS_MAX 65536
+#define SERVER_LINKS_MIN 8 /* a server reads for one request of a link at a time, and a disk needs several */
+#define SERVER_LINKS_MAX 16
 
 struct server *server_numbered(struct engine *engine, uint32_t number)
 {
@@ -33,9 +35,24 @@ void server_enlist(struct engine *engine, struct server *server)
 /* A server that is silent must leave a fetch to the others. */
 static size_t links_max(const struct engine *engine)
 {
-    unsigned fetches = engine->workers.fetching_max;
+    size_t fetches = fetching_max(engine);
+    size_t wanted = smaller(larger(engine->workers.cores / 2, SERVER_LINKS_MIN), SERVER_LINKS_MAX);
 
-    return smaller(SERVER_LINKS_MAX, fetches > 1 && engine->map.has_several_servers ? fetches - 1 : fetches);
+    return smaller(wanted, fetches > 1 && engine->map.servers_count > 1 ? fetches - 1 : fetches);
+}
+
+/* What waits here can still move to another copy, and be overtaken by runs for which a program waits. */
+struct run *server_next_run(const struct engine *engine, struct server *server)
+{
+    struct run *run = queue_first(&server->queue);
+
+    return run && server->owed_bytes < pace_window_bytes(engine, server) * (run->is_urgent ? 2 : 1) ? run : NULL;
+}
+
+bool server_lacks_links(const struct engine *engine, const struct server *server)
+{
+    return engine->workers.fetching >= fetching_max(engine) ||
+           (LIST_EMPTY(&server->idle) && server->links >= links_max(engine));
 }
 
 static void ask_for_link(struct engine *engine, struct server *server)
@@ -53,7 +70,7 @@ struct server *server_with_work(struct engine *engine)
 {
     assert_held(&engine->lock);
     for (struct server *server; (server = TAILQ_FIRST(&engine->wanted));) {
-        if (queue_first(&server->queue)) {
+        if (server_next_run(engine, server)) {
             if (!LIST_EMPTY(&server->idle))
                 return server;
             ask_for_link(engine, server);

@@ -22,13 +22,15 @@
 #define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
 #define BATCH_RUNS_MAX 64
 #define BATCH_BYTES_MAX (1u << 20)
-#define SERVER_LINKS_MAX 8
-#define FETCHING_MAX 32
-#define ANSWERING_MAX 16
+#define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */
+#define ANSWERING_MAX 64
 #define HANGING_MAX 16 /* with so many workers lost to local disks, no further run is routed there */
-#define WORKERS_MAX (2 * FETCHING_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
+#define WORKERS_MAX (2 * FETCHES_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
 #define SEGMENTS_MAX 128
 #define LOCATIONS 16384
+#define TROUBLES 1024
+#define HEDGE_SHARE 20 /* of the fetched bytes */
+#define HEDGE_BYTES_MAX (16u << 20) /* what the budget saves up, and begins with */
 
 TAILQ_HEAD(runs, run);
 STAILQ_HEAD(requests, request);
@@ -36,6 +38,7 @@ STAILQ_HEAD(requests, request);
 /* Runs for which a program waits come first. */
 struct queue {
     struct runs urgent, ahead;
+    size_t urgent_bytes, bytes; /* by run_weight() */
 };
 
 /* Why a run is in the cache. Each reason has its own bound. */
@@ -54,7 +57,7 @@ struct run {
         FAILED
     } state;
     char *data; /* READY */
-    unsigned users; /* the index, parts of requests, views of Python */
+    unsigned users; /* the index, parts of requests, batches, views of Python */
     bool is_indexed;
     LIST_ENTRY(run) in_bucket;
     SLIST_ENTRY(run) in_unused;
@@ -64,6 +67,7 @@ struct run {
     SLIST_HEAD(, part) waiters;
     uint32_t target;
     unsigned attempts;
+    unsigned fetches; /* batches that have it. With a hedge there are two, or one and a server's queue */
     bool is_urgent;
     bool is_past_node_cache; /* until then it waits in the queue of the disks for that cache, not for a segment */
     enum {
@@ -111,8 +115,37 @@ struct link {
     LIST_ENTRY(link) in_engine, in_server;
 };
 
+/* One request to a server, from when a worker takes its runs until the reply has ended. */
+struct batch {
+    struct link *link;
+    uint64_t request_id;
+    uint32_t target;
+    size_t count, bytes; /* by run_weight() */
+    struct item {
+        struct run *run; /* without the lock only its range may be used */
+        char *buffer;
+        bool is_verified;
+    } items[BATCH_RUNS_MAX];
+    int64_t sent_us;
+    uint64_t received_before; /* the server's ``received_bytes`` and ``owed_bytes`` at that time */
+    size_t owed_bytes;
+    TAILQ_ENTRY(batch) in_engine;
+};
+
+struct pace {
+    double busy_us, bytes; /* recent sums */
+    int64_t at_us; /* they are up to date until then, */
+    uint64_t counted_bytes; /* and until this value of ``received_bytes`` */
+    int64_t delay_us; /* until a reply begins, if the server owes no other */
+    uint32_t quickest_target;
+    int64_t quickest_wait_us;
+};
+
 struct server {
     uint32_t number;
+    size_t owed_bytes; /* of its batches */
+    _Atomic uint64_t received_bytes; /* ever; workers add to it without the lock */
+    struct pace pace;
     struct queue queue;
     LIST_HEAD(, link) idle;
     unsigned links; /* idle and busy */
@@ -131,6 +164,15 @@ struct target {
     uint32_t id;
     struct server *server;
     int64_t remote_until_ms; /* its segments are not read here before that */
+    int64_t wait_us, waited_at_us; /* until its recent replies began; the time of the last */
+};
+
+struct trouble {
+    uint64_t chunk;
+    int64_t at_us;
+    uint32_t target;
+    uint8_t fragment;
+    bool is_late; /* otherwise its reply was an error, or wrong */
 };
 
 struct segment {
@@ -159,7 +201,8 @@ struct workers {
     void *(*main)(void *worker);
     struct worker all[WORKERS_MAX], *idle[WORKERS_MAX];
     unsigned count, idle_count;
-    unsigned answering, fetching, fetching_max;
+    unsigned answering, fetching;
+    unsigned cores, allowed; /* what bounds them: the process's processors, and the fetches that Python allows */
     unsigned hanging; /* on a disk; these do not count as fetching */
     bool is_starting; /* a thread is being created for all[count] */
     bool is_waking; /* a worker was woken and has not run yet */
@@ -169,7 +212,8 @@ struct map {
     unsigned long long salt;
     struct target *targets; /* those that are up, by rising id */
     size_t targets_count;
-    bool has_several_servers;
+    struct server **servers; /* of those targets, each once */
+    size_t servers_count;
     uint32_t *groups; /* for each its id, its length, and its targets */
     uint32_t *group_at; /* by id: the position of its length in ``groups``, or 0 */
 };
@@ -212,6 +256,15 @@ struct engine {
     TAILQ_HEAD(, server) wanted; /* those whose queue or links have changed, or that can take a request */
     STAILQ_HEAD(, server) to_dial; /* those that are WANTS_LINK */
     LIST_HEAD(, link) links;
+    TAILQ_HEAD(, batch) batches;
+    double typical_us_per_byte;
+    size_t hedge_bytes; /* the budget */
+    enum {
+        NO_REVIEWS,
+        REVIEW_WANTED, /* a batch was sent since the last one */
+        REVIEWING
+    } review;
+    struct trouble troubles[TROUBLES];
 
     struct node_cache {
         char directory[128]; /* empty: there is none */
@@ -234,6 +287,33 @@ static inline size_t round_up(size_t bytes, size_t unit)
 static inline size_t smaller(size_t one, size_t other)
 {
     return one < other ? one : other;
+}
+
+static inline size_t larger(size_t one, size_t other)
+{
+    return one > other ? one : other;
+}
+
+static inline int64_t now_in_us(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000000 + now.tv_nsec / 1000;
+}
+
+/* What it costs a server, which reads whole pages. */
+static inline size_t run_weight(const struct run *run)
+{
+    return round_up(run->at.length, PAGE_BYTES);
+}
+
+/* Enough to use the cores, and to keep every server busy. Threads are started only when they are needed. */
+static inline size_t fetching_max(const struct engine *engine)
+{
+    size_t wanted = larger(4 * (size_t)engine->workers.cores, 2 * engine->map.servers_count);
+
+    return smaller(engine->workers.allowed, larger(wanted, 32));
 }
 
 /* False: the process may have no thread, or all hang. */

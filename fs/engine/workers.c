@@ -10,6 +10,7 @@
 #include <sys/eventfd.h>
 
 #define STACK_BYTES (512u << 10)
+#define ANSWERING_MIN 16 /* an answer may wait for the kernel to find pages */
 
 void engine_lock(struct engine *engine)
 {
@@ -18,14 +19,14 @@ void engine_lock(struct engine *engine)
 
 bool workers_can_answer(const struct engine *engine)
 {
-    return !STAILQ_EMPTY(&engine->answerable) &&
-           engine->workers.answering < smaller(ANSWERING_MAX, engine->workers.fetching_max);
+    size_t wanted = smaller(larger(engine->workers.cores, ANSWERING_MIN), ANSWERING_MAX);
+
+    return !STAILQ_EMPTY(&engine->answerable) && engine->workers.answering < smaller(wanted, engine->workers.allowed);
 }
 
 bool workers_can_fetch(struct engine *engine)
 {
-    return engine->workers.fetching < engine->workers.fetching_max &&
-           (server_with_work(engine) || queue_first(&engine->disks));
+    return engine->workers.fetching < fetching_max(engine) && (server_with_work(engine) || queue_first(&engine->disks));
 }
 
 /* One is woken at a time, and wakes the next if it leaves work. So what is queued meanwhile joins its batch. */

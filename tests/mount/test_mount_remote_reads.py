@@ -14,6 +14,7 @@ from harness.daemons.certified import Certified
 from harness.daemons.scraping import MOUNT_METRICS, native_answers, value
 from harness.faults.damage import flipped, occurrences
 from harness.faults.held import needs_resend
+from shoalfs.base.erasure import is_there
 
 KIB, MIB = 1 << 10, 1 << 20
 CONTENT = random.Random(48).randbytes(18 * MIB + 1234)
@@ -172,6 +173,25 @@ def test_reads_go_around_a_stopped_chunkserver(site):
             site.process("disk2").send_signal(signal.SIGCONT)
         held_up.result()
     site.wait_up()
+
+
+@pytest.mark.skipif(not is_there(), reason="libisal2 is not installed")
+def test_fragments_of_a_stopped_chunkserver_are_computed():
+    with site_with_file() as site:
+        config = site.root / "admin.toml"
+        assert not shoal("pool", "create", "coded", "--erasure", "2+1", "--config", config).returncode
+        (site.whole / "data/coded").mkdir()
+        assert not shoal("pool", "use", "coded", site.whole / "data/coded").returncode
+        store(site.whole / "data/coded/f")
+        with Reader(site, "coded/f") as reader:
+            reader.until_native()
+            site.process("disk2").send_signal(signal.SIGSTOP)
+            try:
+                os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                assert (reader.point / "coded/f").read_bytes() == CONTENT
+                wait_until(lambda: events("reads_hedged") and events("fragments_rebuilt"), "late ones are computed")
+            finally:
+                site.process("disk2").send_signal(signal.SIGCONT)
 
 
 @pytest.mark.parametrize(("options", "is_narrowed"), [("rw", False), ("ro", True), ("ro,nolock", True)])

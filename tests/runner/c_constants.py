@@ -32,6 +32,7 @@ SHARED = {
     "chunkserver.store.index": "PACKED_ROW_BYTES",
     "chunkserver.store.record": "RECORD_MAGIC=MAGIC RECORD_FORMAT=FORMAT RECORD=State",
     "fs.base.fetch_ioctl": "FETCH_IOCTL=_FETCH",
+    "fs.base.memory": "FETCHES_MAX",
     "fs.engine.interface": "COUNTER=COUNTERS",
     "fs.meta.open_handles": "OPENED_NATIVELY",
     "fs.native.interface": "PART=Part",

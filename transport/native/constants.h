@@ -68,6 +68,9 @@
 /* fs/base/fetch_ioctl.py */
 #define FETCH_IOCTL 0x4000d501u
 
+/* fs/base/memory.py */
+#define FETCHES_MAX 256
+
 /* fs/engine/interface.py */
 #define COUNTER_NATIVE_GETS 0
 #define COUNTER_CHUNKS_FETCHED_TOGETHER 1
@@ -75,7 +78,9 @@
 #define COUNTER_LOCAL_READS_MISSED 3
 #define COUNTER_FETCHED_BYTES 4
 #define COUNTER_NODE_CACHE_BYTES 5
-#define COUNTER_COUNT 6
+#define COUNTER_READS_HEDGED 6
+#define COUNTER_GETS_PIPELINED 7
+#define COUNTER_COUNT 8
 
 /* fs/meta/open_handles.py */
 #define OPENED_NATIVELY 0x8000000000000000u

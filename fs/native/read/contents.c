@@ -72,7 +72,8 @@ enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint
  * of order: the stream that a late one begins must not capture the next. */
 static struct stream *stream_of(struct streams *streams, uint64_t node, uint64_t offset, uint64_t end)
 {
-    struct stream *bucket = streams->buckets[node % STREAM_BUCKETS], found = {node, offset, offset, offset};
+    struct stream *bucket = streams->buckets[node % STREAM_BUCKETS],
+                  found = {node, offset, offset, offset, offset, streams->read_bytes, 0};
     uint64_t slack = end - offset >= LARGE_BYTES ? 1u << 20 : 0;
     size_t at = STREAMS;
 
@@ -89,17 +90,32 @@ static struct stream *stream_of(struct streams *streams, uint64_t node, uint64_t
     return bucket;
 }
 
+/* Streams divide the engine's window as they divide the bytes that are read, so each is as far ahead in time. */
+static uint64_t window_max(const struct streams *streams, struct stream *stream)
+{
+    uint64_t own = stream->next - stream->marked, all = streams->read_bytes - stream->marked_total;
+    uint64_t usual = least(READAHEAD_BYTES_MAX, streams->engine->cache_bytes / WINDOW_SHARE), due;
+
+    if (own >= 2 * STEP_BYTES) {
+        stream->share = own < all ? (double)own / (double)all : 1;
+        stream->marked = stream->next;
+        stream->marked_total = streams->read_bytes;
+    }
+    due = (uint64_t)(stream->share * (double)streams->engine->ahead_bytes);
+    return due > usual ? due : usual;
+}
+
 /* The window is twice what the stream has read before, which bounds the waste. It moves in steps that make large
  * requests. */
 void contents_read_ahead(struct streams *streams, uint64_t node, const struct contents *file, uint64_t offset,
                          uint64_t end, struct ranges *ahead)
 {
     struct stream *stream = stream_of(streams, node, offset, end);
-    uint64_t window =
-        least(2 * (offset - stream->first), least(READAHEAD_BYTES_MAX, streams->engine->cache_bytes / WINDOW_SHARE));
-    uint64_t step = STEP_BYTES, until;
+    uint64_t step = STEP_BYTES, window, until;
 
+    streams->read_bytes += end - offset;
     stream->next = end;
+    window = least(2 * (offset - stream->first), window_max(streams, stream));
     if (stream->asked < end)
         stream->asked = end;
     if (stream->first && offset - stream->first < 4 * LARGE_BYTES) /* it may be one small file of an image or archive */

@@ -28,9 +28,12 @@ struct ranges {
 #define STREAMS 8 /* of the files in one bucket */
 
 struct streams {
-    const struct engine_api *engine; /* its cache bounds their windows */
+    const struct engine_api *engine; /* it says how far all together read ahead */
+    uint64_t read_bytes;
     struct stream {
         uint64_t node, first, next, asked;
+        uint64_t marked, marked_total; /* ``next`` and ``read_bytes`` when ``share`` was computed */
+        double share; /* of the recent bytes of all streams */
     } buckets[STREAM_BUCKETS][STREAMS]; /* the most recent first */
 };
 

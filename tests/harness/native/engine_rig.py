@@ -29,10 +29,13 @@ class Rig:
     """Group 0 is on the targets 1 and 2, which have the servers 0 and 1. ``answer`` gets the target and the parts of a
     right reply, and returns what to send; None closes the connection. ``locations``: of chunks on a local disk."""
 
+    remote_ms = 0
+
     def __init__(self, module, chunks: dict[int, bytes], cache_bytes=64 << 20, timeout_ms=60_000, threads=4) -> None:
         self.chunks, self.hashes = chunks, {chunk: block_hashes([data]) for chunk, data in chunks.items()}
         self.answer = lambda target, *parts: frame(*parts)
         self.requests, self.locations, self.results, self.failures = [], {}, {}, []
+        self.used_links = set()
         self.wake = os.eventfd(0, os.EFD_NONBLOCK)
         self.engine = module.new_engine(cache_bytes, cache_bytes, threads, timeout_ms, self.wake)
         self.engine.set_map(0, array("I", [1, 0, 2, 1]).tobytes(), array("I", [0, 2, 1, 2]).tobytes())
@@ -79,7 +82,7 @@ class Rig:
             for _, chunk, _ in self.engine.unlocated(target):
                 if chunk in self.locations:
                     self.engine.set_location(target, chunk, *self.locations[chunk])
-            self.engine.located(target, 0)
+            self.engine.located(target, self.remote_ms)
 
     def _serve(self, sock: socket.socket) -> None:
         with sock, suppress(ConnectionError):
@@ -88,6 +91,7 @@ class Rig:
                 kind = {201: GET, 208: GET_MANY}[method].request
                 request = msgspec.msgpack.decode(sock.recv(size, socket.MSG_WAITALL), type=kind)
                 self.requests.append(request)
+                self.used_links.add(sock)
                 body, payload = self._get(request) if kind is GET.request else self._get_many(request)
                 sent = self.answer(request.target, REPLY, request_id, msgspec.msgpack.encode(body), payload)
                 if sent is None:
@@ -103,6 +107,12 @@ class Rig:
         assert request.permits == (PERMIT,) * len(request.chunks)
         found = tuple(FoundChunk(len(self.chunks[chunk]), self.hashes[chunk]) for chunk in request.chunks)
         return ChunksRead(found), b"".join(self.chunks[chunk] for chunk in request.chunks)
+
+
+class RemoteRig(Rig):
+    """Its servers are on other machines."""
+
+    remote_ms = 600_000
 
 
 class ConnectedRig(Rig):

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from harness.faults import gated_hashes
-from harness.native import engine_checks
+from harness.native import engine_checks, engine_load_checks
 from harness.native.engine_checks import CHUNKS, KIB, MIB, SMALL, until
 from harness.native.engine_rig import Rig, frame
 from harness.native.shim_session import (
@@ -408,6 +408,8 @@ def main(path: str, directory: Path, rounds: int) -> None:
     engine_checks.check_local(module, gate, directory / "segment")
     engine_checks.check_node_cache(module, gate, directory)
     engine_checks.check_fork(module)
+    for check in engine_load_checks.CHECKS:
+        check(module)
     with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)

@@ -20,14 +20,14 @@ pointer_in = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_
 )
 
 
-def stalled(threads: int, server_of_group_1: int, requests: int) -> Rig:
-    """Forty reads of group 0 wait for server 0, which has got ``requests`` of them."""
+def stalled(threads: int, server_of_group_1: int, links: int) -> Rig:
+    """Forty reads of group 0 wait for server 0, which has got requests on so many ``links``."""
     rig = Rig(_read_engine, {1: CHUNKS[1], HEALTHY: CHUNKS[2]}, timeout_ms=600_000, threads=threads)
     rig.engine.set_map(0, array("I", [1, 0, 2, server_of_group_1]).tobytes(), array("I", [0, 1, 1, 1, 1, 2]).tobytes())
     rig.answer = lambda target, *parts: b"" if target == 1 else frame(*parts)
     for ticket in range(1, 41):
         rig.submit(ticket, (1, ticket * 64 * KIB, 1))
-    until(lambda: rig.supply() or len(rig.requests) >= requests)
+    until(lambda: rig.supply() or len(rig.used_links) >= links)
     return rig
 
 
@@ -35,15 +35,15 @@ def stalled(threads: int, server_of_group_1: int, requests: int) -> Rig:
 def test_cached_read_is_answered_while_every_fetch_waits(threads):
     answers = queue.Queue()
     answer = ANSWER(lambda _, parts, count: answers.put(b"".join(ctypes.string_at(*part) for part in parts[:count])))
-    with stalled(threads, 0, requests=threads) as rig:
+    with stalled(threads, 0, links=threads) as rig:
         rig.engine.put(HEALTHY, 0, 0, memoryview(CHUNKS[2]), False)
         api = pointer_in(rig.engine.capsule(), b"shoalfs.fs.engine")
         assert READ.from_address(api)(api, RANGE.pack(*rig.range(HEALTHY, 0, MIB)), 1, answer, None)
         assert answers.get(timeout=20) == CHUNKS[2]
-        assert len(rig.requests) == threads
+        assert len(rig.used_links) == threads
 
 
 def test_other_server_is_read_meanwhile():
-    with stalled(4, 1, requests=3) as rig:
+    with stalled(4, 1, links=3) as rig:
         for at in range(0, MIB, 64 * KIB):
             assert rig.read((HEALTHY, at, 9)) == [CHUNKS[2][at : at + 9]]

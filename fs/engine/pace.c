@@ -1,0 +1,116 @@
+/*
+ * Measures how fast each chunkserver answers this client, and derives the windows from that: how much may be requested
+ * from one server, and how far programs are read ahead of.
+ *
+ * A server's speed is the bytes that it has delivered, over the time in which it owed any. So it falls while a server
+ * is silent, before any request has ended.
+ */
+#include "engine.h"
+
+#define MEMORY_US 500000 /* of the time in which a server owed bytes; what was before fades */
+#define STALE_US 5000000 /* a server that was not asked for so long counts as typical, and so is tried again */
+#define PRIOR_BYTES (256u << 10) /* at the typical speed, so that the first few replies do not decide alone */
+#define QUEUED_US 50000 /* what a server is asked for beyond its delay */
+#define SERVER_WINDOW_BYTES_MIN (3u << 20) /* two steps of readahead: one is sent while the next is read from disk */
+#define SLOW_DISK_FACTOR 3
+#define SLOW_DISK_US 2000
+
+void pace_update(struct server *server, int64_t now_us)
+{
+    struct pace *pace = &server->pace;
+    uint64_t received_bytes = server->received_bytes;
+
+    if (!server->owed_bytes) {
+        if (now_us - pace->at_us > STALE_US)
+            pace->busy_us = pace->bytes = 0;
+        return;
+    }
+    pace->busy_us += (double)(now_us - pace->at_us);
+    pace->bytes += (double)(received_bytes - pace->counted_bytes);
+    pace->at_us = now_us;
+    pace->counted_bytes = received_bytes;
+    if (pace->busy_us > MEMORY_US) {
+        pace->bytes *= MEMORY_US / pace->busy_us;
+        pace->busy_us = MEMORY_US;
+    }
+}
+
+void pace_begin(struct server *server, size_t bytes, int64_t now_us)
+{
+    pace_update(server, now_us);
+    server->pace.at_us = now_us;
+    server->owed_bytes += bytes;
+}
+
+void pace_end(struct server *server, size_t bytes, int64_t now_us)
+{
+    assert(server->owed_bytes >= bytes);
+    pace_update(server, now_us);
+    server->owed_bytes -= bytes;
+}
+
+static int64_t smoothed(int64_t mean, int64_t sample)
+{
+    return mean ? mean + (sample - mean) / 4 : sample;
+}
+
+void pace_note_wait(struct target *target, int64_t wait_us, bool was_idle, int64_t now_us)
+{
+    struct pace *pace = &target->server->pace;
+
+    target->wait_us = smoothed(now_us - target->waited_at_us > STALE_US ? 0 : target->wait_us, wait_us);
+    target->waited_at_us = now_us;
+    if (!pace->quickest_target || pace->quickest_target == target->id || target->wait_us < pace->quickest_wait_us) {
+        pace->quickest_target = target->id;
+        pace->quickest_wait_us = target->wait_us;
+    }
+    if (was_idle)
+        pace->delay_us = smoothed(pace->delay_us, wait_us);
+}
+
+double pace_us_per_byte(const struct engine *engine, const struct server *server)
+{
+    assert_held(&engine->lock);
+    return (server->pace.busy_us + PRIOR_BYTES * engine->typical_us_per_byte) / (server->pace.bytes + PRIOR_BYTES);
+}
+
+int64_t pace_disk_lag_us(const struct target *target, int64_t now_us)
+{
+    int64_t quickest_us = target->server->pace.quickest_wait_us;
+    bool lags = target->wait_us > SLOW_DISK_FACTOR * quickest_us + SLOW_DISK_US;
+
+    return lags && now_us - target->waited_at_us <= STALE_US ? target->wait_us - quickest_us : 0;
+}
+
+size_t pace_window_bytes(const struct engine *engine, const struct server *server)
+{
+    double bytes = (double)(QUEUED_US + 2 * server->pace.delay_us) / pace_us_per_byte(engine, server);
+
+    if (bytes > (double)engine->api.cache_bytes)
+        bytes = (double)engine->api.cache_bytes;
+    return larger((size_t)bytes, SERVER_WINDOW_BYTES_MIN);
+}
+
+/* A chunk is on few servers, so it takes two chunks for each server to keep all busy, however slow they are. To that
+ * comes what they could send during their delay. The typical speed is the mean of the rates, which slow servers hardly
+ * change. */
+void pace_survey(struct engine *engine, int64_t now_us)
+{
+    double rates = 0, bytes = 2.0 * RUN_BYTES_MAX * (double)engine->map.servers_count;
+    size_t measured = 0, bytes_max = engine->api.cache_bytes / 2;
+
+    assert_held(&engine->lock);
+    for (size_t i = 0; i < engine->map.servers_count; i++) {
+        struct server *server = engine->map.servers[i];
+
+        pace_update(server, now_us);
+        if (server->pace.bytes < PRIOR_BYTES || server->pace.busy_us <= 0)
+            continue;
+        measured++;
+        rates += server->pace.bytes / server->pace.busy_us;
+        bytes += 2 * (double)server->pace.delay_us * server->pace.bytes / server->pace.busy_us;
+    }
+    if (measured)
+        engine->typical_us_per_byte = (double)measured / rates;
+    engine->api.ahead_bytes = bytes < (double)bytes_max ? (size_t)bytes : bytes_max;
+}

@@ -1,0 +1,141 @@
+"""How the read engine divides requests among servers. shim_driver_reads.py runs these, also under sanitizers."""
+
+import random
+import threading
+import time
+from array import array
+from collections import Counter
+
+from harness.native.engine_checks import KIB, MIB, until
+from harness.native.engine_rig import RemoteRig, Rig, frame
+from shoalfs.fs.engine.interface import COUNTERS, RANGE
+
+_DATA = random.Random(1).randbytes(4 * MIB)
+CHUNKS = dict.fromkeys(range(1, 9), _DATA)
+BLOCK = 64 * KIB
+
+
+def counted(rig: Rig) -> dict[str, int]:
+    return dict(zip(COUNTERS, rig.engine.take_counts(), strict=True))
+
+
+def reviewed(rig: Rig, ticket: int) -> list[bytes]:
+    until(lambda: (rig.supply(), rig.engine.review(), ticket in rig.results)[-1])
+    return rig.result(ticket)
+
+
+def hold(rig: Rig, is_held, change=lambda payload: payload) -> threading.Event:
+    """Replies of the targets for which ``is_held`` is true wait for the event, and get a changed payload."""
+    released = threading.Event()
+
+    def answer(target, kind, request_id, control, payload):
+        if is_held(target):
+            released.wait(60)
+            payload = change(payload)
+        return frame(kind, request_id, control, payload)
+
+    rig.answer = answer
+    return released
+
+
+def check_equal_servers(module) -> None:
+    """All reads are of one chunk, for which a hash would choose one copy."""
+    with RemoteRig(module, CHUNKS, threads=32) as rig:
+        released = hold(rig, lambda _: True)
+        for ticket in range(12):
+            rig.submit(ticket, (1, ticket * BLOCK, BLOCK))
+        until(lambda: rig.supply() or len(rig.requests) == 12)
+        assert Counter(request.target for request in rig.requests) == {1: 6, 2: 6}
+        released.set()
+        assert b"".join(rig.result(ticket)[0] for ticket in range(12)) == _DATA[: 12 * BLOCK]
+
+
+def check_silent_server(module) -> None:
+    """It gets one request, which is hedged. Its late reply changes nothing, even if that is wrong."""
+    for change in (lambda payload: payload, lambda payload: bytes(len(payload))):
+        with RemoteRig(module, CHUNKS) as rig:
+            released = hold(rig, lambda target: target == 1, change)
+            for chunk in CHUNKS:
+                rig.submit(chunk, (chunk, 0, BLOCK))
+                until(lambda rig=rig, chunk=chunk: rig.supply() or chunk in [one.chunk for one in rig.requests])
+                assert (reviewed if rig.requests[-1].target == 1 else Rig.result)(rig, chunk) == [_DATA[:BLOCK]]
+            assert Counter(request.target for request in rig.requests) == {1: 1, 2: len(CHUNKS)}
+            assert counted(rig)["reads_hedged"] == 1
+            released.set()
+            until(lambda rig=rig: not rig.engine.review())
+            assert rig.read(*[(chunk, 0, BLOCK) for chunk in CHUNKS]) == [_DATA[:BLOCK]] * len(CHUNKS)
+            assert (len(rig.requests), rig.failures) == (len(CHUNKS) + 1, [])
+
+
+def check_hedge_budget(module) -> None:
+    """The first request for each chunk is late. The budget begins with 16 MiB."""
+    with RemoteRig(module, CHUNKS) as rig:
+        for chunk in range(1, 6):
+            first = iter([True])
+            released = hold(rig, lambda _, first=first: next(first, False))
+            rig.submit(chunk, (chunk,))
+            if chunk == 5:
+                for _ in range(30):
+                    rig.supply()
+                    rig.engine.review()
+                    time.sleep(0.01)
+                released.set()
+            assert reviewed(rig, chunk) == [_DATA]
+            released.set()
+            until(lambda: not rig.engine.review())
+        assert (len(rig.requests), counted(rig)["reads_hedged"]) == (9, 4)
+
+
+def check_late_fragment(module) -> None:
+    """Python is told to compute it from the others."""
+    with RemoteRig(module, CHUNKS) as rig:
+        released = hold(rig, lambda target: target == 2)
+        for ticket, place in enumerate((0, 1)):
+            one = rig.range(1)
+            assert rig.engine.submit(ticket, RANGE.pack(*one[:4], place + 1, *one[5:])) is None
+            if not place:
+                assert rig.result(ticket) == [_DATA]
+        assert reviewed(rig, 1) == [b""]
+        assert (rig.engine.trouble(1, 1), rig.engine.trouble(1, 2)[0]) == ((0, False), 2)
+        released.set()
+
+
+def check_pipelining(module) -> None:
+    """One thread has four requests on its link. The replies come in reverse, or the link ends after the first."""
+    for is_cut in (False, True):
+        with RemoteRig(module, CHUNKS, threads=1) as rig:
+            rig.engine.set_map(0, array("I", [1, 0]).tobytes(), array("I", [0, 1, 1]).tobytes())
+            replies = []
+
+            def answer(_, *parts, replies=replies, is_cut=is_cut):
+                replies.insert(0, frame(*parts))
+                if len(replies) < 4:
+                    return b""
+                return replies[0] + bytes(64) if is_cut else b"".join(replies)
+
+            rig.answer = answer
+            found = rig.read(*[(chunk, chunk * BLOCK, BLOCK) for chunk in range(1, 5)])
+            right = [_DATA[chunk * BLOCK :][:BLOCK] for chunk in range(1, 5)]
+            assert found == ([b"", b"", b"", right[3]] if is_cut else right)
+            assert counted(rig)["gets_pipelined"] == (1 if is_cut else 3)
+
+
+def check_window(module) -> None:
+    """Readahead grows with the servers, within half of the cache."""
+    with RemoteRig(module, CHUNKS, cache_bytes=256 * MIB) as rig:
+        windows = []
+        for servers in (1, 4, 8, 64):
+            targets = array("I", [n for server in range(servers) for n in (server + 1, server)])
+            rig.engine.set_map(0, targets.tobytes(), array("I", [0, 1, 1]).tobytes())
+            windows.append(rig.engine.ahead_bytes() // MIB)
+        assert windows == [8, 32, 64, 128]
+
+
+CHECKS = (
+    check_equal_servers,
+    check_silent_server,
+    check_hedge_budget,
+    check_late_fragment,
+    check_pipelining,
+    check_window,
+)
