@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.fs.base.range_map import RangeMap
+from shoalfs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
-from shoalfs.fs.base.range_map import RangeMap
+from shoalfs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent, Patch, Receipt
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from enum import IntFlag
 from mmap import mmap
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.read_interface import Reads
@@ -30,6 +30,8 @@ NodeNames: TypeAlias = Sequence[tuple[int, bytes | None]]
 Copies: TypeAlias = tuple[list[tuple[int, int, bytes, int]], list[tuple[int, bytes, int, bool]]]
 """Of inodes: the node, its parts, a struct fuse_attr, and the size that goes with the extents. Of names: the directory,
 the name, its node or 0, and whether that is loaded with it."""
+
+NOT_INHERITED: Final = -1
 
 _NOTHING_SET = (None,) * 6
 
@@ -65,8 +67,8 @@ class Made(NamedTuple):
     attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
 
     def request(self, parent: InodeId) -> m.Create:
-        """What a program asked for. Its user needs no supplementary group to create a file there."""
-        who = m.Credentials(self.uid, self.gid, ())
+        """What a program asked for. The kernel has allowed it, so the leader need not know the user's groups."""
+        who = m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(
             who,
             parent,
@@ -90,7 +92,7 @@ class Made(NamedTuple):
             written_ns if mtime_ns is None else mtime_ns,
             written_ns if ctime_ns is None else ctime_ns,
         )
-        who = m.Credentials(self.uid, self.gid, ())
+        who = m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
 
 
@@ -218,9 +220,11 @@ class Creates(Protocol):
         file, all files of a directory, or all files (0). It must call take_made(). over: the extension creates no more
         files in that directory until it is granted again."""
 
-    def make_in(self, node: int, names: Sequence[bytes], uid: int, /) -> bool:
-        """From now on the extension creates files in this directory for root and for this user. names: all that exist
-        in the directory or may exist. False if the table is full, or the directory is granted already."""
+    def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, /) -> bool:
+        """From now on the extension creates files in this directory. names: all that exist in the directory or may
+        exist. gid: the group that they inherit. permitted: the permission bits of the default access control list,
+        which replace the umask. Either may be NOT_INHERITED. acl: the directory's own list, which the kernel requests
+        before each create. False if the table is full, or the directory is granted already."""
 
     def may_exist(self, node: int, name: bytes, /) -> None:
         """Record that the name may exist in this directory, if that is granted."""

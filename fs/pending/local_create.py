@@ -50,7 +50,7 @@ class LocalCreates:
         self._native.take(request.parent)  # keeps the order in which files were created
         if not self._view.may_make(request):
             return None  # the directory changed while this waited for a number
-        directory = self._cache.inode(request.parent)
+        directory = self._view.under_lease(request.parent)
         assert directory is not None
         self._native.changed(request.parent)
         self._native.may_exist(request.parent, request.name)

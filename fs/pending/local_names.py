@@ -122,7 +122,7 @@ class LocalNames:
             if directory not in blanks:
                 blanks[directory] = effects.blank_file(parent)
             at_ns = max(parent.ctime_ns, given.ctime_ns or 0)
-            files.append(inode := effects.new_file(blanks[directory], request, at_ns))
+            files.append(inode := effects.new_file(blanks[directory], parent, request, at_ns))
             parents[directory] = parent = effects.with_entries(parent, at_ns, 1)
             steps.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
             cache.own_name(directory, request.name, ino)

@@ -29,12 +29,13 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import Creates, Made, Part
+from shoalfs.fs.native.interface import NOT_INHERITED, Creates, Made, Part
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages import acl
 
 log = logging.getLogger("shoal.fs.native_creates")
 
@@ -44,9 +45,13 @@ _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they mu
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
-_OWNER_MAKES: Final = stat.S_IWUSR | stat.S_IXUSR
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
-_NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2): no user has it
+
+
+def _inherited(directory: m.Inode) -> tuple[int, int]:
+    """The group and the permission bits for :meth:`Creates.make_in`."""
+    gid = directory.gid if directory.mode & stat.S_ISGID else NOT_INHERITED
+    return gid, acl.permission_bits(acl.decode(directory.default_acl)) if directory.default_acl else NOT_INHERITED
 
 
 def _log_loss(files: list[Made], error: Exception) -> None:
@@ -133,9 +138,8 @@ class NativeCreates:
 
     def grant(self, directory: InodeId, *, is_new: bool) -> None:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
-        except for the name. Only root and the directory's owner may create them, so that the leader, which gets the
-        files later, need not know the groups of the creator. If there is no room, a directory whose lease ``is_new``
-        takes the place of the one that was not used for longest."""
+        except for the name. If there is no room, a directory whose lease ``is_new`` takes the place of the one that was
+        not used for longest."""
         if not self._is_enabled:
             return
         node = self._handles.node_of(directory)
@@ -148,8 +152,7 @@ class NativeCreates:
         if is_full:
             self.revoke(next(iter(self._granted.values())).ino)
         names = self._view.names_in(directory)
-        owner = inode.uid if inode.mode & _OWNER_MAKES == _OWNER_MAKES else _NO_USER
-        if names is not None and self._native.make_in(node, names, owner):
+        if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl):
             self._granted[node] = inode
             self.describe(inode)
             self._work.set()

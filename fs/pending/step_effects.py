@@ -11,7 +11,9 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
+from shoalfs.fs.pending.new_file import new_inode
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.inheritance import acl_after_chmod, rights_in
 
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _ID_MAX: Final = (1 << 32) - 2
@@ -39,33 +41,33 @@ def is_small(inode: m.Inode) -> bool:
 
 def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -> m.Inode:
     """:func:`~shoalfs.fs.pending.new_file.can_be_made` must hold for ``parent``; likewise for a symlink."""
-    mode = stat.S_IFDIR | request.mode & (0o777 & ~request.umask | stat.S_ISVTX)
-    inode = _new(parent, request.who, ino, mode, at_ns)
-    return replace(inode, nlink=2, next_cookie=_FIRST_COOKIE)
+    mode = stat.S_IFDIR | request.mode & (0o777 | stat.S_ISVTX)
+    return replace(new_inode(parent, request.who, ino, mode, request.umask, at_ns), nlink=2, next_cookie=_FIRST_COOKIE)
 
 
 def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -> m.Inode:
-    return replace(_new(parent, request.who, ino, stat.S_IFLNK | 0o777, at_ns), size_bytes=len(request.target))
+    return replace(new_inode(parent, request.who, ino, stat.S_IFLNK | 0o777, 0, at_ns), size_bytes=len(request.target))
 
 
 def blank_file(parent: m.Inode) -> m.Inode:
     """What all new files in the directory have in common."""
-    return _new(parent, m.ROOT_CREDENTIALS, InodeId(0), stat.S_IFREG, 0)
+    return new_inode(parent, m.ROOT_CREDENTIALS, InodeId(0), stat.S_IFREG, 0, 0)
 
 
-def new_file(blank: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
+def new_file(blank: m.Inode, parent: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
     """``request`` has the number, the bytes and all three times. Bytes raise the data version, and by that the mount
     knows that those which it has kept are still the file's."""
     given, who, size_bytes = request.attributes, request.who, len(request.data)
     assert given is not None
-    bits = request.mode & ~request.umask if given.mode is None else given.mode
+    mode, gid, acl, _ = rights_in(parent, who, stat.S_IFREG | request.mode, request.umask)
     return replace(
         blank,
         ino=request.ino,
-        mode=stat.S_IFREG | bits,
+        mode=mode if given.mode is None else stat.S_IFREG | given.mode,
+        acl=acl if given.mode is None else acl_after_chmod(acl, given.mode),
         btime_ns=at_ns,
         uid=who.uid if given.uid is None else given.uid,
-        gid=who.gid if given.gid is None else given.gid,
+        gid=gid if given.gid is None else given.gid,
         size_bytes=size_bytes,
         used_bytes=size_bytes,
         atime_ns=given.atime_ns,
@@ -73,10 +75,6 @@ def new_file(blank: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
         ctime_ns=given.ctime_ns,
         data_version=2 if size_bytes else 1,
     )
-
-
-def _new(parent: m.Inode, who: m.Credentials, ino: InodeId, mode: int, at_ns: int) -> m.Inode:
-    return m.new_inode(parent, ino=ino, mode=mode, uid=who.uid, gid=who.gid, now_ns=at_ns, pool=parent.pool)
 
 
 def with_entries(directory: m.Inode, at_ns: int, more: int, subdirectories: int = 0) -> m.Inode:
@@ -105,13 +103,15 @@ def renamed(source: m.Inode, target: m.Inode, moved: m.Inode, replaced: m.Inode 
 
 
 def with_attributes(inode: m.Inode, request: m.SetAttr, at_ns: int) -> m.Inode | None:
-    """None: the request does more than set them. It truncates, or concerns set-id bits, capabilities or an access
-    control list; or it is invalid."""
-    if request.size_bytes is not None or (inode.mode | (request.mode or 0)) & _SET_ID or inode.acl or inode.xattr_bytes:
+    """None: the request does more than set them. It truncates, or concerns capabilities or the set-id bits of a file;
+    or it is invalid."""
+    has_set_id = not inode.is_dir and (inode.mode | (request.mode or 0)) & _SET_ID
+    if request.size_bytes is not None or has_set_id or inode.xattr_bytes:
         return None
     fields: dict[str, Any] = {}
     if request.mode is not None:
         fields["mode"] = stat.S_IFMT(inode.mode) | request.mode & 0o7777
+        fields["acl"] = acl_after_chmod(inode.acl, request.mode)
     for name, number in (("uid", request.uid), ("gid", request.gid)):
         if number is not None:
             if not 0 <= number <= _ID_MAX:

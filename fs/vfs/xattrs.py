@@ -85,7 +85,9 @@ class Xattrs:
         `cp -a` gives each new file an access control list that only repeats its permissions.
         """
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
-        if permissions is not None and self._pending.set_file_attributes(m.SetAttr(who, ino, mode=permissions)):
+        known = None if permissions is None else self._metadata.known(ino)
+        is_chmod = known is not None and not known.acl  # else it also removes an inherited list
+        if is_chmod and self._pending.set_file_attributes(m.SetAttr(who, ino, mode=permissions)):
             return
         request = m.SetXattr(who, ino, name, value, flags)
         self._seen((await self._metadata.mutate(m.Op.SETXATTR, request, m.Entry)).inode)

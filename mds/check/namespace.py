@@ -20,8 +20,7 @@ from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds.check import access, cross_references
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
-from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, NamespaceChecked, Storage
-from shoalfs.mds.model import acl
+from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, NamespaceChecked, Storage, acl
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.records import Dentry
 from shoalfs.mds.store.txn import ReadTxn

@@ -15,8 +15,8 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, FILE_SIZE_BYTES_MAX
 from shoalfs.mds.check.repair_view import Change, Name, View, gone, unrepaired
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import NOT_CUT_OFF, Finding, Inode, Storage
-from shoalfs.mds.model import acl, extents
+from shoalfs.mds.messages import NOT_CUT_OFF, Finding, Inode, Storage, acl
+from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import NOBODY, Grant, IdRange
-from shoalfs.mds.model import acl, permission
+from shoalfs.mds.model import permission
 from shoalfs.mds.model.access.grants import last_stored
 
 Ranges = tuple[IdRange, ...]

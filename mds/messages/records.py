@@ -59,7 +59,7 @@ class Inode(Message, frozen=True, gc=False):
     parent: InodeId = InodeId(0)  # where `..` leads, from the root to itself; where a file counts (mds/model/links.py)
     next_cookie: int = 0  # directories only: the cookie of the next new entry
     xattr_bytes: int = 0  # sum of names and values of its extended attributes, without the two lists below
-    acl: bytes = b""  # access control list; empty: the mode bits say it all. Format and invariants: mds/model/acl.py
+    acl: bytes = b""  # access control list; empty: the mode bits say it all. Format and invariants: mds/messages/acl.py
     default_acl: bytes = b""  # directories only: the list that new entries inherit
     linkable: bool = False  # created without a name (O_TMPFILE), and may get one
     extents: int = 0  # number of rows X

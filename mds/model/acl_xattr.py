@@ -8,8 +8,8 @@ import errno
 import stat
 
 from shoalfs.base.errors import PosixError
-from shoalfs.mds.messages import ACL_DEFAULT, Credentials, Inode
-from shoalfs.mds.model import acl, permission
+from shoalfs.mds.messages import ACL_DEFAULT, Credentials, Inode, acl
+from shoalfs.mds.model import permission
 
 
 def change(who: Credentials, inode: Inode, name: bytes, value: bytes | None) -> dict[str, object]:

@@ -14,8 +14,7 @@ import stat
 from typing import Final
 
 from shoalfs.base.errors import PosixError
-from shoalfs.mds.messages import Credentials, Inode
-from shoalfs.mds.model import acl
+from shoalfs.mds.messages import Credentials, Inode, acl
 
 READ: Final = 4
 WRITE: Final = 2
@@ -76,16 +75,3 @@ def without_set_id(mode: int) -> int:
     execute it."""
     mode &= ~stat.S_ISUID
     return mode & ~stat.S_ISGID if mode & stat.S_IXGRP else mode
-
-
-def inherited(who: Credentials, parent: Inode, mode: int) -> tuple[int, int]:
-    """Mode and group of a new inode in ``parent``. A set-group-id directory passes on its group, and to a directory the
-    bit. An executable file keeps its own set-group-id bit only if its creator is in that group."""
-    if not parent.mode & stat.S_ISGID:
-        return mode, who.gid
-    if stat.S_ISDIR(mode):
-        return mode | stat.S_ISGID, parent.gid
-    executable = mode & stat.S_ISGID and mode & stat.S_IXGRP
-    if executable and who.uid != 0 and not in_group(who, parent.gid):
-        mode &= ~stat.S_ISGID
-    return mode, parent.gid

@@ -14,7 +14,7 @@ import pytest
 from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
 from harness.daemons.certified import Certified
 from harness.users import NOBODY, run_as
-from shoalfs.mds.model import acl
+from shoalfs.mds.messages import acl
 
 LARGE = random.Random(20).randbytes(700_000)
 

@@ -57,7 +57,7 @@ static const struct request_kind kinds[] = {
     [FUSE_FSYNC] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SETXATTR] = {.concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_GETXATTR] = {.cached = answer_xattr,
-                       .for_new_files = deny_attribute_of_made,
+                       .for_new_files = answer_attribute_here,
                        .concerns = ITS_FILE,
                        WAITED_FOR},
     [FUSE_LISTXATTR] = {.cached = answer_xattr, .concerns = ITS_FILE, WAITED_FOR},

@@ -8,15 +8,13 @@ struct grant *granted_find(const struct node_table *grants, uint64_t node)
     return node_table_find(grants, node);
 }
 
-struct grant *granted_add(struct session *session, uint64_t node, uint32_t uid)
+struct grant *granted_add(struct session *session, uint64_t node)
 {
     struct node_table *grants = &session->makes.grants;
     struct grant *grant = granted_find(grants, node) ? NULL : node_table_put(grants, node);
 
-    if (grant) {
-        grant->uid = uid;
+    if (grant)
         invalidate_attributes(session, node);
-    }
     return grant;
 }
 
@@ -39,6 +37,7 @@ void granted_end(struct session *session, struct grant *grant)
 {
     granted_stop(session, grant);
     hash_table_clear(&grant->names, free_name);
+    free(grant->acl);
     node_table_take_out(&session->makes.grants, grant);
 }
 

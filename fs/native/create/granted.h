@@ -17,7 +17,10 @@ struct made_name {
 
 struct grant {
     uint64_t node;
-    uint32_t uid; /* the user who may create files in it regardless of groups, besides root */
+    int64_t gid; /* of new files; negative: that of their creator */
+    int32_t permitted; /* the permission bits that its default access control list allows; negative: it has none */
+    char *acl; /* its own list; owned */
+    size_t acl_size;
     uint32_t small_files; /* that were closed here since Python last took over an open one */
     bool over; /* no more creates or negative lookups are answered */
     struct hash_table names;
@@ -27,7 +30,7 @@ struct grant {
 struct grant *granted_find(const struct node_table *grants, uint64_t node);
 
 /* These three invalidate the directory's attributes. NULL: the table is full, or the directory is granted already. */
-struct grant *granted_add(struct session *session, uint64_t node, uint32_t uid);
+struct grant *granted_add(struct session *session, uint64_t node);
 void granted_stop(struct session *session, struct grant *grant); /* it is over, until Python ends it */
 void granted_end(struct session *session, struct grant *grant);
 

@@ -112,9 +112,9 @@ void made_file_describe(const struct made_file *file, struct fuse_attr *attr)
     set_time(made_file_atime_ns(file), &attr->atime, &attr->atimensec);
     set_time(made_file_mtime_ns(file), &attr->mtime, &attr->mtimensec);
     set_time(made_file_ctime_ns(file), &attr->ctime, &attr->ctimensec);
-    attr->mode = S_IFREG | (file->set & FATTR_MODE ? file->set_mode : file->mode & ~file->umask);
+    attr->mode = S_IFREG | (file->set & FATTR_MODE ? file->set_mode : file->first_mode);
     attr->nlink = 1;
     attr->uid = file->set & FATTR_UID ? file->set_uid : file->uid;
-    attr->gid = file->set & FATTR_GID ? file->set_gid : file->gid;
+    attr->gid = file->set & FATTR_GID ? file->set_gid : file->first_gid;
     attr->blksize = BLOCK_SIZE_BYTES;
 }

@@ -19,7 +19,8 @@ struct made_name;
 struct made_file {
     TAILQ_ENTRY(made_file) link;
     uint64_t parent, node, handle;
-    uint32_t mode, umask, flags, uid, gid;
+    uint32_t mode, umask, flags, uid, gid; /* of the request */
+    uint32_t first_mode, first_gid; /* of the file, with what it inherits from its directory */
     bool closed;
     int64_t made_ns, written_ns; /* CLOCK_REALTIME; written_ns 0: never */
     uint32_t set; /* which of these were set: FATTR_MODE and so on; the mode has no set-id bits */

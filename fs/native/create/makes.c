@@ -1,10 +1,12 @@
 #include "create/makes.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <string.h>
 #include <sys/stat.h>
 
 #include "core/session.h"
+#include "create/made_requests.h"
 
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
 #define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
@@ -28,12 +30,33 @@ bool deny_here(struct session *session, struct request *request)
     return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
 }
 
-/* Whether the request creates a file as Python would, judging only by the directory. */
-static bool is_plain(const struct grant *grant, const struct fuse_in_header *header, const struct fuse_create_in *asked)
+/* The kernel forgets a directory's list with its attributes, so after each create. */
+static bool answer_acl(const struct grant *grant, struct request *request, const struct fuse_getxattr_in *asked)
+{
+    if (!grant->acl_size)
+        return reply_error(request, ENODATA);
+    return asked->size >= grant->acl_size && reply_with(request, grant->acl, grant->acl_size);
+}
+
+bool answer_attribute_here(struct session *session, struct request *request)
+{
+    static const char access_acl[] = "system.posix_acl_access";
+    const struct grant *grant = grant_of(session, request);
+    struct fuse_getxattr_in asked;
+
+    if (!grant)
+        return deny_attribute_of_made(session, request);
+    if (!request_argument(request, &asked, sizeof asked) || request->size != sizeof asked + sizeof access_acl)
+        return false;
+    return !memcmp(request->body + sizeof asked, access_acl, sizeof access_acl) && answer_acl(grant, request, &asked);
+}
+
+/* Whether the request creates a file as Python would. */
+static bool is_plain(const struct fuse_create_in *asked)
 {
     if (asked->flags & (O_APPEND | O_DIRECT | O_SYNC | O_DSYNC | __O_TMPFILE) || asked->mode & (S_ISUID | S_ISGID))
         return false;
-    return (S_ISREG(asked->mode) || !(asked->mode & S_IFMT)) && (!header->uid || header->uid == grant->uid);
+    return S_ISREG(asked->mode) || !(asked->mode & S_IFMT);
 }
 
 /* After a create the kernel would still install an older reply to a GETATTR of the directory (fuse_dir_changed()). */
@@ -70,7 +93,7 @@ bool make_here(struct session *session, struct request *request)
     const char *bytes;
     size_t length;
 
-    if (!grant || !request_argument(request, &asked, sizeof asked) || !is_plain(grant, header, &asked))
+    if (!grant || !request_argument(request, &asked, sizeof asked) || !is_plain(&asked))
         return false;
     bytes = request->body + sizeof asked;
     if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
@@ -91,6 +114,8 @@ bool make_here(struct session *session, struct request *request)
     file->flags = asked.flags | (grant->small_files >= SMALL_FILES_MIN && asked.flags & O_WRONLY ? O_DIRECT : 0);
     file->uid = header->uid;
     file->gid = header->gid;
+    file->first_mode = file->mode & (grant->permitted < 0 ? ~asked.umask : (uint32_t)grant->permitted | S_ISVTX);
+    file->first_gid = grant->gid < 0 ? header->gid : (uint32_t)grant->gid;
     file->made_ns = present_ns();
     makes->next++;
     show_in_directory(session, file);
@@ -137,16 +162,25 @@ static PyObject *make_in(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     unsigned long long node;
-    unsigned int uid;
+    long long gid;
+    int permitted;
+    const char *acl;
+    Py_ssize_t acl_size;
     PyObject *names;
     struct grant *grant;
 
-    if (!PyArg_ParseTuple(args, "KOI", &node, &names, &uid))
+    if (!PyArg_ParseTuple(args, "KOLiy#", &node, &names, &gid, &permitted, &acl, &acl_size))
         return NULL;
-    grant = session->makes.taker ? granted_add(session, node, uid) : NULL;
+    grant = session->makes.taker ? granted_add(session, node) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
-    if (note_names(session, grant, names))
+    grant->gid = gid;
+    grant->permitted = permitted;
+    grant->acl_size = (size_t)acl_size;
+    grant->acl = malloc(grant->acl_size + 1);
+    if (grant->acl)
+        memcpy(grant->acl, acl, grant->acl_size);
+    if (grant->acl && note_names(session, grant, names))
         Py_RETURN_TRUE;
     granted_end(session, grant);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);

@@ -28,6 +28,7 @@ struct makes {
 
 handler deny_here; /* LOOKUP of a name that does not exist */
 handler make_here; /* CREATE */
+handler answer_attribute_here; /* GETXATTR of such a directory, or of a file in it */
 
 void makes_init(struct makes *makes);
 

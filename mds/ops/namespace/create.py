@@ -14,7 +14,8 @@ import msgspec
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
-from shoalfs.mds.model import dentry, permission, quota
+from shoalfs.mds.messages.inheritance import group_in
+from shoalfs.mds.model import dentry, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_first, link_first
 from shoalfs.mds.ops.data.commit_inline import commit_inline
@@ -96,7 +97,7 @@ def _admitted(txn: Txn, context: Context, request: Create, parent: Inode, child:
     if not request.ino or not quota.applies(txn, context):
         return context
     who, given = request.who, request.attributes or NO_ATTRIBUTES
-    file = child or quota.new_file(parent, who.uid, permission.inherited(who, parent, stat.S_IFREG)[1])
+    file = child or quota.new_file(parent, who.uid, group_in(parent, who))
     size_bytes = len(request.data) + sum(extent.length_bytes for extent in request.extents)
     after = msgspec.structs.replace(
         file,

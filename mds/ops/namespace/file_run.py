@@ -4,7 +4,7 @@ CREATE stores a new inode three times, and like UNLINK it updates the directory,
 file. A run stores each inode once, and adds up the rest until :meth:`FileRun.save`.
 
 **The rows and replies are exactly those of the two operations.** A run refuses nothing: it leaves to them every step
-that would fail, that crosses a limit of a quota, or that involves inherited rights, set-id bits or a further name.
+that would fail, that crosses a limit of a quota, or that involves a file's set-id bits or a further name.
 """
 
 import stat
@@ -18,6 +18,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import INLINE_BYTES_MAX
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.inheritance import acl_after_chmod, group_in, rights_in
 from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
@@ -83,8 +84,8 @@ class FileRun:
                 directory.blank = m.new_inode(parent, ino=0, mode=0, uid=0, gid=0, now_ns=0, pool=pool)
             if not self._is_ordinary(request, parent, directory.blank.pool):
                 return None
-            file = _new_file(directory.blank, request, now_ns)
-            if self._margins is not None and not _fits(self._margins, request, file):
+            file = _new_file(directory.blank, parent, request, now_ns)
+            if self._margins is not None and not _fits(self._margins, parent, request, file):
                 return None
         except ShoalError:
             return None
@@ -108,7 +109,7 @@ class FileRun:
     def _is_ordinary(self, request: m.Create, parent: m.Inode, pool: PoolId) -> bool:
         """Raises ShoalError."""
         txn, size_bytes = self._txn, len(request.data)
-        if parent.default_acl or (parent.mode | request.mode) & _SET_ID:
+        if request.mode & _SET_ID:
             return False
         if size_bytes > parent.inline_bytes_max or size_bytes > INLINE_BYTES_MAX:
             return False
@@ -181,25 +182,26 @@ class FileRun:
         self._inline_files = self._inline_bytes = self._orphans = 0
 
 
-def _fits(margins: Margins, request: m.Create, file: m.Inode) -> bool:
+def _fits(margins: Margins, parent: m.Inode, request: m.Create, file: m.Inode) -> bool:
     """CREATE counts the file for its creator first, and then for the owner that it was given."""
     size_bytes = sum([extent.length_bytes for extent in request.extents]) if request.extents else file.used_bytes
-    first, last = (file.parent, request.who.uid, request.who.gid), (file.parent, file.uid, file.gid)
+    first, last = (file.parent, request.who.uid, group_in(parent, request.who)), (file.parent, file.uid, file.gid)
     return margins.take(first, size_bytes, grows=True) and (first == last or margins.take(last, size_bytes, grows=True))
 
 
-def _new_file(blank: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
+def _new_file(blank: m.Inode, parent: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
     """Without its extents. Contents count as one change of the inode, and attributes besides the ctime as another."""
     given, who, size_bytes = request.attributes or NO_ATTRIBUTES, request.who, len(request.data)
     data_version = 2 if size_bytes or request.extents else 1
     has_attributes = (given.mtime_ns, given.atime_ns, given.mode, given.uid, given.gid) != (None,) * 5
-    bits = request.mode & PERMISSION_BITS & ~(request.umask & 0o777) if given.mode is None else given.mode
+    rights = rights_in(parent, who, stat.S_IFREG | request.mode & PERMISSION_BITS, request.umask)
     return replace(
         blank,
         ino=request.ino,
-        mode=stat.S_IFREG | bits,
+        mode=rights.mode if given.mode is None else stat.S_IFREG | given.mode,
+        acl=rights.acl if given.mode is None else acl_after_chmod(rights.acl, given.mode),
         uid=who.uid if given.uid is None else given.uid,
-        gid=who.gid if given.gid is None else given.gid,
+        gid=rights.gid if given.gid is None else given.gid,
         size_bytes=size_bytes,
         used_bytes=size_bytes,
         atime_ns=now_ns if given.atime_ns is None else given.atime_ns,

@@ -6,7 +6,8 @@ import stat
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Credentials, Inode
-from shoalfs.mds.model import acl, dentry, permission, quota
+from shoalfs.mds.messages.inheritance import rights_in
+from shoalfs.mds.model import dentry, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -81,29 +82,23 @@ def make_inode(
     size_bytes: int = 0,
     ino: int = 0,
 ) -> Inode:
-    """Create an inode with this type and these permission bits, to be linked in ``parent``, whose default access
-    control list replaces the umask; symlinks inherit none. If the session chose the number (``ino``), a program has
-    seen the file already, so it is created even if the store is full."""
+    """Create an inode with this type and these permission bits, to be linked in ``parent``. If the session chose the
+    number (``ino``), a program has seen the file already, so it is created even if the store is full."""
     if not ino:
         context.check_growth()
-    mode, gid = permission.inherited(who, parent, stat.S_IFMT(mode) | mode & PERMISSION_BITS)
+    rights = rights_in(parent, who, stat.S_IFMT(mode) | mode & PERMISSION_BITS, umask)
     if quota.applies(txn, context):
-        quota.check(txn, context, (None, quota.new_file(parent, who.uid, gid)))
-    access: acl.Acl = ()
-    if not parent.default_acl or stat.S_ISLNK(mode):
-        mode &= ~(umask & 0o777)
-    else:
-        access, mode = acl.inherited(acl.decode(parent.default_acl), mode)
+        quota.check(txn, context, (None, quota.new_file(parent, who.uid, rights.gid)))
     return inodes.make(
         txn,
         parent,
-        mode=mode,
+        mode=rights.mode,
         uid=who.uid,
-        gid=gid,
+        gid=rights.gid,
         now_ns=context.now_ns,
         rdev=rdev,
         size_bytes=size_bytes,
-        acl=acl.encode(access),
-        default_acl=parent.default_acl if stat.S_ISDIR(mode) else b"",
+        acl=rights.acl,
+        default_acl=rights.default_acl,
         ino=ino,
     )

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.limits import XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.messages import Inode, PutFile, Renamed
-from shoalfs.mds.model import dentry, permission, quota, xattr
+from shoalfs.mds.messages.inheritance import group_in
+from shoalfs.mds.model import dentry, quota, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import create, make_entry
 from shoalfs.mds.store import keys
@@ -68,6 +69,6 @@ def _check_xattrs(xattrs: dict[bytes, bytes]) -> int:
 
 
 def _check_quotas(txn: Txn, context: Context, request: PutFile, parent: Inode, old: Inode | None) -> None:
-    file = quota.new_file(parent, request.who.uid, permission.inherited(request.who, parent, stat.S_IFREG)[1])
+    file = quota.new_file(parent, request.who.uid, group_in(parent, request.who))
     file = replace(file, used_bytes=len(request.data) + sum(extent.length_bytes for extent in request.extents))
     quota.check(txn, context, (None, file), (old if old is not None and old.nlink == 1 else None, None))

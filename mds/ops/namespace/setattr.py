@@ -12,7 +12,8 @@ import msgspec
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds.messages import NOW, Entry, Inode, SetAttr, Storage
-from shoalfs.mds.model import acl, extents, inline, killpriv, permission, quota
+from shoalfs.mds.messages.inheritance import acl_after_chmod
+from shoalfs.mds.model import extents, inline, killpriv, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS
 from shoalfs.mds.store.context import Context
@@ -35,7 +36,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     if inode.is_file and rewritten:
         fields |= killpriv.without_capability(txn, inode)
     if request.mode is not None and inode.acl:
-        fields["acl"] = acl.encode(acl.with_mode(acl.decode(inode.acl), request.mode))
+        fields["acl"] = acl_after_chmod(inode.acl, request.mode)
     if request.size_bytes is None:
         fields |= _times_after(request, context.now_ns)
         inode = inodes.changed(inode, context.now_ns, **fields)

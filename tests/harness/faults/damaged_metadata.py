@@ -7,8 +7,9 @@ import msgspec
 from harness.in_process.metadata import ROOT, Metadata, bounded
 from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, SessionId
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import Grant, GrantPolicy, Grants
-from shoalfs.mds.model import acl, usage
+from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
 
 replace = msgspec.structs.replace

@@ -48,7 +48,6 @@ class Grant:
     """A directory in which files are made."""
 
     names: set[bytes]
-    uid: int
     attributes: bytes | None = None
     is_over: bool = False
 
@@ -330,11 +329,11 @@ class CompiledPart:
     def on_made(self, take: Callable[[int, bool], None], /) -> None:
         self.take = take
 
-    def make_in(self, node: int, names: Sequence[bytes], uid: int, /) -> bool:
+    def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, /) -> bool:
         if node in self.granted:
             return False
         self.attributes.pop(node, None)
-        self.granted[node] = Grant(set(names), uid)
+        self.granted[node] = Grant(set(names))
         return True
 
     def may_exist(self, node: int, name: bytes, /) -> None:
@@ -371,7 +370,7 @@ class CompiledPart:
     def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "MadeFile | None":
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
-        if grant is None or grant.is_over or name in grant.names or uid not in (0, grant.uid) or not self.believes():
+        if grant is None or grant.is_over or name in grant.names or not self.believes():
             self.give_name(parent, name, appears=True)
             return None
         if not self.inodes or len(self.made) >= MADE_FILES_MAX:

@@ -130,12 +130,12 @@ def check_makes(shim, session) -> None:
     shim.believe_until(_FOREVER_S)
     shim.keep_names(30.0, 20.0)
     assert maker.create(b"f") is None, "not granted"
-    assert shim.make_in(DIRECTORY, [b"old", b"doubtful"], OWNER) is True
-    assert shim.make_in(DIRECTORY, [], OWNER) is False, "it is"
+    assert shim.make_in(DIRECTORY, [b"old", b"doubtful"], -1, -1, b"") is True
+    assert shim.make_in(DIRECTORY, [], -1, -1, b"") is False, "it is"
     assert maker.create(b"f") is None, "no numbers"
     _check_names(maker)
     shim.make_no_more(DIRECTORY)
-    shim.make_in(DIRECTORY, [b"old"], OWNER)
+    shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
     shim.give_numbers(FIRST, COUNT)
     _check_one_file(maker)
     _check_what_is_not_made(maker)
@@ -227,10 +227,15 @@ def _check_what_is_not_made(maker: Maker) -> None:
     assert maker.ask(CREATE, b"short") is None
     assert maker.ask(CREATE, create_body(b"f")[:-1]) is None, "no end"
     maker.shim.make_no_more(DIRECTORY)
-    maker.shim.make_in(DIRECTORY, [], OWNER + 1)
-    assert maker.create(b"whose") is None, "somebody else's directory"
+    maker.shim.make_in(DIRECTORY, [], 77, 0o750, b"a list")
+    _, _, inherited = maker.create(b"inherits", mode=0o100666, umask=0o77)
+    assert ATTR.unpack(inherited)[9:13] == (0o100640, 1, OWNER, 77)
+    for size, answer in ((4096, (0, b"a list")), (5, None)):
+        assert maker.ask(GETXATTR, struct.pack("=II", size, 0) + b"system.posix_acl_access\0") == answer
+    assert maker.ask(GETXATTR, struct.pack("=II", 4096, 0) + b"system.posix_acl_default\0") is None
+    maker.shim.take_made(ALL)
     maker.shim.make_no_more(DIRECTORY)
-    maker.shim.make_in(DIRECTORY, [b"old"], OWNER)
+    maker.shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
     maker.shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001)
     assert maker.create(b"late") is None
     maker.shim.believe_until(_FOREVER_S)
@@ -382,7 +387,7 @@ def _check_what_is_concerned(maker: Maker) -> None:
         assert maker.create(b"after%d" % opcode) is None, "not before it is granted again"
         assert maker.ask(LOOKUP, b"after%d\0" % opcode) is None
         maker.shim.make_no_more(DIRECTORY)
-        assert maker.shim.make_in(DIRECTORY, [b"old"], OWNER)
+        assert maker.shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
     for number, (opcode, body) in enumerate(
         (
             (RMDIR, b"d\0"),
@@ -450,17 +455,17 @@ def _check_bounds(maker: Maker) -> None:
     assert sum(len(one[12]) for one in shim.take_made(ALL)) == 16 << 20
     assert maker.create(b"room again") is not None
     shim.take_made(ALL)
-    granted = [node for node in range(1_000, 1_400) if shim.make_in(node, [], OWNER)]
+    granted = [node for node in range(1_000, 1_400) if shim.make_in(node, [], -1, -1, b"")]
     assert len(granted) == 319
     for node in granted:
         shim.make_no_more(node)
     for wrong in ((1, [5], 0), (1, 5, 0), (1, ["text"], 0)):
         try:
-            shim.make_in(*wrong)
+            shim.make_in(*wrong, -1, b"")
         except TypeError:
             continue
         raise AssertionError(f"taken: {wrong!r}")
-    assert shim.make_in(1, [b"a", b"a"], 0) is True
+    assert shim.make_in(1, [b"a", b"a"], -1, -1, b"") is True
     shim.make_no_more(1)
 
 
@@ -485,7 +490,7 @@ def _check_history(maker: Maker) -> None:
             shim.give_numbers(number, 1_000)
         elif what < 0.004:
             names = [b"h%d" % rng.randrange(3_000) for _ in range(rng.randrange(1_500))]
-            if shim.make_in(parent, names, OWNER):
+            if shim.make_in(parent, names, -1, -1, b""):
                 assert parent not in granted
                 granted[parent] = set(names)
         elif what < 0.005:

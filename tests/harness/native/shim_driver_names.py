@@ -150,7 +150,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     shim.offer_name(1, b"directory", attributes(50))
     shim.offer_name(50, b"new", b"")
     shim.on_made(lambda node, over: shim.take_made(node) and None)
-    shim.make_in(50, [], 1000)
+    shim.make_in(50, [], -1, -1, b"")
     shim.give_numbers(70_000, 1)
     assert asker.lookup(1, b"directory") is None, "it has not been described"
     shim.offer_attributes(50, attributes(51))
@@ -315,7 +315,7 @@ def check_bursts(shim, session: Session) -> None:
     stays(UNLINK, b"leases have expired\0")
     shim.believe_until(FOREVER_S)
     shim.on_made(lambda node, over: None)
-    assert shim.make_in(7, [], 1000)
+    assert shim.make_in(7, [], -1, -1, b"")
     shim.give_numbers(500, 1)
     stays(CREATE, create_body(b"new"))
     session.ask(CREATE, 10, create_body(b"new"))

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, READAHEAD_BYTES_MAX, UNITS_EXTENTS_MAX
+from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.base.interfaces import Stored
-from shoalfs.fs.base.range_map import RangeMap
 from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_map import ExtentMap, Hole

@@ -122,13 +122,25 @@ async def test_what_it_is_like_is_what_the_leader_would_have_made(cluster):
         assert (there.uid, there.gid, there.mode) == (1000, 1001, 0o100644)
 
 
-async def test_where_more_is_inherited_the_leader_is_asked(cluster):
+async def test_an_inherited_group_needs_no_request(cluster):
     async with alone(cluster) as (one, directory):
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2775, gid=7))
         await one.own(directory)
         sent = counted(one)
         inode, number, _ = await one.vfs.create(ROOT, directory, b"f", 0o644, os.O_RDWR | os.O_CREAT)
-        assert changes(sent) == [m.Op.CREATE]
+        assert not changes(sent)
+        assert inode.gid == 7
+        await one.close(number)
+
+
+async def test_a_file_inherits_what_an_uncommitted_step_has_set(cluster):
+    async with cluster.client(ordered_names=True, is_active=False) as one:
+        await leased(one)
+        await one.own(ROOT_INODE)
+        directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2775, gid=7))
+        assert directory in one.steps
+        inode, number, _ = await one.vfs.create(ROOT, directory, b"f", 0o644, os.O_RDWR | os.O_CREAT)
         assert inode.gid == 7
         await one.close(number)
 

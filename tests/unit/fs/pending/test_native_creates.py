@@ -182,25 +182,16 @@ async def test_a_change_of_the_directory_ends_it_and_it_begins_again(cluster):
 
 
 @pytest.mark.parametrize("mode", [0o2775, 0o3777])
-async def test_where_more_is_inherited_nothing_is_made(cluster, mode):
-    async with cluster.client() as one:
+async def test_files_of_any_user_get_the_group_of_the_directory(cluster, mode):
+    async with cluster.client() as one, cluster.client() as other:
         await leased(one)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=mode, gid=7))
-        await one.own(directory)
-        await trio.sleep(0.6)
-        assert directory not in one.compiled.granted
-
-
-async def test_whoever_needs_his_groups_asks(cluster):
-    async with alone(cluster, 0o775) as (one, directory):
-        assert one.compiled.granted[directory].uid == 0
-        await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, uid=1000, mode=0o575))
-        one.compiled.give(directory, changes=True)
         await granted(one, directory)
-        assert one.compiled.granted[directory].uid not in (0, 1000), "the owner may not write"
-        assert one.compiled.create(directory, b"f", 1000) is None
-        make(one, directory, b"root's")
+        made = one.compiled.create(directory, b"f", 1000)
+        assert one.compiled.close(made.node)
+        found = await other.vfs.lookup(ROOT, directory, b"f")
+        assert (found.ino, found.uid, found.gid) == (made.node, 1000, 7)
 
 
 async def test_a_new_leader_is_told_of_what_was_made(cluster):

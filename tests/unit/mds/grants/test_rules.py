@@ -12,9 +12,10 @@ from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, ids, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
+from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
-from shoalfs.mds.model import acl, permission
+from shoalfs.mds.model import permission
 from shoalfs.mds.ops.table import OPERATIONS
 
 KEY = bytes(range(32))

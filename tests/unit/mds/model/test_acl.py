@@ -13,8 +13,9 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.mds import messages as m
-from shoalfs.mds.model import acl, permission
-from shoalfs.mds.model.acl import ACL_BYTES_MAX, AclEntry, Tag
+from shoalfs.mds.messages import acl
+from shoalfs.mds.messages.acl import ACL_BYTES_MAX, AclEntry, Tag
+from shoalfs.mds.model import permission
 from shoalfs.mds.query import reads
 
 E = errno

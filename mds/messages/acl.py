@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import KIB
-from shoalfs.mds.messages import Credentials
+from shoalfs.mds.messages.records import Credentials
 
 ACL_BYTES_MAX: Final = 4 * KIB  # one page, as Linux takes from FUSE: 511 entries; stored in the inode record
 
