@@ -233,8 +233,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     attr_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
     """How long the kernel may cache attributes. It never caches them beyond the mount's lease. 0: no caching."""
     entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
-    """How long the kernel may cache directory entries. With 0, filesystems that are mounted inside this mount stay in
-    place (docs/reference/posix.md)."""
+    """How long the kernel may cache directory entries. Before Linux 6.16 it is at most 250. Up to 250, filesystems
+    that are mounted inside this mount stay in place (docs/reference/posix.md)."""
     dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
     """Memory for written data that is not stored yet. Writers block when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)

@@ -35,6 +35,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _LONG_WRITE_BYTES = 256 << 10
+_MOVED_S = 4.0  # how long a rename waits for a thread that has yet to install the old name
 _DOTS = (b".", b"..")
 _PART_BYTES = 4096  # of a listing at a time: pyfuse3 does not expose how large the reply may be
 
@@ -194,7 +195,11 @@ class Operations(pyfuse3.Operations):
         if inode is None:
             return self._absent(parent, name)
         self._add_reference(inode)
-        return self._pack_entry(ctx.pid, parent, name, inode)
+        attributes = self._pack_entry(ctx.pid, parent, name, inode)
+        if (expiring := self._vfs.replies.names).timeout_s:
+            left_s = self._vfs.attributes.name_left_s(self._ino(parent), name, inode.ino)
+            attributes.entry_timeout = expiring.grant(ctx.pid, self._ino(parent), [name], left_s)
+        return attributes
 
     async def _by_handle(self, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
         """The kernel looks up "." and ".." for a handle of name_to_handle_at(2), as NFS servers use, if the handle is
@@ -315,8 +320,15 @@ class Operations(pyfuse3.Operations):
         flags: int,
         ctx: pyfuse3.RequestContext,
     ) -> None:
-        await self._vfs.rename(self._who(ctx), self._ino(parent_old), name_old, self._ino(parent_new), name_new, flags)
-        self._vfs.changed(*{self._ino(parent_old), self._ino(parent_new)})
+        old, new = (self._ino(parent_old), name_old), (self._ino(parent_new), name_new)
+        moved = await self._vfs.rename(self._who(ctx), *old, *new, flags)
+        if (expiring := self._vfs.replies.names).timeout_s:
+            if flags & pyfuse3.RENAME_EXCHANGE:
+                await expiring.wait_out([old, new], _MOVED_S)
+            else:
+                is_leased = moved is not None and bool(self._vfs.attributes.name_left_s(*new, moved))
+                await expiring.moved(ctx.pid, old, new, is_leased=is_leased, within_s=_MOVED_S)
+        self._vfs.changed(*{old[0], new[0]})
 
     # --- files -------------------------------------------------------------------------------------------------------
 

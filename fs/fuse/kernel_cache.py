@@ -6,7 +6,7 @@ Two rules prevent deadlocks (docs/internals/leases.md has the argument):
   that lock while it waits for this mount, this mount waits for the leader, the leader for another mount, and that one
   for a program in the same situation. So names are invalidated by ``FUSE_NOTIFY_INC_EPOCH`` (Linux 6.16), which takes
   no lock. The kernel then looks up every name again, and the mount answers from memory. On an older kernel
-  :attr:`KernelCache.keeps_names` is False, and the kernel may never cache a name.
+  :attr:`KernelCache.keeps_names` is False, and names expire instead (`fs/meta/expiring_names.py`).
 * Pages may be locked until this mount has answered a request. So separate threads drop them, and no request that holds
   a page waits for these threads. An acknowledgement waits for them only for a limited time.
 
@@ -150,7 +150,7 @@ class KernelCache:
         try:
             self._notify(_INC_EPOCH)
         except OSError as error:
-            log.info("FUSE_NOTIFY_INC_EPOCH is not available (%s): the kernel will not cache names", error.strerror)
+            log.info("FUSE_NOTIFY_INC_EPOCH is not available (%s): names cannot be invalidated", error.strerror)
         else:
             self.keeps_names = True
 

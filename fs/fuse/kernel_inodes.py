@@ -75,3 +75,30 @@ class KernelInodes(NothingNative):
 
     def believe_until(self, boottime_s: float, /) -> None:
         self._shim.believe_until(boottime_s)
+
+    def listen_to(self, thread: int, /) -> int:
+        return self._shim.listen_to(thread)
+
+    def has_asked(self, thread: int, since: int, /) -> bool:
+        return self._shim.has_asked(thread, since)
+
+    def entries_sent(self, within_s: float, /) -> bytes:
+        return self._shim.entries_sent(within_s)
+
+    def expire_names(self, timeout_s: float, is_inherited: bool, /) -> bool:
+        return self._shim.expire_names(timeout_s, is_inherited)
+
+    def grant_names(self, thread: int, directory: int, names: list[bytes], /) -> bool:
+        return self._shim.grant_names(thread, directory, names)
+
+    def age_names(self) -> None:
+        self._shim.age_names()
+
+    def name_age(self, directory: int, name: bytes | None, /) -> int:
+        return self._shim.name_age(directory, name)
+
+    def pause_names(self, directory: int, is_paused: bool, /) -> None:
+        self._shim.pause_names(directory, is_paused)
+
+    def threads_with_names(self, directory: int, /) -> list[int]:
+        return self._shim.threads_with_names(directory)

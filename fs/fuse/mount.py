@@ -47,6 +47,7 @@ from shoalfs.fs.fuse.root_inode import Root, find_root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.interface import NothingNative
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
@@ -76,6 +77,7 @@ _FLUSH_AT_END_S = 60.0
 _DRAIN_S = 5.0  # for handlers that still run after the unmount
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
+_EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged in time
 _DEFAULT_RECEIVERS_MAX = 8
 
 
@@ -294,7 +296,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 if held is None:
                     locks = FileLocks(core.session.locks, vfs.files)
                 else:
-                    takeover.attach(held, kernel, keeps_names=bool(options.table.entry_timeout_ms))
+                    takeover.attach(held, kernel, partial(_allow_names, mount, core))
                     locks = held.restore(parts, nursery)
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
@@ -303,7 +305,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 if options.table.read_only and os.geteuid() == 0:
                     nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)
                 async with _reading_natively(options, core):
-                    await _answer_kernel(mount, root, operations, native, written)
+                    await _answer_kernel(mount, core, root, operations, native, written)
         finally:
             await _commit_last(parts, options)
         nursery.cancel_scope.cancel()
@@ -370,7 +372,7 @@ def _handlers(
 
 
 async def _answer_kernel(
-    mount: _Mount, root: Root, operations: Operations, native: NativeOps | None, written: WrittenPages
+    mount: _Mount, core: Core, root: Root, operations: Operations, native: NativeOps | None, written: WrittenPages
 ) -> None:
     """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``mount.end``."""
     options, kernel, held, before = mount.options, mount.kernel, mount.held, mount.before
@@ -393,6 +395,7 @@ async def _answer_kernel(
 
         async def begun() -> None:
             await operations.begun.wait()
+            _allow_names(mount, core, root)
             _allow_caching(options, kernel)
             if loader.shim is not None:
                 loader.shim.use_threads(options.receivers)
@@ -551,9 +554,19 @@ def _warn_of_missing_features(mountpoint: str) -> None:
         log.warning("%s: pyfuse3 calls another libfuse than the native extension: %s", mountpoint, loader.LOST)
 
 
-def _allow_caching(options: MountOptions, kernel: KernelCache) -> None:
-    if options.table.entry_timeout_ms:  # otherwise names are never invalidated, which would detach mounts inside
+def _allow_names(mount: _Mount, core: Core, root: Root) -> None:
+    """Short timeouts are waited out on any kernel, because an invalidation detaches the mounts inside this one."""
+    table, kernel, expiring = mount.options.table, mount.kernel, core.metadata.replies.names
+    if table.entry_timeout_ms > TIMEOUT_MS_MAX:
         kernel.allow_names()
+    if table.entry_timeout_ms and not kernel.keeps_names:
+        timeout_ms = min(table.entry_timeout_ms, TIMEOUT_MS_MAX, core.session.ttl_ms * _EXPIRY_TTLS)
+        expiring.start(timeout_ms / 1000, root.node, is_inherited=mount.before is not None)
+    if not kernel.keeps_names:
+        log.info("the kernel caches names for %g ms", expiring.timeout_s * 1000)
+
+
+def _allow_caching(options: MountOptions, kernel: KernelCache) -> None:
     if loader.shim is not None:
         entry_timeout_ms = options.table.entry_timeout_ms if kernel.keeps_names else 0
         loader.shim.keep_names(entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)

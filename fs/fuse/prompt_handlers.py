@@ -129,6 +129,8 @@ class PromptOps:
         if cookie:
             return None
         listing, last = self._vfs.listings.get(handle), self._listed if self._vfs.replies.can_track(thread) else None
+        if self._vfs.replies.names.timeout_s:
+            last = None  # expiring names are granted for one reply
         if last is None or len(last.reply) > size_bytes or not listing.rewind_like(last.listing):
             if (part := self._pages.first_from_memory(listing, size_bytes, thread)) is None:
                 return None

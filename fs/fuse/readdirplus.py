@@ -45,8 +45,8 @@ class Part(NamedTuple):
 
 
 class DirectoryPages:
-    """``keeps_names``: whether the kernel may cache names. ``known``: for mounts on which the kernel reports no
-    opens."""
+    """``keeps_names``: whether the kernel's names can be invalidated. ``known``: for mounts on which the kernel
+    reports no opens."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class DirectoryPages:
                 cacheable.append(inode.ino)
             elif cookie > _DOTDOT:
                 self._vfs.kernel.forget_attributes(inode.ino)
-        has_names = part.entry_s and any(map(_keeps_name, part.entries))
+        has_names = part.entry_s and self._keeps_names() and any(map(_keeps_name, part.entries))
         self._vfs.replies.sent_listing(thread, handle, cacheable, directory if has_names else None)
 
     def _part(self, directory: InodeId, dots: list[Shown], entries: Sequence[DirEntry], thread: int) -> Part:
@@ -107,7 +107,9 @@ class DirectoryPages:
         attr_s = min(self._timeouts.attr_s, left_s)
         if not (left_s and self._keeps_names()):
             self._vfs.repeats.listed(directory, shown)
-            return Part(dots + shown, 0.0, attr_s)
+            expiring = self._vfs.replies.names
+            names = [one[0] for one in shown if _keeps_name(one)] if expiring.timeout_s else []
+            return Part(dots + shown, expiring.grant(thread, directory, names, left_s), attr_s)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
 
     async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:

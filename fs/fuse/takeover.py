@@ -64,13 +64,12 @@ def began(held: Succession, mounted: Mounted, device: int) -> None:
     held.began(mounted, device)
 
 
-def attach(held: Succession, kernel: KernelCache, *, keeps_names: bool) -> None:
+def attach(held: Succession, kernel: KernelCache, allow_names: Callable[[Root], None]) -> None:
     """A successor gets recalls of what the kernel has cached before it serves."""
     if held.mounted is not None:
         assert held.inheritance.device is not None
         kernel.attach(held.inheritance.device, Root(held.mounted.root).node)
-        if keeps_names:
-            kernel.allow_names()
+        allow_names(Root(held.mounted.root))
 
 
 class Resumed:

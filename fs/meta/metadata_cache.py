@@ -25,7 +25,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.fs.meta.changing_files import ChangingFiles
-from shoalfs.fs.meta.invalidation import Recalls
+from shoalfs.fs.meta.invalidation import Names, Recalls
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
@@ -135,6 +135,7 @@ class MetadataCache:
                 log.warning("leases expired without contact to the metadata service: all caches are dropped")
                 self.drop_everything()
             self.replies.repeat_invalidations()
+            self.replies.names.tick()
             await trio.sleep(min(left_s, _LOOK_S) or _LOOK_S)
 
     # --- reading -----------------------------------------------------------------------------------------------------
@@ -457,21 +458,23 @@ class MetadataCache:
         if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
-            await self._wait_for_replies(self.drop_everything())
+            await self._wait_for_replies(self.drop_everything(), None)
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
         overtaken = await self.recalls.recall(request)
-        await self._wait_for_replies(overtaken)
+        await self._wait_for_replies(overtaken, [*request.names, *((ino, None) for ino in request.directories)])
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         self._handles.registered.update(opens)
         self._kernel.recalled(opens)
         return m.Invalidated(opens)
 
-    async def _wait_for_replies(self, overtaken: list[Overtaken]) -> None:
+    async def _wait_for_replies(self, overtaken: list[Overtaken], names: Names | None) -> None:
         """After a longer wait the leader would fence this mount."""
-        await self.replies.wait(overtaken, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)
+        within_s, began_s = self._session.ttl_ms * WRITE_BACK_TTLS / 1000, trio.current_time()
+        await self.replies.wait(overtaken, within_s)
+        await self.replies.names.wait_out(names, began_s + within_s - trio.current_time())
 
     def drop_everything(self) -> list[Overtaken]:
         """The leases have ended, or may have. Returns the replies that the kernel has yet to install."""
@@ -489,4 +492,4 @@ class MetadataCache:
         """The new leader does not know what an earlier one has leased."""
         overtaken = self.drop_everything()
         await trio.lowlevel.checkpoint()
-        await self._wait_for_replies(overtaken)
+        await self._wait_for_replies(overtaken, None)

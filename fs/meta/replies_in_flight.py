@@ -16,6 +16,7 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -23,6 +24,7 @@ import trio
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.base.thread_state import UNKNOWN
+from shoalfs.fs.meta.expiring_names import ExpiringNames
 from shoalfs.fs.native.interface import Threads
 
 THREADS_MAX: Final = 16_384
@@ -65,6 +67,7 @@ class RepliesInFlight:
         self._last: OrderedDict[int, _Reply] = OrderedDict()
         self._listings: dict[int, _Reply] = {}  # by the handle of an open directory
         self._overtaken: list[Overtaken] = []
+        self.names = ExpiringNames(threads, self._follow)
 
     def can_track(self, thread: int) -> bool:
         """Threads outside the mount's PID namespace all have the number 0."""
@@ -106,6 +109,8 @@ class RepliesInFlight:
                 concerned.append(Overtaken(reply, list(named), has_names))
         if directories is None or directories:
             self._kernel.forget_names()
+        if directories is None:
+            self.names.expire_all()
         absent = {ino for ino in inodes if not self._kernel.forget_attributes(ino)}
         for one in concerned:
             if not one.reply.is_unconditional and self._kernel.detects_evictions():
@@ -126,6 +131,9 @@ class RepliesInFlight:
 
     def repeat_invalidations(self) -> None:
         self._overtaken = self._repeat(self._overtaken)
+
+    def _follow(self, thread: int) -> Callable[[], bool]:
+        return partial(self._has_run, _Reply(thread, self._clock(), self._threads.listen_to(thread), ()))
 
     def _repeat(self, overtaken: list[Overtaken]) -> list[Overtaken]:
         """Returns those whose replies are still in flight."""

@@ -1,6 +1,7 @@
 """What the native extension and Python say to each other. Pure."""
 
 import os
+import sys
 from collections.abc import Callable, Sequence
 from enum import IntFlag
 from mmap import mmap
@@ -199,7 +200,29 @@ class Loading(Protocol):
         """Lookups and first opens of loaded files."""
 
 
-class Threads(Protocol):
+class Expiring(Protocol):
+    """``expiring.c``, for `fs/meta/expiring_names.py`. A directory is the kernel's number; 0 stands for all."""
+
+    def expire_names(self, timeout_s: float, is_inherited: bool, /) -> bool:
+        """From now on the extension grants existing names in its replies to LOOKUP. False: there is no extension."""
+
+    def grant_names(self, thread: int, directory: int, names: list[bytes], /) -> bool:
+        """Record that the kernel gets them. False: the directory is paused, or the thread cannot be tracked."""
+
+    def age_names(self) -> None:
+        """Add one to the age of all names."""
+
+    def name_age(self, directory: int, name: bytes | None, /) -> int:
+        """Since the name was last granted, or less. None: any name."""
+
+    def pause_names(self, directory: int, is_paused: bool, /) -> None:
+        """Begin or end a time without grants. Returns when no earlier reply is left to write."""
+
+    def threads_with_names(self, directory: int, /) -> list[int]:
+        """Those whose last request was answered with granted names."""
+
+
+class Threads(Expiring, Protocol):
     """``askers.c``."""
 
     def listen_to(self, thread: int, /) -> int:
@@ -413,6 +436,24 @@ class NothingNative(Tables):
 
     def has_asked(self, thread: int, since: int, /) -> bool:
         return False
+
+    def expire_names(self, timeout_s: float, is_inherited: bool, /) -> bool:
+        return False
+
+    def grant_names(self, thread: int, directory: int, names: list[bytes], /) -> bool:
+        return False
+
+    def age_names(self) -> None:
+        pass
+
+    def name_age(self, directory: int, name: bytes | None, /) -> int:
+        return sys.maxsize
+
+    def pause_names(self, directory: int, is_paused: bool, /) -> None:
+        pass
+
+    def threads_with_names(self, directory: int, /) -> list[int]:
+        return []
 
     def opened_file(self, node: int, /) -> OpenedFile | None:
         return None

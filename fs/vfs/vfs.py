@@ -131,16 +131,18 @@ class Vfs:
         new_parent: InodeId,
         new_name: bytes,
         flags: int,
-    ) -> None:
+    ) -> InodeId | None:
         """As renameat2(2). What this mount has written to the source is made durable first: after any crash the new
         name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name: its
-        new name is on disk when the file or the directory is synced, like its creation."""
+        new name is on disk when the file or the directory is synced, like its creation. Returns what has moved, if
+        that is known."""
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
         renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
         if renamed is True:
             if isinstance(moved := self._cache.name(new_parent, new_name), int):
                 self.changed(InodeId(moved))
-            return
+                return InodeId(moved)
+            return None
         if renamed is False:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
@@ -148,6 +150,7 @@ class Vfs:
             self.kernel.forget_names()  # the kernel has moved the entry with its timeout
         await self._replaced(renamed)
         self.changed(*(inode.ino for inode in (renamed.moved, renamed.other) if inode is not None))
+        return renamed.moved.ino
 
     async def put_file(self, directory: m.Inode, request: m.PutFile) -> m.Inode | None:
         """As :meth:`WholeFiles.put`. For clients without a kernel."""

@@ -14,6 +14,7 @@ SURROUNDINGS = {
     "eight receivers": ("receivers=8", False, []),
     "PID namespace": ("receivers=8", True, ["starved"]),
     "no cached names": ("receivers=8,entry_timeout_ms=0", False, []),
+    "expiring names": ("receivers=8,entry_timeout_ms=250", False, ["starved"]),
     "no opens": ("ro,nolock", False, []),
 }
 

@@ -1,4 +1,4 @@
-"""Mounts of which the kernel caches no names, as before Linux 6.16: each path is looked up part by part at each use.
+"""Mounts of which the kernel caches no names: each path is looked up part by part at each use.
 
 The native extension repeats answers (fs/native/cache/names.h), so it must know of every change, here and on other
 mounts.

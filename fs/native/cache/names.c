@@ -38,7 +38,9 @@ bool answer_lookup(struct session *session, struct request *request)
         session->counts.lookups++;
         name->is_used = true;
     }
-    return reply_entry(request, &session->leases, inode ? &inode->attr : NULL);
+    reply_entry(request, &session->leases, inode ? &inode->attr : NULL);
+    expiring_grant(session, request, length);
+    return true;
 }
 
 bool answer_getattr(struct session *session, struct request *request)

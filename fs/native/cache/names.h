@@ -1,8 +1,8 @@
 /*
  * Answers requests for names and attributes from the records.
  *
- * A kernel that keeps no names (before Linux 6.16) asks for each name of a path at each use, so Python offers what it
- * has answered once. For any other kernel it offers only names that the kernel has not asked for yet.
+ * A kernel whose names expire (expiring.h) asks for each of them again and again, so Python offers what it has
+ * answered once. For any other kernel it offers only names that the kernel has not asked for yet.
  */
 #pragma once
 

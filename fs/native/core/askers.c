@@ -1,3 +1,4 @@
+#include "core/lists.h"
 #include "core/session.h"
 
 #define WAYS 8 /* a thread's record is one of so many */
@@ -42,7 +43,7 @@ static struct asker *find_or_add(struct asker_stripe *stripe, uint32_t thread, d
     if (chosen || !thread)
         return chosen;
     for (size_t i = 0; i < WAYS; i++) {
-        bool is_in_flight = ways[i].node && now_s - ways[i].sent_s <= IN_FLIGHT_S;
+        bool is_in_flight = (ways[i].node || ways[i].named_in) && now_s - ways[i].sent_s <= IN_FLIGHT_S;
 
         if (!is_in_flight && (!chosen || ways[i].sent_s < chosen->sent_s))
             chosen = &ways[i];
@@ -63,6 +64,7 @@ void asker_heard(struct askers *askers, uint32_t thread)
     if (asker) {
         asker->asked = ++askers->moment;
         asker->node = 0;
+        asker->named_in = 0;
     }
     mutex_unlock(&stripe->lock);
 }
@@ -75,8 +77,23 @@ bool asker_gets(struct askers *askers, const struct request *request, uint64_t n
     if (asker) {
         asker->is_setattr = request->header.opcode == FUSE_SETATTR;
         asker->node = node;
+        asker->named_in = request->reply.named_in;
         asker->sent_s = request->now_s;
         stripe->sent_s = Py_MAX(stripe->sent_s, request->now_s);
+    }
+    mutex_unlock(&stripe->lock);
+    return asker != NULL;
+}
+
+bool asker_gets_names(struct askers *askers, uint32_t thread, uint64_t directory)
+{
+    double now_s = lease_now_s();
+    struct asker_stripe *stripe = lock_stripe(askers, thread);
+    struct asker *asker = find_or_add(stripe, thread, now_s);
+
+    if (asker) {
+        asker->named_in = directory;
+        asker->sent_s = now_s;
     }
     mutex_unlock(&stripe->lock);
     return asker != NULL;
@@ -152,7 +169,35 @@ static PyObject *entries_sent(PyObject *module, PyObject *args)
     return found;
 }
 
+static PyObject *threads_with_names(PyObject *module, PyObject *args)
+{
+    uint32_t threads[ASKERS_IN_STRIPE];
+    double now_s = lease_now_s();
+    unsigned long long directory;
+    PyObject *found;
+
+    if (!PyArg_ParseTuple(args, "K", &directory))
+        return NULL;
+    found = PyList_New(0);
+    for (uint32_t number = 0; found && number < ASKER_STRIPES; number++) {
+        struct asker_stripe *stripe = lock_stripe(&session_of(module)->askers, number);
+        size_t count = 0;
+
+        for (size_t i = 0; i < ASKERS_IN_STRIPE; i++) {
+            const struct asker *asker = &stripe->all[i];
+
+            if (asker->named_in && (!directory || asker->named_in == directory) && now_s - asker->sent_s <= IN_FLIGHT_S)
+                threads[count++] = asker->thread;
+        }
+        mutex_unlock(&stripe->lock);
+        for (size_t i = 0; i < count; i++)
+            list_append(&found, PyLong_FromUnsignedLong(threads[i]));
+    }
+    return found;
+}
+
 PyMethodDef askers_methods[] = {
+    {"threads_with_names", threads_with_names, METH_VARARGS, NULL},
     {"entries_sent", entries_sent, METH_VARARGS, NULL},
     {"listen_to", listen_to, METH_VARARGS, NULL},
     {"has_asked", has_asked, METH_VARARGS, NULL},

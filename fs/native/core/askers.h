@@ -19,6 +19,7 @@ struct asker {
     bool is_setattr;
     uint64_t asked; /* the moment at its last request; 0: none yet */
     uint64_t node; /* of the reply to that request; 0: none is in flight */
+    uint64_t named_in; /* the directory of which that reply has expiring names; 0: none */
     double sent_s;
 };
 
@@ -39,6 +40,9 @@ void asker_heard(struct askers *askers, uint32_t thread);
 /* Call before a reply that an invalidation of this inode would not make the kernel discard. False: it cannot be
  * tracked, so the kernel must not cache its attributes. */
 bool asker_gets(struct askers *askers, const struct request *request, uint64_t node);
+
+/* The same, before a reply of Python with expiring names (cache/expiring.h). */
+bool asker_gets_names(struct askers *askers, uint32_t thread, uint64_t directory);
 
 /* Call when the receivers have ended. */
 void askers_end(struct askers *askers);

@@ -39,6 +39,7 @@ struct request {
         size_t size;
         struct blob *blob; /* a reference that keeps ``bytes`` alive, unless they are below */
         uint64_t entry_node; /* the kernel may build this inode from it (askers.h) */
+        uint64_t named_in; /* the kernel may cache the name, of this directory, until it expires (expiring.h) */
         union {
             struct {
                 struct fuse_entry_out entry;

@@ -144,6 +144,8 @@ bool request_complete(struct session *session, struct request *request)
     if (reply->entry_node && !asker_gets(&session->askers, request, reply->entry_node)) {
         reply->entry.attr_valid = 0;
         reply->entry.attr_valid_nsec = 0;
+        if (reply->named_in)
+            split_seconds(0, &reply->entry.entry_valid, &reply->entry.entry_valid_nsec);
     }
     if (reply->is_due)
         send_reply(&session->device, request->header.unique, reply->error, reply->bytes, reply->size);

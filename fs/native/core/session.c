@@ -29,5 +29,6 @@ void session_end(struct session *session)
     records_clear(&session->records);
     unloaded_clear(&session->unloaded);
     dirents_end(&session->dirents);
+    expiring_end(&session->expiring);
     askers_end(&session->askers);
 }

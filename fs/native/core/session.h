@@ -7,6 +7,7 @@
 #include <Python.h>
 
 #include "cache/dirents.h"
+#include "cache/expiring.h"
 #include "cache/opens.h"
 #include "cache/records.h"
 #include "cache/unloaded.h"
@@ -32,6 +33,7 @@ struct session {
     struct records records;
     struct opens opens;
     struct reads reads;
+    struct expiring expiring;
 
     /* Only for Python's thread. */
     struct serving serving;

@@ -95,6 +95,10 @@ class Fuzzer:
             lambda: shim.believe_until(0.0 if rng.random() < 0.05 else FOREVER_S),
             lambda: shim.listen_to(42),
             lambda: shim.entries_sent(1.0),
+            lambda: shim.name_age(0, None) < 1 << 31 or shim.expire_names(0.25, rng.random() < 0.5),
+            lambda: shim.grant_names(42, node, [name]) and shim.age_names(),
+            lambda: shim.name_age(node, rng.choice((name, None))) or shim.threads_with_names(node),
+            lambda: shim.pause_names(node, True) or shim.pause_names(node, False),
         )
         rng.choice(calls)()
 

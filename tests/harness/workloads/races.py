@@ -148,7 +148,41 @@ class Directory:
         return top.stat().st_size - 1
 
 
-RACES = {race.__name__: race for race in (Log, LocalLog, ReopenedLog, Overwrite, Checkpoint, Replace, Directory)}
+class Names:
+    """Readers keep looking up a name that gets a new inode. Each state is another directory's first change."""
+
+    is_local = False
+
+    def directory(self, top, state):
+        return top / str(state)
+
+    def change(self, top, state):
+        (following := self.directory(top, state + 1)).mkdir(exist_ok=True)
+        (following / f"{top.name}-{state + 1}").symlink_to(str(state))
+        (top / "new").symlink_to(str(state))
+        time.sleep(0.05)
+        (top / "new").rename(self.directory(top, state) / f"{top.name}-{state}" if state else top / "first")
+
+    def observe(self, top, confirmed, reader):
+        if reader % 3 == 0:
+            os.listdir(self.directory(top, confirmed + 1))
+        ahead = int(os.readlink(self.directory(top, confirmed + 1) / f"{top.name}-{confirmed + 1}"))
+        if not confirmed or ahead > confirmed:
+            return ahead
+        return int(os.readlink(self.directory(top, confirmed) / f"{top.name}-{confirmed}"))
+
+
+class SharedNames(Names):
+    """In directories that another race changes too, from the other side."""
+
+    def directory(self, top, state):
+        return top.parent / str(state)
+
+
+RACES = {
+    race.__name__: race
+    for race in (Log, LocalLog, ReopenedLog, Overwrite, Checkpoint, Replace, Directory, Names, SharedNames)
+}
 
 
 def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool:
@@ -209,7 +243,7 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
 
 def main(here: str, there: str, seconds: str, *words: str) -> bool:
     results = []
-    for name in [word for word in words if word != "starved"] or RACES:
+    for name in [word for word in words if word != "starved"] or [name for name in RACES if name != "SharedNames"]:
         top = Path(tempfile.mkdtemp(dir=here))
         results.append(run(RACES[name](), top, Path(there, top.name), float(seconds), starved="starved" in words))
     return all(results)

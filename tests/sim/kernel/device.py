@@ -18,13 +18,13 @@ from typing import Any
 import pytest
 import trio
 
+from harness.in_process.expiring_table import ExpiringTable
 from shoalfs.fs.base.thread_state import UNKNOWN, ThreadState
 from shoalfs.fs.fuse import handlers, kernel_cache
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root
-from shoalfs.fs.native.interface import NothingNative
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.parts import Parts
@@ -44,6 +44,11 @@ def patch_process(patch: pytest.MonkeyPatch) -> None:
     """Replace what the mount's code asks of its process."""
     patch.setattr(handlers, "_current", _request.get)
     patch.setattr(kernel_cache, "threading", SimpleNamespace(get_native_id=lambda: _worker.get().number))
+
+
+def _after(timeout_s: float) -> Callable[[], float]:
+    end_s = trio.current_time() + timeout_s
+    return lambda: end_s - trio.current_time()
 
 
 class Device:
@@ -72,6 +77,8 @@ class Device:
         )
         self.cache.attach(0, int)
         self.cache.allow_names()
+        if self.inodes.machine.names_expire_s:
+            vfs.replies.names.start(self.inodes.machine.names_expire_s, int, after=_after)
         nursery.start_soon(self.cache.run)
 
     def resume(self) -> None:
@@ -110,6 +117,7 @@ class Device:
         await self.running()
         self.flush()
         thread.last_request = self.requests = self.requests + 1
+        self.native.named_in.pop(thread.number, None)
         _request.set((0, self.requests, node, body))
         try:
             reply = await handler(*arguments)
@@ -134,7 +142,7 @@ class Device:
         return reply
 
 
-class _Askers(NothingNative):
+class _Askers(ExpiringTable):
     """A native extension that answers nothing, and records who has sent requests."""
 
     def __init__(self, device: Device) -> None:

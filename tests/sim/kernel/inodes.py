@@ -15,6 +15,7 @@ class Machine:
     shows_threads: bool = True  # False: programs are outside the mount's PID namespace
     page_bytes: int = 4096
     preemption: float = 0.03  # see Scheduler
+    names_expire_s: float = 0.0  # how long an old kernel may cache names
 
 
 class Stat(NamedTuple):

@@ -8,6 +8,7 @@ import pytest
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.meta.changing_files import ChangingFiles
+from shoalfs.fs.meta.expiring_names import ExpiringNames
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
@@ -80,6 +81,16 @@ def listings_in_flight_are_noted_after_the_wait_for_pages(patch: Patch) -> None:
         await real(self, overtaken, within_s)
 
     patch.setattr(RepliesInFlight, "wait", wait)
+
+
+@mistake("expiring_names", "^b'.'", 0)
+def a_recall_does_not_wait_for_names_to_expire(patch: Patch) -> None:
+    patch.setattr(ExpiringNames, "wait_out", _nothing)
+
+
+@mistake("expiring_names", "^b'.'", 31)
+def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
+    patch.setattr(ExpiringNames, "moved", _nothing)
 
 
 @mistake("poll", "mode", 11)

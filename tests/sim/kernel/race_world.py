@@ -11,13 +11,14 @@ import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import trio
 
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.meta.expiring_names import PAUSE_TICKS, TIMEOUT_MS_MAX
 from shoalfs.mds.messages import GETATTR, LOOKUP, ROOT_CREDENTIALS
 from sim.broken import Broken
 from sim.kernel.inodes import Machine
@@ -92,9 +93,11 @@ async def _read_out_of_order(read: Any, kernel: Kernel, method: Any, request: An
 class RaceWorld(FileWorld):
     mount_count = 2
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, names_expire: bool = False) -> None:
         super().__init__(seed, math.inf)
         self._machine = Machine(seed % 2 == 0, seed % 5 != 4, 4 * RECORD_BYTES, self.chance.choice((0.15, 0.4)))
+        if names_expire:
+            self._machine = replace(self._machine, is_recent=False, names_expire_s=TIMEOUT_MS_MAX / 1000)
         self._calls: defaultdict[object, list[Call]] = defaultdict(list)
         self._records = 0
         self._changed_at: dict[Kernel, float] = {}
@@ -139,7 +142,7 @@ class RaceWorld(FileWorld):
     async def _think(self) -> None:
         await trio.sleep(self.chance.choice((0.002, 0.02, 0.1)) * self.chance.uniform(0.5, 1.5))
 
-    async def _race(self, change: Step, *steps: Step) -> None:
+    async def _race(self, change: Step, *steps: Step, rounds: int = _ROUNDS) -> None:
         """One change after the other, on any mount. Meanwhile each mount has a thread for each of ``steps``."""
         is_over = False
 
@@ -153,7 +156,7 @@ class RaceWorld(FileWorld):
                 for kernel in self.kernels:
                     for step in steps:
                         nursery.start_soon(repeat, step, kernel)
-                for _ in range(_ROUNDS):
+                for _ in range(rounds):
                     await change(self.chance.choice(self.kernels))
                     await self._think()
                 is_over = True
@@ -204,6 +207,12 @@ class RaceWorld(FileWorld):
                 await one.close(number)
 
         await self._race(open_and_change, self._list, self._list, self._list)
+
+    async def expiring_names(self) -> None:
+        """Seldom enough for the kernel to cache them each time. It cannot invalidate them."""
+        for _ in range(3):
+            await self._race(self._change_name, self._lookup, self._list, rounds=3)
+            await trio.sleep(PAUSE_TICKS / 10 + 1)
 
     async def poll(self) -> None:
         """Requests follow a change so closely that replies from before and after it are in flight together."""
@@ -369,6 +378,7 @@ RACES = (
     "attributes",
     "names",
     "open_names",
+    "expiring_names",
     "poll",
     "chmods",
     "evict",
@@ -383,7 +393,7 @@ def simulate_race(race: str, seed: int) -> RaceWorld:
     made: list[RaceWorld] = []
 
     async def main() -> None:
-        made.append(RaceWorld(seed))
+        made.append(RaceWorld(seed, names_expire=race == "expiring_names"))
         await made[0].play(getattr(RaceWorld, race))
 
     run_history(seed, main)

@@ -1,0 +1,141 @@
+"""ExpiringNames: lets a kernel cache names that the mount cannot invalidate, for so short a time that a recall waits.
+
+Before Linux 6.16 the only invalidation of a name takes its directory's lock, which could deadlock, and detaches what is
+mounted below the name. Waiting needs neither the lock nor the kernel. To keep it rare:
+
+* only names that exist are cached, and only from lookups and listings. So no create waits;
+* a recall waits only if the kernel has lately got one of its names (`fs/native/cache/expiring.h`);
+* then the directory is *paused*: the kernel gets no cacheable names of it, so that further recalls find none. If many
+  directories are paused, all are.
+
+The kernel counts a timeout from when it installs the reply. So a wait begins when the threads that got names have run.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.native.interface import Expiring
+
+TIMEOUT_MS_MAX: Final = 250
+RECENT_TICKS: Final = 55  # of 0.1 s: a recall's wait for pages, a thread that installs a name 4 s late, and the timeout
+PAUSE_TICKS: Final = 100
+PAUSED_MAX: Final = 8  # directories
+_ALL: Final = 0  # in place of a directory
+_COARSE: Final = 6  # CLOCK_MONOTONIC_COARSE
+_MARGIN_JIFFIES: Final = 3  # the kernel rounds a timeout up, and keeps the name for its last jiffy
+_POLL_S: Final = 0.002
+
+Name = tuple[InodeId, bytes]
+Countdown = Callable[[float], Callable[[], float]]
+
+
+def after_kernel_timeout(timeout_s: float) -> Callable[[], float]:
+    """Returns a function that says how long a timeout that begins now has left. The kernel counts in jiffies, which
+    stand still with the processor that advances them, as the coarse clock does."""
+    end_s = time.monotonic() + timeout_s + _MARGIN_JIFFIES * time.clock_getres(_COARSE)
+    return lambda: end_s - time.clock_gettime(_COARSE)
+
+
+@dataclass(slots=True, eq=False)
+class _Pause:
+    resume_tick: int
+    in_flight: list[Callable[[], bool]]  # each says whether its thread has run
+    left_s: Callable[[], float] | None = None  # None: some reply is in flight
+
+
+class ExpiringNames:
+    """Does nothing before :meth:`start`. :meth:`tick` must be called at most ten times a second. ``follow`` returns a
+    function that says whether the thread has installed its last reply."""
+
+    def __init__(self, native: Expiring, follow: Callable[[int], Callable[[], bool]]) -> None:
+        self.timeout_s = 0.0
+        self._native = native
+        self._follow = follow
+        self._node_of: Callable[[InodeId], int] = int
+        self._after: Countdown = after_kernel_timeout
+        self._paused: dict[int, _Pause] = {}
+        self._ticks = 0
+        self._moved_tick = -math.inf  # when a cached name last changed its directory
+
+    def start(
+        self,
+        timeout_s: float,
+        node_of: Callable[[InodeId], int],
+        *,
+        is_inherited: bool = False,
+        after: Countdown = after_kernel_timeout,
+    ) -> None:
+        """``is_inherited``: the kernel may have any name from the mount's previous process."""
+        if not self.timeout_s and self._native.expire_names(timeout_s, is_inherited):
+            self.timeout_s, self._node_of, self._after = timeout_s, node_of, after
+
+    def grant(self, thread: int, directory: InodeId, names: list[bytes], left_s: float) -> float:
+        """How long the kernel may cache these names, which are leased for ``left_s`` and sent in this step."""
+        if self.timeout_s and left_s and names and self._native.grant_names(thread, self._node_of(directory), names):
+            return min(self.timeout_s, left_s)
+        return 0.0
+
+    def tick(self) -> None:
+        if self.timeout_s:
+            self._ticks += 1
+            self._native.age_names()
+            for pause in self._paused.values():
+                self._left_s(pause, math.inf)
+            for node in [node for node, pause in self._paused.items() if pause.resume_tick <= self._ticks]:
+                del self._paused[node]
+                self._native.pause_names(node, False)
+
+    def expire_all(self) -> None:
+        """Names may have lost their lease without a recall. Each :meth:`wait_out` includes them from now on."""
+        if self.timeout_s and self._native.name_age(_ALL, None) <= RECENT_TICKS:
+            self._pause(_ALL)
+
+    async def wait_out(self, names: Iterable[tuple[InodeId, bytes | None]] | None, within_s: float) -> None:
+        """Return when the kernel has none of these names (None: all; of a directory, or of the mount). The mount must
+        have dropped its own copies. A thread that has not run after ``within_s`` is not waited for any longer."""
+        if not self.timeout_s:
+            return
+        asked = [(_ALL, None)] if names is None else [(self._node_of(directory), name) for directory, name in names]
+        pauses = {self._pause(node) for node, name in asked if self._native.name_age(node, name) <= RECENT_TICKS}
+        if _ALL in self._paused:
+            pauses.add(self._paused[_ALL])
+        limit_s = trio.current_time() + within_s
+        while pauses:
+            if (left_s := max([self._left_s(pause, limit_s) for pause in pauses])) <= 0:
+                return
+            await trio.sleep(max(left_s, _POLL_S))
+
+    async def moved(self, thread: int, old: Name, new: Name, *, is_leased: bool, within_s: float) -> None:
+        """The kernel is about to rename, by which the old name's timeout goes to the new one. The reply must be sent in
+        the step in which this returns. ``is_leased``: a change of the new name would be recalled."""
+        if not self.timeout_s or self._native.name_age(self._node_of(old[0]), old[1]) > RECENT_TICKS:
+            return
+        if old[0] != new[0]:
+            self._moved_tick = self._ticks
+        if not (is_leased and self._native.grant_names(thread, self._node_of(new[0]), [new[1]])):
+            await self.wait_out([old], within_s)
+
+    def _pause(self, node: int) -> _Pause:
+        if (pause := self._paused.get(node) or self._paused.get(_ALL)) is not None:
+            return pause
+        if len(self._paused) >= PAUSED_MAX:
+            node = _ALL
+        self._native.pause_names(node, True)
+        # A reply about a name's old directory would prolong the name in its new one.
+        threads = self._native.threads_with_names(_ALL if self._ticks - self._moved_tick <= RECENT_TICKS else node)
+        pause = self._paused[node] = _Pause(self._ticks + PAUSE_TICKS, [*map(self._follow, threads)])
+        return pause
+
+    def _left_s(self, pause: _Pause, limit_s: float) -> float:
+        if pause.left_s is None:
+            pause.in_flight = [has_run for has_run in pause.in_flight if not has_run()]
+            if pause.in_flight and trio.current_time() < limit_s:
+                return _POLL_S
+            pause.left_s = self._after(self.timeout_s)
+        return pause.left_s()

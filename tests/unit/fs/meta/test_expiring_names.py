@@ -1,0 +1,122 @@
+"""A recall waits for exactly those names that the kernel may still have."""
+
+import time
+
+import pytest
+import trio
+
+from harness.in_process.expiring_table import ExpiringTable
+from shoalfs.fs.meta.expiring_names import PAUSE_TICKS, PAUSED_MAX, RECENT_TICKS, ExpiringNames, after_kernel_timeout
+
+TIMEOUT_S, WITHIN_S, LEASED_S = 0.25, 4.0, 16.0
+HERE, THERE, THREAD = 10, 11, 77
+
+
+class Mount:
+    def __init__(self, **options):
+        self.runs_at = 0.0
+        self.names = ExpiringNames(ExpiringTable(), lambda thread: lambda: trio.current_time() >= self.runs_at)
+        self.names.start(TIMEOUT_S, int, after=self._after, **options)
+
+    def _after(self, timeout_s):
+        end_s = trio.current_time() + timeout_s
+        return lambda: end_s - trio.current_time()
+
+    def grant(self, directory=HERE, name=b"a"):
+        return self.names.grant(THREAD, directory, [name], LEASED_S)
+
+    def tick(self, count):
+        for _ in range(count):
+            self.names.tick()
+
+    async def waited(self, names):
+        began = trio.current_time()
+        await self.names.wait_out(names, WITHIN_S)
+        return pytest.approx(trio.current_time() - began, abs=0.01)
+
+    async def rename(self, *, is_leased):
+        began = trio.current_time()
+        await self.names.moved(THREAD + 1, (HERE, b"a"), (THERE, b"b"), is_leased=is_leased, within_s=WITHIN_S)
+        return pytest.approx(trio.current_time() - began, abs=0.01)
+
+
+@pytest.mark.parametrize("recalled", [[(HERE, b"a")], [(HERE, None)], None, [(THERE, b"a"), (HERE, b"a")]])
+async def test_recall_of_granted_name_waits_once(autojump_clock, recalled):
+    mount = Mount()
+    assert mount.grant() == TIMEOUT_S
+    assert await mount.waited(recalled) == TIMEOUT_S
+    assert mount.grant() == 0
+    assert await mount.waited(recalled) == 0
+    mount.tick(PAUSE_TICKS)
+    assert mount.grant() == TIMEOUT_S
+
+
+async def test_recall_of_other_or_old_name_does_not_wait(autojump_clock):
+    mount = Mount()
+    mount.grant()
+    assert await mount.waited([(HERE, b"new"), (THERE, None)]) == 0
+    mount.tick(RECENT_TICKS + 1)
+    assert await mount.waited(None) == 0
+    assert mount.grant() == TIMEOUT_S
+
+
+async def test_timeout_stays_within_the_lease(autojump_clock):
+    assert [Mount().names.grant(THREAD, HERE, [b"a"], left_s) for left_s in (0.1, 0.0)] == [0.1, 0.0]
+
+
+@pytest.mark.parametrize(("late_s", "waited_s"), [(1.0, 1.0), (60.0, WITHIN_S)])
+async def test_timeout_begins_when_the_thread_has_run(autojump_clock, late_s, waited_s):
+    mount = Mount()
+    mount.grant()
+    mount.runs_at = trio.current_time() + late_s
+    assert await mount.waited([(HERE, b"a")]) == waited_s + TIMEOUT_S
+
+
+async def test_repeated_recall_continues_the_wait(autojump_clock):
+    mount = Mount()
+    mount.grant()
+    with trio.move_on_after(0.1):
+        await mount.waited([(HERE, b"a")])
+    assert await mount.waited([(HERE, b"a")]) == TIMEOUT_S - 0.1
+
+
+async def test_many_directories_cost_a_bounded_wait(autojump_clock):
+    mount, began = Mount(), trio.current_time()
+    for directory in range(100, 200):
+        mount.grant(directory)
+        await mount.waited([(directory, None)])
+    assert trio.current_time() - began == pytest.approx((PAUSED_MAX + 1) * TIMEOUT_S, abs=0.05)
+
+
+async def test_renamed_name_is_recalled_under_its_new_name(autojump_clock):
+    mount = Mount()
+    mount.grant()
+    assert await mount.rename(is_leased=True) == 0
+    assert await mount.waited([(THERE, b"b")]) == TIMEOUT_S
+
+
+async def test_rename_to_unleased_or_paused_name_waits(autojump_clock):
+    for is_leased in (False, True):
+        mount = Mount()
+        mount.grant(THERE)
+        await mount.waited([(THERE, None)] if is_leased else [])
+        mount.grant()
+        assert await mount.rename(is_leased=is_leased) == TIMEOUT_S
+
+
+async def test_names_that_lose_their_lease_delay_any_wait(autojump_clock):
+    mount = Mount()
+    mount.grant()
+    mount.names.expire_all()
+    assert await mount.waited([]) == TIMEOUT_S
+
+
+async def test_successor_waits_for_names_of_its_predecessor(autojump_clock):
+    assert await Mount(is_inherited=True).waited([(HERE, b"any")]) == TIMEOUT_S
+
+
+def test_kernel_timeout_never_ends_early():
+    began, left_s = time.monotonic(), after_kernel_timeout(0.02)
+    while left_s() > 0:
+        time.sleep(0.001)
+    assert time.monotonic() - began > 0.02
