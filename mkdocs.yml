@@ -34,6 +34,7 @@ nav:
       - Frozen data sets: guide/datasets.md
       - A cache on the node's disk: guide/node_cache.md
       - Why a job waits: guide/profile.md
+      - Measuring a filesystem: guide/bench.md
       - Caches for inference: guide/caches.md
       - S3: guide/s3.md
       - Hot and cold data: guide/tiers.md

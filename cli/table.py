@@ -20,6 +20,7 @@ SECTIONS: Final = {
         "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
         "dataset": ("dataset:app", "Freeze, mount and mirror versions of data sets."),
         "profile": ("profile:profile", "Say why a job waits for storage, or a mount is slow."),
+        "bench": ("bench:bench", "Measure a filesystem with the work of training jobs."),
         "info": ("info:info", "Show a file's inode, extents and targets."),
         "doctor": ("doctor:doctor", "Check the set-up of this machine."),
     },

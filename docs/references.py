@@ -24,6 +24,8 @@ from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
 from shoalfs.base.versions import Feature
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.client.cache_messages import CacheStatus
+from shoalfs.cli.bench import plan as bench_plan
+from shoalfs.cli.bench import report as bench_report
 from shoalfs.cli.cluster import operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import client as grants_cli
@@ -308,6 +310,15 @@ def _info() -> object:
 
 
 _VERSION: Final = Listed("text", "text", ("text",), 1, 1, 1, 1, 1, "text")
+
+
+def _bench() -> object:
+    settings = bench_plan.Settings(1, 1, 1, 1, ("epoch",))
+    measured = [bench_report.Measured((1,), 1, 1, {"name": 1})]
+    steps = [(step, measured) for step in bench_plan.steps(settings, ["name"]) if step.unit]
+    return bench_report.as_json("path", "text", bench_report.Outcome(settings, ["name"], steps))
+
+
 JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal status": _status,
     "shoal info": _info,
@@ -332,6 +343,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
         ("shoal client allow", "shoal client revoke", "shoal client enforce"),
         lambda: grants_cli.change_as_json(_of(GrantListing), _of(GrantsChanged)),
     ),
+    "shoal bench": _bench,
     "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
     "shoal sync": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),
     "shoal clone": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),

@@ -20,10 +20,13 @@ from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
 T = TypeVar("T")
 
 COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
+FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
 PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
+SERVERS: Final = b"system.shoal.servers"  # dict[str, int]: the bytes of a file that each server of its pool stores
+SERVERS_MAX: Final = 500  # those that store most, so that the value fits
 WARM: Final = b"system.shoal.warm"  # with ".OFFSET": Warmed; reading it puts WARM_BYTES of a file into the node's cache
 WARM_BYTES: Final = 4 << 20
 WRITTEN: Final = b"system.shoal.written"  # bool: whether any client has the file open for writing, or may have

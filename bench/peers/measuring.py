@@ -86,17 +86,19 @@ def _started(system: System, row: Row, hosts: list[Host], seconds: float, direct
     with ExitStack() as stack:
         ranks = []
         for number, host in enumerate(hosts):
-            words = map(json.dumps, [[number, row.ranks, seconds * row.limit or math.inf], row.arguments, user])
-            command = [*host.prefix, system.python, "-P", programs.__file__, row.program.__name__, *words]
+            command = [*host.prefix, system.python, "-P", programs.__file__, str(user)]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
             ranks.append(stack.enter_context(subprocess.Popen(command, cwd=host.disk / directory, **pipes)))
             stack.callback(ranks[-1].kill)
+            _say(
+                ranks[-1:], [row.program.__name__, [number, row.ranks, seconds * row.limit or math.inf], row.arguments]
+            )
         yield ranks
 
 
-def _say(ranks: list[Process], line: str) -> None:
+def _say(ranks: list[Process], order: object) -> None:
     for rank in ranks:
-        rank.stdin.write(f"{line}\n".encode())
+        rank.stdin.write(f"{json.dumps(order)}\n".encode())
 
 
 def _hear(ranks: list[Process], row: Row) -> list[list]:
@@ -107,6 +109,5 @@ def _hear(ranks: list[Process], row: Row) -> list[list]:
 
 
 def _finish(ranks: list[Process], amounts: object, row: Row) -> None:
-    _say(ranks, json.dumps(amounts))
-    if any(rank.wait() for rank in ranks):
-        raise Failed(f"{row.title}: the check of what was written has failed: see above")
+    _say(ranks, amounts)
+    _hear(ranks, row)

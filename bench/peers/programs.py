@@ -1,17 +1,16 @@
-"""What runs on a client's host: ``python programs.py NAME RANK_AS_JSON ARGUMENTS_AS_JSON UID``, in the mount.
+"""What runs on a client's host: ``python programs.py UID``, in the mount. It is a rank as in `cli/bench/rank.py`.
 
 The programs are the workloads of `shoal bench`, and further ones of the same form. This imports nothing of the
 benchmark, because the python of another release runs it, too.
 """
 
-import json
 import os
 import struct
 import subprocess
 import sys
 import threading
 import time
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from itertools import count as numbers
 from pathlib import Path
 
@@ -19,6 +18,7 @@ import shoalfs.cli
 
 shoalfs.cli.__path__.append(str(Path(__file__).parents[2] / "cli"))  # for a release without `shoal bench`
 
+from shoalfs.cli.bench import rank  # noqa: E402
 from shoalfs.cli.bench import workloads as w  # noqa: E402
 from shoalfs.cli.bench.workloads import BLOB, FILES_PER_DIRECTORY, KIB, MIB, SMALL_BYTES, check  # noqa: E402
 
@@ -240,24 +240,9 @@ def crowd(me, directory, sessions, uid):
     assert len(os.listdir(directory)) == sum(amounts)
 
 
-def main(name, rank, arguments, uid):
-    program = globals().get(name) or getattr(w, name)
-    if uid:
+if __name__ == "__main__":
+    if uid := int(sys.argv[1]):
         os.setgroups([TEAM])
         os.setgid(uid)
         os.setuid(uid)
-    steps = program(w.Rank(*rank), **arguments)
-    next(steps)
-    print("[]", flush=True)
-    if not sys.stdin.readline():  # meanwhile the benchmark reads the clocks of all processes
-        return
-    began_s = time.monotonic()
-    amount = next(steps)
-    print(json.dumps([began_s, time.monotonic(), amount]), flush=True)
-    if amounts := sys.stdin.readline():
-        with suppress(StopIteration):
-            steps.send(json.loads(amounts))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1], *map(json.loads, sys.argv[2:]))
+    rank.serve(lambda name: globals().get(name) or getattr(w, name))

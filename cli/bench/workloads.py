@@ -5,11 +5,13 @@ how much it has done. When all ranks have finished it is sent their amounts, and
 byte that is read is compared. This module imports only the standard library, so that a rank starts quickly.
 """
 
+import ctypes
 import mmap
 import os
 import random
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
@@ -21,6 +23,7 @@ TENSOR_MIB: Final = 8
 RECORD_BYTES: Final = 47_008  # as in the hard tests of IO500: no multiple of a page
 SMALL_BYTES: Final = 3_901  # likewise
 _SHAPES: Final = 1 << 16
+_REMOVERS: Final = 8
 _FILES_CHECKED: Final = 25
 
 Workload: TypeAlias = Generator[float, Sequence[float], None]
@@ -83,6 +86,42 @@ def sync_directory(path: str) -> None:
         os.close(descriptor)
 
 
+def _sync_filesystem() -> None:
+    """On a local filesystem the sync of a directory leaves the bytes of its files in memory."""
+    descriptor = os.open(".", os.O_RDONLY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), "syncfs")
+    finally:
+        os.close(descriptor)
+
+
+def evict(me: Rank, paths: Sequence[str]) -> Workload:
+    """Drop synced files from this machine's page cache, which any user may do."""
+    yield 0
+    for path in paths:
+        with open(path, "rb", buffering=0) as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    yield len(paths)
+
+
+def remove(me: Rank, paths: Sequence[str], *, empty_first: bool) -> Workload:
+    """A file that is emptied first leaves no bytes in a trash. Each call waits for a server, and Linux removes one name
+    of a directory at a time, so threads take the files in any order."""
+
+    def remove_all(part: Sequence[str]) -> None:
+        for path in part:
+            if empty_first:
+                os.truncate(path, 0)
+            os.unlink(path)
+
+    order = shuffled(paths, me.number)
+    yield 0
+    with ThreadPoolExecutor(_REMOVERS) as threads:
+        list(threads.map(remove_all, (order[first::_REMOVERS] for first in range(_REMOVERS))))
+    yield len(paths)
+
+
 # --- data sets --------------------------------------------------------------------------------------------------------
 
 
@@ -100,7 +139,7 @@ def sample(kib: int, number: int, per_directory: int = FILES_PER_DIRECTORY) -> S
     return Sample(path, *_shape(kib, number % _SHAPES))
 
 
-def _numbered(writer: int, writers: int, index: int, per_directory: int) -> int:
+def numbered(writer: int, writers: int, index: int, per_directory: int) -> int:
     """Writers take whole directories in turn."""
     return (index // per_directory * writers + writer) * per_directory + index % per_directory
 
@@ -110,7 +149,7 @@ def write_files(
 ) -> Workload:
     """A data set of ``count`` files. Without ``sync`` it ends at the last close."""
     numbers = (
-        _numbered(me.number, me.total, index, per_directory) for index in range(count // me.total + per_directory)
+        numbered(me.number, me.total, index, per_directory) for index in range(count // me.total + per_directory)
     )
     files = [sample(kib, number, per_directory) for number in numbers if number < count]
     directories, done = [], 0
@@ -123,6 +162,8 @@ def write_files(
         done += 1
     for directory in directories if sync else ():
         sync_directory(directory)
+    if sync:
+        _sync_filesystem()
     yield done
 
 
@@ -131,7 +172,7 @@ def share_of_epoch(
 ) -> list[Sample]:
     """``written``: the number of files by each rank of :func:`write_files`, or that of a whole data set."""
     numbers = [
-        _numbered(writer, len(written), index, per_directory)
+        numbered(writer, len(written), index, per_directory)
         for writer, count in enumerate(written)
         for index in range(me.shifted(writer), count, me.total)
     ]

@@ -1,23 +1,27 @@
 """DerivedAttributes: answers the extended attributes of `host/mount_attributes.py`."""
 
 import re
+from collections import Counter
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import InodeId, PgId, chunk_pg
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import (
     COMMIT,
+    FETCHED,
     INODE,
     PAGE_WRITES,
     PLACES,
     QUOTA,
     QUOTA_KINDS,
+    SERVERS,
+    SERVERS_MAX,
     WARM,
     WARM_BYTES,
     WRITTEN,
@@ -54,6 +58,12 @@ class DerivedAttributes:
             return msgspec.json.encode(self._mappings.count_writes())
         if name == PLACES:
             return msgspec.json.encode(await self._places(ino))
+        if name == SERVERS:
+            return msgspec.json.encode(await self._servers(ino))
+        if name == FETCHED:
+            if self._file_table.engine is not None:
+                self._file_table.engine.count()
+            return msgspec.json.encode(self._file_table.counters["fetched_bytes"])
         if name == WRITTEN:
             await self._files.commit(ino)
             return msgspec.json.encode(bool((await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos))
@@ -92,6 +102,22 @@ class DerivedAttributes:
         by_pool = await self._file_table.mover().places(await self._committed(ino))
         names = {pool.id: pool.name for pool in self._metadata.map.pools}
         return {names.get(pool, "metadata"): size_bytes for pool, size_bytes in by_pool.items()}
+
+    async def _servers(self, ino: InodeId) -> dict[str, int]:
+        inode, by_group, start = await self._committed(ino), Counter[PgId](), 0
+        while inode.is_file and inode.storage is not m.Storage.INLINE and start < inode.size_bytes:
+            page = (await self._metadata.read(m.GET_EXTENTS, m.GetExtents(ino, start, inode.size_bytes - start))).body
+            for extent in page.extents:
+                if not extent.is_inline:
+                    by_group[chunk_pg(extent.chunk)] += extent.length_bytes
+            start = inode.size_bytes if page.eof or not page.extents else page.extents[-1].end_bytes
+        cluster, found = self._metadata.map, Counter[str]()
+        nodes = {target.id: target.node for target in cluster.targets}
+        parts = {pool.id: pool.data for pool in cluster.pools}
+        for group in cluster.groups:
+            for target in group.targets if group.id in by_group or group.pool == inode.pool else ():
+                found[nodes[target]] += by_group[group.id] // parts[group.pool]
+        return dict(found.most_common(SERVERS_MAX))
 
     async def _committed(self, ino: InodeId) -> m.Inode:
         await self._files.commit(ino)

@@ -1,0 +1,148 @@
+"""The result of `shoal bench`, for programs and for people."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoalfs.cli.bench.plan import Settings, Step
+from shoalfs.cli.output import print_line, print_table
+from shoalfs.cli.readable import size
+
+_SHORT_S: Final = 1.0
+_SERVERS_SHOWN_MAX: Final = 20
+
+
+class Job(NamedTuple):
+    """What one accelerator consumes, in bytes a second, and the step that reads as it does."""
+
+    name: str
+    step: str
+    bytes_per_s: float
+
+
+# The H100 that MLPerf Storage emulates: the samples of a batch, times their size, over its time to compute.
+JOBS: Final = (
+    Job("ResNet-50", "epoch", 400 * 114_660 / 0.224),
+    Job("3D U-Net", "checkpoint_load", 7 * 146_600_628 / 0.323),
+)
+
+
+class Measured(msgspec.Struct, frozen=True):
+    """One step on one member. ``amounts``: by rank. ``fetched_bytes``: by its mount meanwhile; None: unknown.
+    ``stored``: the bytes that it has written, by server."""
+
+    amounts: tuple[float, ...]
+    seconds: float
+    fetched_bytes: int | None = None
+    stored: dict[str, float] = {}
+
+
+class Outcome(NamedTuple):
+    """``hosts``, and the list beside each step: by member."""
+
+    settings: Settings
+    hosts: Sequence[str]
+    steps: Sequence[tuple[Step, Sequence[Measured]]]
+
+
+def as_json(directory: str, filesystem: str, outcome: Outcome) -> dict[str, Any]:
+    """Keys are only ever added."""
+    rows = {step.name: _row(step, outcome.hosts, by_member) for step, by_member in outcome.steps}
+    return {
+        "directory": directory,
+        "filesystem": filesystem,
+        "hosts": [*dict.fromkeys(outcome.hosts)],
+        "processes": outcome.settings.processes * len(outcome.hosts),
+        "workloads": [*rows.values()],
+        "accelerators": [
+            {
+                "job": job.name,
+                "workload": job.step,
+                "bytes_per_s": round(job.bytes_per_s),
+                "fed": round(rows[job.step]["bytes_per_s"] / job.bytes_per_s, 2),
+            }
+            for job in JOBS
+            if job.step in rows
+        ],
+    }
+
+
+def _row(step: Step, hosts: Sequence[str], by_member: Sequence[Measured]) -> dict[str, Any]:
+    """The rate is that of a job, which waits for its slowest machine."""
+    seconds, amount = max(1e-6, *(one.seconds for one in by_member)), sum(sum(one.amounts) for one in by_member)
+    stored, rates, fetched = Counter[str](), Counter[str](), Counter[str]()
+    for host, one in zip(hosts, by_member, strict=True):
+        stored.update(one.stored)
+        rates.update({host: round(sum(one.amounts) * step.unit_bytes / max(1e-6, one.seconds))})
+        fetched[host] = max(fetched[host], one.fetched_bytes or 0)  # members on one host share its mount
+    size_bytes, is_known = round(amount * step.unit_bytes), all(one.fetched_bytes is not None for one in by_member)
+    total = stored.total()
+    return {
+        "name": step.name,
+        "title": step.title,
+        "took_ms": round(1000 * seconds),
+        "size_bytes": size_bytes,
+        "bytes_per_s": round(size_bytes / seconds),
+        "files_per_s": round(amount / seconds, 1) if step.unit == "files" else None,
+        "fetched_percent": min(100, round(100 * fetched.total() / size_bytes)) if is_known else None,
+        "hosts": [{"name": host, "bytes_per_s": rate} for host, rate in rates.items()],
+        "servers": [
+            {"name": server, "stored_percent": round(100 * stored[server] / total, 1)}
+            for server in sorted(stored)
+            if total
+        ],
+    }
+
+
+def show(report: Mapping[str, Any]) -> None:
+    """Print what :func:`as_json` returns."""
+    rows, hosts = report["workloads"], len(report["hosts"])
+    where = f"{hosts} machines" if hosts > 1 else report["hosts"][0]
+    print_line(f"{report['directory']} ({report['filesystem']}): {report['processes']} processes on {where}")
+    print_line()
+    table = [_cells(row) for row in rows]
+    columns = [title for title in table[0] if any(cells[title] != "-" for cells in table)]
+    print_table(columns, [[cells[title] for title in columns] for cells in table])
+    _show_servers([row for row in rows if row["servers"]])
+    print_line()
+    for job in report["accelerators"]:
+        each = f"{size(job['bytes_per_s'])}/s each"
+        print_line(f"This would feed {job['fed']:,.1f} H100 accelerators that train {job['job']} ({each}).")
+    print_line("All bytes that were read were correct.")
+    if hosts == 1:
+        print_line("One machine has names in its caches, and shares with no other: for that, start it on several.")
+    if any(row["took_ms"] < 1000 * _SHORT_S for row in rows):
+        print_line(f"A workload that takes under {_SHORT_S:g} s says little: raise --size or --seconds.")
+
+
+def _cells(row: Mapping[str, Any]) -> dict[str, str]:
+    slowest = min(row["hosts"], key=lambda host: host["bytes_per_s"])
+    return {
+        "workload": row["title"],
+        "speed": f"{size(row['bytes_per_s'])}/s",
+        "files/s": "-" if row["files_per_s"] is None else f"{row['files_per_s']:,.0f}",
+        "time": f"{row['took_ms'] / 1000:.1f} s",
+        "from servers": "-" if row["fetched_percent"] is None else f"{row['fetched_percent']} %",
+        "slowest machine": f"{slowest['name']}: {size(slowest['bytes_per_s'])}/s" if len(row["hosts"]) > 1 else "-",
+    }
+
+
+def _show_servers(rows: Sequence[Mapping[str, Any]]) -> None:
+    """Of many, those with the largest and the smallest shares."""
+    shares = [{one["name"]: one["stored_percent"] for one in row["servers"]} for row in rows]
+    names = sorted({name for share in shares for name in share})
+    if not names:
+        return
+    hidden = len(names) - _SERVERS_SHOWN_MAX
+    if hidden > 0:
+        names.sort(key=lambda name: -sum(share.get(name, 0) for share in shares))
+        del names[_SERVERS_SHOWN_MAX // 2 : -_SERVERS_SHOWN_MAX // 2]
+    print_line()
+    print_table(
+        ["share of server", *(row["name"].replace("_", " ").removesuffix(" save") for row in rows)],
+        [[name, *(f"{share.get(name, 0):.1f} %" for share in shares)] for name in names],
+    )
+    if hidden > 0:
+        print_line(f"{hidden} more are between these: --json has all.")

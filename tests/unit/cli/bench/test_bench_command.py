@@ -1,0 +1,188 @@
+"""`shoal bench` in a local directory: alone and with others, with bad input, and when a member stops."""
+
+import errno
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import shoal, wait_until
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.cli.bench import launchers, plan, report
+from shoalfs.cli.bench.crew import open_crew
+from shoalfs.cli.bench.meeting import Meeting, OtherFailed, open_meeting
+
+SMALL = ("--seconds", "0.05", "--size", "4MiB", "--processes", "2")
+ALL = ["data_set", "epoch", "checkpoint_save", "checkpoint_load", "model_load", "shared_directory", "shared_file"]
+
+
+def start(directory, *options, **environment):
+    command = [sys.executable, "-m", "shoalfs", "bench", directory, *SMALL, *options]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    return subprocess.Popen(command, env=os.environ | environment, **pipes)
+
+
+def test_tasks_of_srun_print_one_result_and_leave_nothing(tmp_path):
+    (tmp_path / "mine").write_text("kept")
+    members = [start(tmp_path, "--json", SLURM_STEP_NUM_TASKS="2", SLURM_JOB_ID="7") for _ in range(2)]
+    silent, printed = sorted(member.communicate()[0] for member in members)
+    assert ([member.returncode for member in members], silent, os.listdir(tmp_path)) == ([0, 0], "", ["mine"])
+    found = json.loads(printed)
+    assert (found["processes"], [row["name"] for row in found["workloads"]]) == (4, ALL)
+    assert all(0 < row["size_bytes"] <= 12 << 20 and row["bytes_per_s"] > 0 for row in found["workloads"])
+    assert [job["workload"] for job in found["accelerators"]] == ["epoch", "checkpoint_load"]
+
+
+def test_table_has_only_the_chosen_workloads(tmp_path):
+    done = shoal("bench", tmp_path, *SMALL, "--only", "model")
+    assert (done.returncode, os.listdir(tmp_path)) == (0, [])
+    assert ("mapped model" in done.stdout, "epoch" in done.stdout) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--only all", "--size 1KiB", "--size 999999TiB", "--size much", "--name ../up", "--seconds nan", "--machines 0"],
+)
+def test_bad_option_is_one_line(tmp_path, options):
+    done = shoal("bench", tmp_path, *options.split())
+    assert (done.returncode, done.stderr.count("\n"), os.listdir(tmp_path)) == (2, 1, [])
+    assert options.split()[0] in done.stderr
+
+
+def test_terminated_command_removes_its_files(tmp_path):
+    member = start(tmp_path, "--machines", "2")
+    wait_until(lambda: [*tmp_path.glob("*/said/0/[!.]*")], "it waits for the other")
+    member.send_signal(signal.SIGTERM)
+    assert (member.communicate()[1], member.returncode, os.listdir(tmp_path)) == ("shoal: interrupted\n", 130, [])
+
+
+def test_wrong_bytes_and_errors_of_a_rank_name_the_file(tmp_path):
+    (tmp_path / "shard-0").write_bytes(bytes(1 << 20))
+    for name, words in (("shard", "shard-0: the bytes that were read are not"), ("absent", "absent-0: No such file")):
+        with open_crew(1, str(tmp_path)) as crew:
+            crew.ask([["read_large", [0, 1, 1], {"name": name, "mib": 1}]], lambda: None)
+            with pytest.raises(ShoalError, match=words):
+                crew.ask(["go"], lambda: None)
+
+
+def meet(path, count, *works, wait_s=30.0):
+    """What each member returns or raises."""
+
+    def member(work):
+        with open_meeting(str(path), count, wait_s) as meeting:
+            return work(meeting)
+
+    with ThreadPoolExecutor(len(works)) as threads:
+        return [one.exception() or one.result() for one in [threads.submit(member, work) for work in works]]
+
+
+def rounds(meeting):
+    return [meeting.share(f"{meeting.me}/{number}", str) for number in range(3)], meeting.is_chair
+
+
+def test_members_all_learn_the_same_and_one_is_the_chair(tmp_path):
+    learned, chairs = zip(*meet(tmp_path / "run", 6, *[rounds] * 6), strict=True)
+    assert all(one == learned[0] for one in learned)
+    assert ([*learned[0][2].values()], sum(chairs)) == ([f"{member}/2" for member in learned[0][0]], 1)
+    assert (len(learned[0][2]), os.listdir(tmp_path)) == (6, [])
+
+
+def test_failure_of_one_member_stops_all_with_its_reason(tmp_path):
+    def fail(meeting):
+        meeting.share("", str)
+        raise ShoalError("no space")
+
+    *others, _ = meet(tmp_path / "run", 3, rounds, rounds, fail)
+    assert all(isinstance(one, OtherFailed) and str(one).endswith(": no space") for one in others)
+    assert not os.listdir(tmp_path)
+
+
+def test_member_that_cannot_write_still_stops_the_others(tmp_path):
+    def fill(meeting):
+        meeting.share("", str)
+        meeting._write = lambda *_: Path("/dev/full").write_text("x")
+        meeting.share("", str)
+
+    other, full = meet(tmp_path / "run", 2, rounds, fill)
+    assert (type(other), full.errno, os.listdir(tmp_path)) == (OtherFailed, errno.ENOSPC, [])
+
+
+def test_too_few_members_give_up_and_say_so(tmp_path):
+    (error,) = meet(tmp_path / "run", 2, rounds, wait_s=0.05)
+    assert ("only 1 of 2 machines" in str(error), os.listdir(tmp_path)) == (True, [])
+
+
+@pytest.mark.parametrize("is_chair", [False, True])
+def test_killed_member_is_given_up_and_its_files_are_removed(tmp_path, is_chair):
+    killed, survivor = Meeting(str(tmp_path / "run"), 2, 30), Meeting(str(tmp_path / "run"), 2, 30)
+    for one in (killed, survivor) if is_chair else (survivor, killed):
+        one.enter()
+    (thread := threading.Thread(target=killed.share, args=("", str))).start()
+    survivor.share("", str)
+    thread.join()
+    survivor.wait_s = 0.05
+    with pytest.raises(ShoalError, match="answer"):
+        survivor.share("", str)
+    survivor.leave()
+    assert not os.listdir(tmp_path)
+
+
+def test_second_run_of_one_name_is_refused_and_harms_nothing(tmp_path):
+    with open_meeting(str(tmp_path / "run"), 1, 1) as first:
+        first.share("", str)
+        (error,) = meet(tmp_path / "run", 1, rounds)
+        assert (type(error), "another run" in str(error)) == (UserError, True)
+        assert first.share("on", str) == {first.me: "on"}
+    assert not os.listdir(tmp_path)
+
+
+def test_link_in_place_of_the_directory_is_not_followed(tmp_path):
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "run").symlink_to("mine")
+    (error,) = meet(tmp_path / "run", 1, rounds)
+    assert (type(error), os.listdir(tmp_path / "mine")) == (UserError, [])
+
+
+def test_ranks_read_the_shards_of_another_host():
+    hosts = ["a", "a", "b", "b", "c"]
+    steps = plan.steps(plan.Settings(3, 1, 1 << 30, 100, ("checkpoint",)), hosts)
+    (load,) = (step for step in steps if step.name == "checkpoint_load")
+    for me in range(15):
+        arguments = load.arguments({"checkpoint_save": range(15)}, me)
+        assert arguments["mib"] == (me + arguments["shift"]) % 15
+        assert hosts[arguments["mib"] // 3] != hosts[me // 3]
+
+
+def test_rate_is_that_of_the_slowest_machine_and_shares_add_up(capsys):
+    settings = plan.Settings(1, 1, 1 << 30, 100, ("epoch",))
+    write, epoch = (step for step in plan.steps(settings, ["a", "b"]) if step.unit)
+    stored = {f"s{number:02}": 0 for number in range(30)}
+    written = [report.Measured((1,), 1, None, stored | {"s00": 3}), report.Measured((1,), 1, None, {"s01": 1})]
+    read = [report.Measured((5_000,), 2, 0), report.Measured((2_272,), 4, 1_818 * 112_640)]
+    found = report.as_json("/d", "fuse", report.Outcome(settings, ["a", "b"], [(write, written), (epoch, read)]))
+    assert [one["stored_percent"] for one in found["workloads"][0]["servers"][:3]] == [75, 25, 0]
+    assert (found["workloads"][1]["files_per_s"], found["workloads"][1]["fetched_percent"]) == (1_818, 25)
+    assert [(job["job"], job["fed"]) for job in found["accelerators"]] == [("ResNet-50", 1)]
+    report.show(found)
+    text = capsys.readouterr().out
+    assert [words for words in ("75.0 %", "10 more", "b: 61.0 MiB/s", "feed 1.0 H100") if words not in text] == []
+
+
+@pytest.mark.parametrize(
+    ("environment", "expected"),
+    [
+        ({"SLURM_NTASKS": "4", "SLURM_JOB_ID": "7"}, (1, "7")),
+        ({"SLURM_STEP_NUM_TASKS": "4", "SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}, (4, "7-0")),
+        ({"OMPI_COMM_WORLD_SIZE": "8", "SLURM_STEP_NUM_TASKS": "3", "SLURM_STEP_ID": "0"}, (8, "run")),
+        ({"PMI_SIZE": "2", "PMIX_NAMESPACE": "../a@1"}, (2, "---a-1")),
+        ({"PMI_SIZE": "many"}, (1, "run")),
+    ],
+)
+def test_launcher_gives_the_count_and_the_name(environment, expected):
+    assert (launchers.count(environment), launchers.name(environment)) == expected
