@@ -22,8 +22,8 @@ from tempfile import TemporaryDirectory
 from bench.peers import interpreter_lock, report
 from bench.peers.hosts import Failed
 from bench.peers.measuring import measure
-from bench.peers.rows import TABLES, USER, Rows, pack_standard_library, rows
-from bench.peers.systems import METADATA_NODES_MAX, MooseFS, Roles, Setup, Shoalfs, System, running
+from bench.peers.rows import TABLES, USER, Row, Rows, pack_standard_library, rows
+from bench.peers.systems import METADATA_NODES_MAX, MooseFS, Roles, Shoalfs, System, running
 
 PROGRAM = "python -m bench peers"
 REPLICATED = f"shoalfs-{METADATA_NODES_MAX}"
@@ -54,6 +54,7 @@ def parse() -> argparse.Namespace:
     add("--scale", type=float, default=1.0, help="times the files, and the size of large ones")
     add("--seconds", type=float, default=10.0, help="rows without a fixed amount of work end after this; default: 10")
     add("--rounds", type=int, default=1, help="turns of each system; default: 1")
+    add("--once", type=names, default=[], metavar="NAME,...", help="tables, rows and systems that get only one turn")
     add("--servers", type=int, choices=range(1, 65), metavar="N", help="instead of the table's, as the next four")
     add("--copies", metavar="N|K+M", help="in the table `node`, each has a server of its own")
     add("--mounts", type=int, choices=range(1, 65), metavar="N")
@@ -110,13 +111,19 @@ def chosen_rows(arguments: argparse.Namespace, archive: Path) -> tuple[Rows, set
     if "untar" in wanted | needed:
         pack_standard_library(archive)
     is_once = {key for key in needed if key not in wanted or known[key].is_preparation}
+    is_once -= {need for key in wanted if known[key].removes for need in known[key].needs}
+    if unknown := set(arguments.once) - {*known, *TABLES, *arguments.systems}:
+        raise Failed(f"--once: {min(unknown)}: no such table, row or system: --help lists them")
+    is_once |= {key for key, row in known.items() if {key, row.table}.intersection(arguments.once)}
     return {key: row for key, row in known.items() if key in wanted | needed}, is_once
 
 
-def can_run(name: str, setup: Setup, chosen: Rows) -> bool:
+def can_run(name: str, row: Row) -> bool:
     if name == "moosefs":
-        return not setup.is_coded and not all(row.is_for_shoalfs_only for row in chosen.values())
-    return {"local": not setup.is_spread, REPLICATED: setup.is_spread}.get(name, True)
+        return not (row.setup.is_coded or row.is_for_shoalfs_only)
+    if name == "local":
+        return not (row.setup.is_spread or row.is_for_shoalfs_only)
+    return row.setup.is_spread or name != REPLICATED
 
 
 class Run:
@@ -126,52 +133,70 @@ class Run:
         self.rows, self.once = chosen_rows(arguments, Path(directory, "tree.tar"))
         self.results: report.Results = {key: {} for key in self.rows}
 
-    def measure_on(self, setup: Setup) -> None:
+    def measure_all(self) -> None:
+        """Rows with the same servers and links share a cluster."""
+        clusters: dict[object, Rows] = {}
+        for key, row in self.rows.items():
+            alike = row.setup.servers, row.setup.mbit, row.setup.is_spread, row.table == "scaling"
+            clusters.setdefault(alike, {})[key] = row
+        for chosen in clusters.values():
+            self._measure_on(chosen)
+
+    def _measure_on(self, chosen: Rows) -> None:
         """Small clusters with much data are set up for each turn. The others are set up once, side by side."""
-        chosen = {key: row for key, row in self.rows.items() if row.setup == setup}
-        makers = {name: make for name, make in self.systems.items() if can_run(name, setup, chosen)}
-        if not setup.is_spread:
-            for name, make in [*makers.items()] * self.arguments.rounds:
-                with running(make, self.directory, setup) as system:
+        setups = [*dict.fromkeys(row.setup for row in chosen.values())]
+        own = {name: {key: row for key, row in chosen.items() if can_run(name, row)} for name in self.systems}
+        turns = [
+            (name, number)
+            for number in range(self.arguments.rounds)
+            for name in self.systems
+            if own[name] and not (number and name in self.arguments.once)
+        ]
+        if not setups[0].is_spread:
+            for name, _ in turns:
+                with running(self.systems[name], self.directory, *setups) as system:
                     os.chown(system.point, USER, USER)
-                    for key in chosen:
+                    for key in own[name]:
                         self._measure(name, system, key, ".")
             return
         with ExitStack() as stack:
-            systems = {name: stack.enter_context(running(make, self.directory, setup)) for name, make in makers.items()}
-            for number in range(self.arguments.rounds):
-                for name, system in systems.items():
-                    self._turn(name, system, chosen, number)
+            systems = {
+                name: stack.enter_context(running(self.systems[name], self.directory, *setups))
+                for name, number in turns
+                if not number
+            }
+            for name, number in turns:
+                self._turn(name, systems[name], own[name], number)
 
     def _turn(self, name: str, system: System, chosen: Rows, number: int) -> None:
-        (system.point / f"round{number}").mkdir()
-        os.chown(system.point / f"round{number}", USER, USER)
-        once = self.once - {need for row in chosen.values() if row.removes for need in row.needs}
-        is_slow = None
+        setups, is_slow = [*dict.fromkeys(row.setup for row in chosen.values())], None
         for key, row in chosen.items():
-            if not number or key not in once:
-                if is_slow != row.one_is_slow:
-                    system.limit_links(one_is_slow=(is_slow := row.one_is_slow))
-                self._measure(name, system, key, f"round{0 if once.intersection(row.needs) else number}")
+            if number and key in self.once:
+                continue
+            directory = f"round{0 if self.once.intersection(row.needs) else number}-{setups.index(row.setup)}"
+            if not (system.point / directory).exists():
+                (system.point / directory).mkdir()
+                os.chown(system.point / directory, USER, USER)
+                system.set_redundancy(system.point / directory, row.setup)
+            if is_slow != row.one_is_slow:
+                system.limit_links(one_is_slow=(is_slow := row.one_is_slow))
+            self._measure(name, system, key, directory)
 
     def _measure(self, name: str, system: System, key: str, directory: str) -> None:
         row, profile = self.rows[key], self.arguments.profile
-        if isinstance(system, Shoalfs) or not row.is_for_shoalfs_only:
-            samples = profile / f"{name}-{key}.data" if profile and isinstance(system, Shoalfs) else None
-            placed = nullcontext(directory)
-            if row.condition:
-                (system.point / directory / key).mkdir()
-                os.chown(system.point / directory / key, USER, USER)
-                placed = system.under(row.condition, f"{directory}/{key}")
-            with placed as place:
-                result = measure(system, row, self.arguments.seconds, samples, place)
-            self.results[key].setdefault(name, []).append(result)
-            print(f"{name}: {key}: {report.progress(row, result)}", file=sys.stderr)
-            if self.arguments.json:  # after each row, so that a run that is interrupted leaves its results
-                settings = {
-                    key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)
-                }
-                self.arguments.json.write_text(report.as_json(self.rows, self.results, settings))
+        samples = profile / f"{name}-{key}.data" if profile and isinstance(system, Shoalfs) else None
+        placed = nullcontext(directory)
+        if row.condition:
+            (system.point / directory / key).mkdir()
+            os.chown(system.point / directory / key, USER, USER)
+            placed = system.under(row.condition, f"{directory}/{key}")
+        with placed as place:
+            result = measure(system, row, self.arguments.seconds, samples, place)
+        self.results[key].setdefault(name, []).append(result)
+        print(f"{name}: {key}: {report.progress(row, result)}", file=sys.stderr)
+        if self.arguments.json:  # after each row, so that a run that is interrupted leaves its results
+            settings = {key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)}
+            self.arguments.json.write_text(report.as_json(self.rows, self.results, settings))
 
 
 def main() -> None:
@@ -185,8 +210,7 @@ def main() -> None:
         run = Run(arguments, directory)
         if arguments.lock:
             os.environ.update(interpreter_lock.preloading(Path(directory)))
-        for setup in dict.fromkeys(row.setup for row in run.rows.values()):
-            run.measure_on(setup)
+        run.measure_all()
     results = {key: by_system for key, by_system in run.results.items() if by_system}
     if not results:
         raise Failed("none of these systems can run these rows: choose others with --systems")

@@ -34,7 +34,7 @@ class Result(NamedTuple):
 def measure(system: System, row: Row, seconds: float, samples: Path | None = None, directory: str = "") -> Result:
     """``directory``: where in the mount it runs."""
     hosts = _hosts_of(system, row)
-    others = [system.clients[1]] * row.beside.ranks if row.beside else []
+    others = [system.clients_for(row.setup)[1]] * row.beside.ranks if row.beside else []
     if row.is_cold:
         system.remount(set(hosts + others))
     # With a cluster that is spread, links or the leader are the limit, whatever the servers have in memory.
@@ -66,7 +66,7 @@ def measure(system: System, row: Row, seconds: float, samples: Path | None = Non
 def _hosts_of(system: System, row: Row) -> list[Host]:
     """Data sets are written and read by one mount, unless the row is about several."""
     is_on_all = row.table == "layouts" or not (row.needs or row.program.__name__ == "write_files")
-    clients = system.clients if is_on_all else system.clients[:1]
+    clients = system.clients_for(row.setup)[: None if is_on_all else 1]
     return [clients[number % len(clients)] for number in range(row.ranks)]
 
 

@@ -102,7 +102,7 @@ def as_json(rows: dict[str, Row], results: Results, settings: dict[str, object])
     measured = [
         {"row": key, "table": row.table, "title": row.title, "system": name}
         | {"value": value_of(row, one), "unit": unit_of(row), "links_rate": row.links_rate}
-        | {"setup": row.setup._asdict()}
+        | {"setup": row.setup._asdict(), "is_preparation": row.is_preparation}
         | one._asdict()
         for key, row in rows.items()
         for name, rounds in results.get(key, {}).items()

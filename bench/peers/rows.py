@@ -27,7 +27,7 @@ TABLES = {
     "links": "one mount; eight servers with links of 100 Mbit/s, two copies",
     "slow": "the same, with one server at a tenth of its speed",
     "layouts": "the same with 2 ms more for each round trip, with four mounts, with three copies, and with 4+2",
-    "scaling": "one mount; 1 to 16 servers with links of 100 Mbit/s, one copy",
+    "scaling": "one mount; 1 to 16 servers with links of 50 Mbit/s, one copy",
 }
 
 
@@ -62,7 +62,7 @@ class Row(NamedTuple):
     @property
     def is_preparation(self) -> bool:
         """No table shows it: it writes files for other rows."""
-        return self.table in ("shared", "leader", "scaling") and self.program in (w.write_files, w.write_large)
+        return self.table in ("shared", "leader") and self.program is w.write_files
 
     @property
     def removes(self) -> bool:
@@ -113,10 +113,10 @@ def rows(scale: float, archive: Path, changes: dict[str, object]) -> Rows:
         ("three", {"copies": "3"}, "three copies", basic),
         ("coded", {"copies": "4+2"}, "4+2 fragments", basic),
     ):
-        found |= table("layouts", LINKS._replace(**change), _links, *only, key=name + "_{}", title=words + ": {}")
+        found |= table("layouts", LINKS._replace(**change), _layout, *only, key=name + "_{}", title=words + ": {}")
     found |= table("layouts", LINKS._replace(mounts=4), _mounts, key="mounts_{}", title="four mounts: {}")
     for count in SERVER_COUNTS:
-        setup = LINKS._replace(servers=count, copies="1")
+        setup = LINKS._replace(servers=count, copies="1", mbit=50)  # two cores could not fill more
         found |= table("scaling", setup, _scaling, key=f"scaling_{{}}_{count}")
     return found
 
@@ -175,26 +175,26 @@ def _shared(scale: float, setup: Setup) -> Rows:
         return Row(title, "MiB", w.write_records, {"name": name, "mib": max(1, round(64 * scale))} | more, mounts)
 
     found = {
-        "alone": _creating("one mount creates files of 3,901 bytes", "alone"),
-        "setgid": _creating("the same in a set-group-id directory", "setgid", program=p.create_for_team),
-        "acl": _creating("the same with a default ACL", "acl", program=p.create_with_acl),
-        "listed": _creating("the same while another mount lists them", "listed")._replace(
+        "alone": _creating("create files of 3,901 bytes, alone", "alone"),
+        "setgid": _creating("create in a set-group-id directory", "setgid", program=p.create_for_team),
+        "acl": _creating("create with a default ACL", "acl", program=p.create_with_acl),
+        "listed": _creating("create while another mount lists", "listed")._replace(
             beside=Row("", "", p.watch, {"directory": "listed"})
         ),
-        "overwrite": _creating("one mount overwrites such files", "again", program=p.overwrite, count=1_500),
-        "each": _creating("all mounts create them, in a directory each", "each{}", mounts),
-        "one": _creating("all mounts create them in one directory", "one", mounts),
-        "each_110k": _creating("files of 110 KiB, in a directory each", "images{}", mounts, size=image),
-        "one_110k": _creating("files of 110 KiB, in one directory", "images", mounts, size=image),
-        "rename": _creating("create and rename in one directory", "renamed", mounts, size=image, rename=True),
-        "file_each": records("all mounts write a file each, 47,008 bytes a call", "own{}"),
-        "parts": records("all mounts write their parts of one file", "parts"),
-        "interleaved": records("the same, interleaved", "interleaved", interleaved=True),
+        "overwrite": _creating("overwrite small files", "again", program=p.overwrite, count=1_500),
+        "each": _creating("all create, in a directory each", "each{}", mounts),
+        "one": _creating("all create in one directory", "one", mounts),
+        "each_110k": _creating("all create files of 110 KiB, in a directory each", "images{}", mounts, size=image),
+        "one_110k": _creating("all create files of 110 KiB in one directory", "images", mounts, size=image),
+        "rename": _creating("all create and rename in one directory", "renamed", mounts, size=image, rename=True),
+        "file_each": records("all write a file each, 47,008 bytes a call", "own{}"),
+        "parts": records("all write their parts of one file", "parts"),
+        "interleaved": records("all write one file, interleaved", "interleaved", interleaved=True),
     }
     for per in (500, 2):
         files, count = {"kib": 40, "per_directory": per}, max(8, round(4_000 * scale))
         writing, reading = files | {"count": count}, files | {"written": [count]}
-        title = f"{per} files of 40 KiB in each directory"
+        title = f"{per} files a directory"
         found[f"write_{per}"] = Row(f"write {title}", "files", w.write_files, writing, 4, limit=0)
         found[f"epoch_{per}"] = Row(f"cold epoch, {title}", "files", w.epoch, reading, 8, (f"write_{per}",), 2)
     return found
@@ -268,7 +268,7 @@ def _slow(scale: float, setup: Setup) -> Rows:
 
 
 def _mounts(scale: float, setup: Setup) -> Rows:
-    found, mounts = _links(scale, setup), setup.mounts
+    found, mounts = _layout(scale, setup), setup.mounts
     shards = {"name": "shard", "mib": -(-found["write"].arguments["mib"] // mounts)}
     return {
         "save": Row("write a checkpoint, a file each", "MiB", w.write_large, shards, mounts, limit=0),
@@ -278,10 +278,15 @@ def _mounts(scale: float, setup: Setup) -> Rows:
     }
 
 
+def _layout(scale: float, setup: Setup) -> Rows:
+    return _links(scale / 2, setup)
+
+
 def _scaling(scale: float, setup: Setup) -> Rows:
-    """What is written here is only there to be read, so it is no larger than that needs."""
-    found = _links(scale * 0.6, setup)
-    return {key: found[key] for key in ("write", "files", "read", "epoch")}
+    """Each row takes about three seconds if the links are full."""
+    found = _links(scale / 4, setup)
+    more = _links(scale * 3 / 8, setup)
+    return {"write": found["write"], "files": more["files"], "read": found["read"], "epoch": more["epoch"]}
 
 
 def pack_standard_library(archive: Path) -> None:

@@ -58,6 +58,7 @@ class Roles(NamedTuple):
     servers: list[Host]
     metadata: list[Host]
     setup: Setup = Setup()
+    distant: tuple[Host, ...] = ()  # the clients whose round trips are delayed
 
 
 def at_once(work: Callable[[Host], object], hosts: Iterable[Host]) -> None:
@@ -71,7 +72,7 @@ class System:
     python = sys.executable
 
     def __init__(self, roles: Roles) -> None:
-        self.clients, self.servers, self.metadata, self.setup = roles
+        self.clients, self.servers, self.metadata, self.setup, self.distant = roles
         self.hosts = [*dict.fromkeys(self.clients + self.servers + self.metadata)]
         self.client = self.clients[0]
         self.point = self.client.disk
@@ -86,7 +87,13 @@ class System:
         """Returns when all that was written is with the servers."""
 
     def prepare(self) -> None:
-        """Once it is mounted: set the redundancy, and wait until all servers take data."""
+        """Once it is mounted: wait until all servers take data."""
+
+    def set_redundancy(self, directory: Path, setup: Setup) -> None:
+        """Of the files that will be created in it."""
+
+    def clients_for(self, setup: Setup) -> list[Host]:
+        return [host for host in self.clients if (host in self.distant) == bool(setup.delay_ms)][: setup.mounts]
 
     def mount(self) -> None:
         at_once(self.mount_on, self.clients)
@@ -120,6 +127,7 @@ class Shoalfs(System):
         super().__init__(roles._replace(metadata=roles.metadata[:nodes]))
         self.shoal, self.python = shoal, str(shoal.with_name("python"))
         self.options = [options] if options else []
+        self._pools: set[str] = set()
 
     def start(self) -> None:
         first, *others = self.metadata
@@ -145,11 +153,17 @@ class Shoalfs(System):
         return re.findall(r"cluster join (\S+)", self._operate("cluster", "token", "create", role))[0]
 
     def prepare(self) -> None:
-        if self.setup.is_coded:
-            self._operate("pool", "create", "coded", "--erasure", self.setup.copies)
-            self.client.run(self.shoal, "pool", "use", "coded", self.point)
         if self.setup.is_spread:
             wait_for("the placement groups to settle", self._is_settled)
+
+    def set_redundancy(self, directory: Path, setup: Setup) -> None:
+        if setup.is_coded or setup.copies != self.setup.copies:
+            name = f"copies-{setup.copies.replace('+', '-')}"
+            if name not in self._pools:
+                self._operate("pool", "create", name, "--erasure" if setup.is_coded else "--replicas", setup.copies)
+                self._pools.add(name)
+                self.prepare()
+            self.client.run(self.shoal, "pool", "use", name, directory)
 
     def _is_settled(self) -> bool:
         return not json.loads(self._operate("rebalance", "status", "--json"))["groups_moving"]
@@ -206,9 +220,11 @@ class MooseFS(System):
         host.run(program, "-c", config, "start")
 
     def prepare(self) -> None:
-        self.client.run("mfssetgoal", self.setup.copies, self.point)
         nearly_all = len(self.servers) - 0.5
         wait_for("the chunkservers", lambda: _free_bytes(self.point) > nearly_all * _free_bytes(self.client.home))
+
+    def set_redundancy(self, directory: Path, setup: Setup) -> None:
+        self.client.run("mfssetgoal", setup.copies, directory)
 
     def mount_on(self, host: Host) -> None:
         host.run("mfsmount", host.disk, "-H", self.metadata[0].address)
@@ -223,21 +239,26 @@ def _free_bytes(path: Path) -> int:
 
 
 @contextmanager
-def running(make: Callable[[Roles], System], directory: str, setup: Setup) -> Iterator[System]:
+def running(make: Callable[[Roles], System], directory: str, setup: Setup, *others: Setup) -> Iterator[System]:
+    """The cluster also has the mounts of ``others``, which have the same servers."""
+    near, far = (
+        max((one.mounts for one in (setup, *others) if bool(one.delay_ms) == is_far), default=0)
+        for is_far in (False, True)
+    )
     first_client = METADATA_NODES_MAX if setup.is_spread else 0
-    first_server = first_client + setup.mounts
+    first_server, delay_ms = first_client + near + far, max(one.delay_ms for one in (setup, *others))
+    distant = range(first_server - far, first_server)
     with (
         TemporaryDirectory(dir=directory) as root,
-        open_hosts(
-            Path(root), first_server + setup.servers, range(first_client, first_server), setup.delay_ms
-        ) as hosts,
+        open_hosts(Path(root), first_server + setup.servers, distant, delay_ms) as hosts,
     ):
-        servers = hosts[first_server:]
-        system = make(Roles(hosts[first_client:first_server], servers, hosts[:first_client] or servers[:1], setup))
+        clients, servers = hosts[first_client:first_server], hosts[first_server:]
+        system = make(Roles(clients, servers, hosts[:first_client] or servers[:1], setup, tuple(clients[near:])))
         try:
             system.start()
             system.mount()
             system.prepare()
+            system.set_redundancy(system.point, setup)
             yield system
         finally:
             system.detach()
