@@ -23,6 +23,7 @@ from shoalfs.base.limits import (
     PUT_MANY_BYTES_MAX,
     REPLICAS_MAX,
 )
+from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.local_messages import (
@@ -72,7 +73,7 @@ from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
-from shoalfs.mds.messages import Receipt
+from shoalfs.mds.messages import SYNC_TARGET, Receipt, SyncTarget
 from shoalfs.transport.rpc.service import Call, Done, Service
 
 _ID_MAX: Final = (1 << 64) - 1
@@ -96,6 +97,7 @@ class ChunkService:
         self.rpc.add(LOCATE, self._locate)
         self.rpc.add(OPEN_SEGMENT, self._open_segment)
         self.rpc.add(SYNC, self._sync)
+        self.rpc.add(SYNC_TARGET, self._sync_target)
         self.rpc.add(LIST, self._list)
         self.rpc.add(VERIFY, self._verify)
         self.rpc.add(SERVER_STATUS, self._status)
@@ -229,6 +231,10 @@ class ChunkService:
         _check_ids(*request.chunks)
         target = self._target(request.target)
         return ChunksSynced(await target.sync(request.chunks, skips_missing=request.skips_missing))
+
+    async def _sync_target(self, call: Call, request: SyncTarget, payload: memoryview) -> Nothing:
+        await self._target(request.target).sync(None)
+        return Nothing()
 
     async def _list(self, call: Call, request: ListChunks, payload: memoryview) -> ChunksListed:
         _check_ids(request.after)

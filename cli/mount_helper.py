@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.cli.output import print_line
 from shoalfs.host import joined, mount_helper_link, mountinfo, mountpoint, shutdown_order
 from shoalfs.host.connection import locate
@@ -113,9 +114,13 @@ def is_mounted(request: MountRequest) -> bool:
     is_same = joined.config_with(mounted.mds) == config if wanted.cluster.directory else tuple(mds) == mounted.mds
     return (
         is_same
-        and (subdir or wanted.mount.subdir).strip("/") == mounted.subdir.strip("/")
+        and _directory(subdir or wanted.mount.subdir, wanted.mount.snapshot).strip("/") == mounted.subdir.strip("/")
         and mountpoint.condition(point) is mountpoint.Condition.SHOAL
     )  # fmt: skip
+
+
+def _directory(subdir: str, snapshot: str) -> str:
+    return path_of(snapshot, subdir) if snapshot else subdir
 
 
 def _config_and_subdir(source: str) -> tuple[str | None, str]:

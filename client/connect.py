@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from shoalfs.base.errors import PosixError, ShoalError, UserError
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, check_name, path_of
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import as_os_error, ungrouped
 from shoalfs.client.left_sessions import directory_of
@@ -46,15 +47,23 @@ async def connect_async(
     budget: Budget | None = None,
     label: str = "python",
     syncs_early: bool = False,
+    snapshot: str = "",
 ) -> AsyncIterator[AsyncClient]:
     """A client for trio, with the rights of this process's user. ``root``: the directory that is the root of all
     paths. ``config``: a configuration file, which has the certificates of a cluster with TLS. ``state``: the directory
     of a cluster that `shoal up` started. ``label``: what `shoal session list` calls it. ``syncs_early``: faster for a
     program that syncs all that it writes. Raises ConnectionError if there is no such cluster, or it is silent.
 
+    ``snapshot``: the client's root is that directory as it was in this snapshot, read-only; if neither ``target`` nor
+    ``root`` names one, the directory that the snapshot is of.
+
     If the servers do not admit this process, the client works through a mount of this machine."""
     if target is None and config is None and state is None:
         target = os.environ.get(usable_mounts.MOUNT_ENV) or None
+    if snapshot:
+        check_name(snapshot)
+        is_relative = _in_mount(target) is not None
+        root = f"{root}/{SNAPSHOTS_NAME.decode()}/{snapshot}" if is_relative else path_of(snapshot, root)
     direct = connect_direct(
         target, root=root, config=config, state=state, budget=budget, label=label, syncs_early=syncs_early
     )

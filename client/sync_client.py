@@ -259,9 +259,11 @@ def connect(
     config: str | None = None,
     state: str | None = None,
     budget: Budget | None = None,
+    snapshot: str = "",
 ) -> Client:
     """A client for threads. Arguments and errors are those of :func:`~shoalfs.client.connect.connect_async`."""
-    return Client(_Connect(target, {"root": root, "config": config, "state": state, "budget": budget}))
+    options = {"root": root, "config": config, "state": state, "budget": budget, "snapshot": snapshot}
+    return Client(_Connect(target, options))
 
 
 def run_with(client: Client, work: Callable[[AsyncClient], Awaitable[T]]) -> T:

@@ -46,6 +46,7 @@ from shoalfs.cli.commands import (
     trash,
 )
 from shoalfs.cli.commands.quotas import du, quota, scratch
+from shoalfs.cli.commands.snapshots import schedule, snapshot
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers import tier
 from shoalfs.cli.profile import mount as profile
@@ -60,7 +61,7 @@ from shoalfs.client.datasets.catalog import Listed
 from shoalfs.client.transfer.report import Report
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
-from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
+from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, ScheduleStatus, Snapshot, Trashed
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.membership import GroupStatus
@@ -325,6 +326,14 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal dataset list": lambda: [dataclasses.asdict(_VERSION)],
     "shoal dataset show": lambda: dataclasses.asdict(_VERSION) | {"image": "text"},
     "shoal dataset diff": lambda: [{"change": "text", "path": "text"}],
+    "shoal snapshot create": lambda: snapshot.as_row(_of(Snapshot)),
+    "shoal snapshot list": lambda: snapshot.as_json([snapshot.as_row(_of(Snapshot))], 1),
+    "shoal snapshot versions": lambda: [
+        {"snapshot": "text", "taken_ns": 1, "mtime_ns": 1, "size_bytes": 1, "path": "text"}
+    ],
+    "shoal snapshot diff": lambda: [{"change": "text", "path": "text"}],
+    "shoal snapshot restore": lambda: JSON["shoal sync"](),
+    "shoal snapshot schedule list": lambda: [schedule.as_row(_of(ScheduleStatus))],
     "shoal cache status": lambda: [msgspec.structs.asdict(_of(CacheStatus))],
     "shoal top": _top,
     "shoal profile": _profile,

@@ -7,7 +7,7 @@ from shoalfs.mds.backup.periodic import Backups
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
-from shoalfs.mds.messages import MdsStatus, RepairStatus, StoreRoom, TargetState
+from shoalfs.mds.messages import MdsStatus, RepairStatus, SnapshotStatus, StoreRoom, TargetState
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -31,6 +31,7 @@ def of_node(
     voters = group.members.voters
     yield gauge("raft_voters_missing", "Voting nodes that do not answer the leader.", len(voters - raft.alive()))
     yield from _of_cluster(status)
+    yield from _of_snapshots(status.snapshots)
     yield from _of_targets(status)
     yield from _of_repair(status.repair)
 
@@ -70,6 +71,15 @@ def _of_cluster(status: MdsStatus) -> Iterator[Family]:
     crowded = {entry.pool for entry in status.nearly_full}
     pools = {pool.name: pool.id in crowded for pool in status.map.pools}
     yield gauge("pool_nearly_full", "1 if each group of the pool has a nearly full target.", pools, "pool")
+
+
+def _of_snapshots(found: SnapshotStatus) -> Iterator[Family]:
+    yield gauge("snapshots", "Snapshots of directories.", found.count)
+    yield gauge("snapshots_held_bytes", "Data that only snapshots have, one copy of it.", found.held_bytes)
+    yield gauge("snapshot_schedules_missed", "Schedules whose snapshot is late.", found.missed_count)
+    yield gauge("off_site_backups_overdue", "Directories whose last backup is too old.", len(found.overdue))
+    oldest_ns = min((one.snapshot_ns for one in found.backups), default=0)
+    yield gauge("off_site_backup_timestamp_seconds", "The oldest of the last backups; 0: none.", oldest_ns / 1e9)
 
 
 def _of_targets(status: MdsStatus) -> Iterator[Family]:

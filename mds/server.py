@@ -33,6 +33,7 @@ from shoalfs.mds.leader.background_jobs import BackgroundJobs
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.comparers import Comparers
 from shoalfs.mds.leader.group_commit import GroupCommit
+from shoalfs.mds.leader.history_service import HistoryService
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.upgrades import Upgrades
@@ -282,15 +283,14 @@ async def _serve(
         snapshots = SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
         service.gate = CrowdGate(raft.is_overdue, MDS)
-        is_quick = partial(_registers_quickly, map_rows)
-        batcher = GroupCommit(
-            raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version, is_quick
-        )
+        is_quick, is_full = partial(_registers_quickly, map_rows), lambda: store.room().is_full
+        batcher = GroupCommit(raft, raft.time_ns, is_full, lambda: machine.cluster_version, is_quick)
         state = _leader_state(options.table)
         comparers = Comparers(store, Path(options.data_dir, STORE))
         metadata = MdsService(store, raft, batcher, state, _now_ms, comparers, raft.is_overdue)
         metadata.install(service)
-        state.map_rows = map_rows
+        state.map_rows, state.history = map_rows, lambda: machine.history
+        history = HistoryService(store, state, batcher, metadata, network, service)
         GroupService(raft, cluster_id).install(service)
         dumps = DumpServer(store, Path(options.data_dir, DUMPING))
         dumps.install(service, metadata.leading)
@@ -311,7 +311,7 @@ async def _serve(
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
-            for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers):
+            for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers, history):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)

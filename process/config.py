@@ -287,6 +287,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """
     subdir: str = ""
     """Directory of the cluster that becomes the root of the mount. Empty: the whole filesystem."""
+    snapshot: str = ""
+    """Mount this snapshot, read-only: `subdir` as it was then, or else the directory that the snapshot is of
+    (docs/guide/snapshots.md)."""
     metrics: HostPort = HostPort("")
     """Address on which the mount serves metrics, without authentication: `"127.0.0.1:9742"`
     (docs/operations/monitoring.md). Empty: metrics are not served."""

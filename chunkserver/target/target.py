@@ -76,6 +76,9 @@ _log: Final = logging.getLogger("shoal.chunkserver.target")
 _T = TypeVar("_T")
 
 
+_ALL_SEGMENTS: Final = -1
+
+
 @dataclass(eq=False)
 class _SyncRound:
     """One sync of one segment, and the requests that wait for it. ``error``: why it failed; set before ``done``."""
@@ -325,9 +328,13 @@ class Target:
         read = self._store.reader.get_many
         return await self._in_thread(read, chunks, GET_MANY_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX)
 
-    async def sync(self, chunks: Sequence[ChunkId], *, skips_missing: bool = False) -> tuple[Receipt, ...]:
-        """Put these chunks on disk. Raises TargetDown, and ChunkMissing unless ``skips_missing``."""
+    async def sync(self, chunks: Sequence[ChunkId] | None, *, skips_missing: bool = False) -> tuple[Receipt, ...]:
+        """Put these chunks on disk; None: all, without receipts. Raises TargetDown, and ChunkMissing unless
+        ``skips_missing``."""
         self._check_changing()
+        if chunks is None:
+            await self._join_round(_ALL_SEGMENTS).wait()
+            return ()
         found = await self._in_thread(self._store.rows_of, chunks)
         missing = set(chunks).difference(chunk for chunk, _ in found)
         if missing and not skips_missing:
@@ -475,9 +482,12 @@ class Target:
     async def _run_round(self, segment: int, round_: _SyncRound) -> None:
         round_.error = TargetDown(f"{self.path} is being closed")  # for requests that wait, if this is cancelled
         try:
-            await self._visit(partial(self._store.sync, segment), self._sync_threads)
+            work = self._store.sync_round if segment == _ALL_SEGMENTS else partial(self._store.sync, segment)
+            await self._visit(work, self._sync_threads)
         except TargetDown as error:
             round_.error = error
+        except TargetFull as error:
+            round_.error = TargetDown(str(error))
         else:
             if not round_.done.is_set():
                 round_.error = None

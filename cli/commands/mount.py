@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.fs.holder.status import is_upgrade
 from shoalfs.host import joined, mountinfo, mountpoint, processes, shutdown_order, unmounting
@@ -17,7 +18,7 @@ from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
-from shoalfs.process.config import Config
+from shoalfs.process.config import Config, MountTable
 from shoalfs.process.progress import say
 from shoalfs.process.settings import Settings
 
@@ -50,8 +51,8 @@ def mount(
         typer.Option(
             "-o",
             metavar="OPTIONS",
-            help="Mount options, separated by commas: keys of [mount] and [tls] as key=value, such as subdir=PATH "
-            "or ca=FILE, and ro, noexec, nolock.",
+            help="Mount options, separated by commas: keys of [mount] and [tls] as key=value, such as subdir=PATH, "
+            "snapshot=NAME or ca=FILE, and ro, noexec, nolock.",
         ),
     ] = "",
     config: ConfigOption = None,
@@ -78,6 +79,8 @@ def mount(
         if config is None and "mount.names" not in overrides and (local := StateDir(state).cluster) is not None:
             overrides["mount.names"], options = local.names, f"{options},names={local.names}".lstrip(",")
         settings = Settings("mount", config, overrides)
+    if settings.config.mount.snapshot:
+        settings = Settings("mount", config, overrides | _for_snapshot(settings.config.mount))
     if not is_upgrade():
         from shoalfs.cli.reports.this_machine import require_fuse
 
@@ -89,6 +92,11 @@ def mount(
         mount_in_background(arguments, point, StateDir(state), wait_s)
     else:
         _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
+
+
+def _for_snapshot(table: MountTable) -> dict[str, object]:
+    shown = path_of(table.snapshot, table.subdir)
+    return {"mount.snapshot": "", "mount.subdir": shown, "mount.read_only": True, "mount.no_atime": True}
 
 
 def warn_if_no_extension() -> None:

@@ -1,5 +1,6 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,7 +17,7 @@ from shoalfs.cli.commands import pool, raft, session
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import backups, certificates, connections
+from shoalfs.cli.reports import backups, certificates, connections, snapshots
 from shoalfs.cli.reports.diagnosis import (
     full_pools,
     full_targets,
@@ -203,6 +204,7 @@ def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
     reasons += stuck_groups(found)
     reasons += full_pools(found)
     reasons += full_metadata(found)
+    reasons += snapshots.problems(found.snapshots)
     if found.upkeep.deletions_held:
         reasons.append(f"deletion of chunks is suspended: {found.upkeep.held_reason}: see `shoal gc status`")
     if not reasons:
@@ -258,6 +260,7 @@ def as_json(
         "metadata": msgspec.structs.asdict(found.store),
         "tiers": _tiers(present, usage),
         "backups": backups.as_rows(nodes.dumps),
+        **snapshots.as_json(found.snapshots),
     }
 
 
@@ -292,6 +295,8 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
         print_line(f"{'' if number else 'storage':<10} {used}{kind}")
     print_line(f"metadata   {metadata(found)}")
     print_line(f"redundancy {redundancy(found)}")
+    print_line(f"snapshots  {snapshots.summary(found.snapshots)}")
+    print_line(f"off-site   {snapshots.backups(found.snapshots, time.time_ns())}")
     print_line(f"network    {connections.summary(exact['links'], exact['links_left_out'])}")
     print_line()
     members_shown = [member | {"state": _role(member, found.raft.leader)} for member in exact["members"]]

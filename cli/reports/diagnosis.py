@@ -164,6 +164,8 @@ def full_pools(found: MdsStatus) -> list[str]:
             )
         elif found.garbage_chunks:
             text += f"; {found.garbage_chunks} chunks of removed files are waiting for deletion"
+        if held_bytes := found.snapshots.held_bytes:
+            text += f"; snapshots hold {size(held_bytes)}: `shoal snapshot list`"
         reasons.append(text)
     return reasons
 

@@ -12,6 +12,7 @@ from shoalfs.mds.messages.insight import Holdup
 Row = dict[str, Any]
 
 _OF_STATUS: Final = ("cluster_id", "leader", "members", "inodes", "trashed_bytes", "metadata", "tiers", "backups")
+_OF_HISTORY: Final = ("snapshots", "off_site_backups")
 
 
 def encode(value: object) -> bytes:
@@ -29,7 +30,8 @@ def _printable(value: object) -> object:
 
 def of_status(status: MdsStatus, exact: Mapping[str, Any]) -> Row:
     """``exact``: what `shoal status --json` prints."""
-    return {key: exact[key] for key in _OF_STATUS} | {"health": _health(exact), "disks": _disks(status, exact)}
+    shown = {key: exact[key] for key in (*_OF_STATUS, *_OF_HISTORY)}
+    return shown | {"health": _health(exact), "disks": _disks(status, exact)}
 
 
 def _health(exact: Mapping[str, Any]) -> Row:

@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 
 import xxhash
 
+from shoalfs.base.snapshot_numbers import original
 from shoalfs.client.mounted.write_back import write_back
 from shoalfs.client.status import Status
 from shoalfs.client.transfer.entries import Entry
@@ -50,9 +51,10 @@ def for_directory(top: str) -> Stamper:
 
 
 def of_inodes(cluster: str, paths: Iterable[bytes], statuses: Iterable[Status]) -> list[int]:
-    """A version may be restored into another cluster, where other files have the same numbers."""
+    """A version may be restored into another cluster, where other files have the same numbers. A file has
+    one stamp in all snapshots that have it unchanged."""
     states = (
-        b"(%r, (%d, %d, %d, %d))" % (path, one.ino, one.data_version, one.size_bytes, one.mtime_ns)
+        b"(%r, (%d, %d, %d, %d))" % (path, original(one.ino), one.data_version, one.size_bytes, one.mtime_ns)
         for path, one in zip(paths, statuses, strict=True)
     )
     return _hashes(states, xxhash.xxh3_64_intdigest(cluster.encode()))

@@ -41,7 +41,7 @@ async def clone(client: AsyncClient, source: str, copy: str, options: Options, r
         # A directory moves to another parent only while its owner may write to it.
         entry = Entry(b"", top.mode | stat.S_IWUSR, mtime_ns=top.mtime_ns, owner=(top.uid, top.gid))
         options.restrict(entry)
-        await _copy_attributes(client, source, tree, entry)
+        await copy_attributes(client, source, tree, entry)
         await client.rename(tree, copy, replace=False)
         if entry.mode != top.mode:
             await client.chmod(copy, stat.S_IMODE(top.mode))
@@ -65,7 +65,7 @@ async def _make_private(client: AsyncClient, path: str) -> None:
             raise PermissionError(errno.EACCES, "not an unfinished clone of yours: remove it", path) from None
 
 
-async def _copy_attributes(client: AsyncClient, source: str, tree: str, entry: Entry) -> None:
+async def copy_attributes(client: AsyncClient, source: str, tree: str, entry: Entry) -> None:
     for name in sorted(await client.list_xattrs(source), reverse=True):  # access control lists last
         if is_copied(os.fsencode(name)):
             await client.set_xattr(tree, name, await client.get_xattr(source, name))

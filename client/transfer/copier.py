@@ -87,6 +87,8 @@ class Copier:
         await self._target.describe([old for _, old in both])
         await self._source.describe([new for new, old in both if not (looks_same(new, old) and new.mode == old.mode)])
         same = {new.path: old for new, old in both if looks_same(new, old) and not (new.problem or old.problem)}
+        if self._options.restores:
+            same = {new.path: old for new, old in both if new.path in same and new.changed_ns == old.changed_ns}
         doubted = [new for new, old in both if new.path in same and new.is_file and self._doubts(new, old)]
 
         async def compare_bytes(new: Entry) -> None:

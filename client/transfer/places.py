@@ -11,6 +11,7 @@ import trio
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import connect_async
 from shoalfs.client.errors import os_errors
@@ -113,6 +114,13 @@ def _local_name(path: str) -> str:
     return os.path.join(os.path.realpath(path), "")
 
 
+def _mounted_name(path: str) -> str:
+    """For a path in shoalfs. A snapshot never changes, so it overlaps no directory that a copy can write to."""
+    return (
+        f"snapshot:{_local_name(path)}" if os.path.isdir(path) and is_shown(os.stat(path).st_ino) else _local_name(path)
+    )
+
+
 def open_bucket(text: str, access: Access) -> Target:
     from shoalfs.client.transfer.bucket import BucketTree  # only buckets need an HTTP client
 
@@ -135,6 +143,8 @@ async def _open(stack: AsyncExitStack, text: str, access: Access) -> Place:
         names = {real := _local_name(text)}
         await in_thread(partial(write_back_below, real))
         mount = mountinfo.mount_of(real, mounts := mountinfo.mounts())
+        if mount is not None and mount.is_shoal:
+            names = {_mounted_name(real)}
         if mount is None or not mount.is_shoal or mount.is_read_only or mountinfo.mounts_below(real, mounts):
             return Place(LocalTree(text), names, text)
         path = real.removeprefix(mount.point)
@@ -147,7 +157,7 @@ async def place_of(client: AsyncClient, path: str) -> Place:
     """A directory of the client, which need not exist."""
     if isinstance(client, MountClient):
         path = local_path(client, path)
-        return Place(LocalTree(path), {_local_name(path)}, path)
+        return Place(LocalTree(path), {_mounted_name(path)}, path)
     return Place(ClusterTree(client, path), {await _cluster_name(client, path)}, path, client)
 
 
@@ -157,6 +167,8 @@ async def _cluster_name(client: AsyncClient, path: str) -> str:
         above, name = os.path.split(path.rstrip("/"))
         return f"{await _cluster_name(client, above)}+{name}/"
     numbers = [InodeId((await client.stat(path)).ino)]
+    if is_shown(numbers[0]):
+        return f"snapshot:{numbers[0]}/"
     with os_errors(path):
         while numbers[-1] != ROOT_INODE:
             numbers.append((await client.shared.vfs.attributes.getattr(numbers[-1])).parent)

@@ -29,6 +29,7 @@ class Options:
     umask: int = 0o022
     shares: bool = False  # source and target are of one client, and copies share their chunks
     follows: bool = False  # copy what symlinks lead to
+    restores: bool = False  # the source is a snapshot of the target, so any other ctime there means a change
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 
@@ -48,5 +49,7 @@ async def find_root(vfs: Vfs, subdir: str) -> Root:
         remedy = "mount without subdir and make the directory first"
         if error.errno == errno.EACCES:
             remedy = "name a directory that this client may use"
+        if f"/{SNAPSHOTS_NAME.decode()}/" in subdir:
+            remedy = "see `shoal snapshot versions DIR`; a restricted client also gives subdir=DIR"
         raise UserError(f"mount: subdir={subdir}: {error}: {remedy}") from error
     return Root(ino)

@@ -16,6 +16,7 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
 from shoalfs.mds.messages import Inode
 
 Name = tuple[InodeId, bytes]
@@ -115,8 +116,8 @@ class LeaseCache:
             return UNKNOWN
         found = names.get(name, UNKNOWN)
         if found is UNKNOWN and directory in self._complete and name not in self._complete[directory]:
-            return None if len(name) <= NAME_BYTES_MAX else UNKNOWN
-        return found
+            return None if len(name) <= NAME_BYTES_MAX and name != SNAPSHOTS_NAME else UNKNOWN  # no listing has that
+        return UNKNOWN if found is None and name == SNAPSHOTS_NAME else found
 
     def names_in(self, directory: InodeId) -> list[bytes] | None:
         """All names that are or may be in the directory; None if they are not all known."""

@@ -24,6 +24,7 @@ from shoalfs.base.errors import PosixError, SessionGone, ShoalError, UnknownMeth
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
+from shoalfs.base.snapshot_numbers import is_list
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.invalidation import Names, Recalls
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
@@ -31,6 +32,7 @@ from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.replies_in_flight import Overtaken
+from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
@@ -95,6 +97,7 @@ class MetadataCache:
         applied_before: Callable[[int], bytes | None],
         clock: Callable[[], float],
     ) -> None:
+        self._views = SnapshotViews()
         self.hits = 0  # requests answered from the cache
         self.replies = changing.replies
         self.recalls = Recalls(cache, handles, changing.kernel, self.replies, changing.recalled)
@@ -210,6 +213,8 @@ class MetadataCache:
         with self._cache.asking() as asking:
             request = m.Lookup(who, parent, name, self.session)
             found = (await self.read_in_session(m.LOOKUP, request)).body
+            if is_list(parent) and found.inode is not None and self._views.is_reused(found.inode):
+                self.drop_everything()
             if found.name_leased:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:

@@ -3,8 +3,11 @@
 The leader does that before another client accesses the file or directory (docs/internals/leases.md).
 """
 
+import logging
+
 import trio
 
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import WRITE_BACK_TTLS
 from shoalfs.fs.meta.core import Core
@@ -12,6 +15,8 @@ from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
+
+log = logging.getLogger("shoal.fs.write_recalls")
 
 
 class WriteRecalls:
@@ -59,7 +64,7 @@ class WriteRecalls:
         if ino in self._cache.writes:
             self._owed.add(ino)
         self._cache.drop_write(ino)
-        if self._cache.has_quotas:
+        if self._cache.has_quotas and ino != m.ALL_WRITES:
             self._drop_born_below(ino)
         await self._running.wait()
         ended, done = trio.Event(), False
@@ -67,6 +72,9 @@ class WriteRecalls:
         async def write_back() -> None:
             nonlocal done
             try:
+                if ino == m.ALL_WRITES:
+                    done = await self._commit_everything()
+                    return
                 written = await self._files.write_back(ino)
                 if written and ino not in self._cache.writes:
                     self._owed.discard(ino)
@@ -82,6 +90,19 @@ class WriteRecalls:
                 await ended.wait()
         self._owed.discard(ino)  # whatever the reply is, the leader grants the lease to others
         return m.WrittenBack(done and ended.is_set())
+
+    async def _commit_everything(self) -> bool:
+        """For a snapshot: commit what programs have changed before this call. The leases stay."""
+        self._native.revoke(None)
+        try:
+            await self._commits.commit_closed()
+            errors = await self._files.flush_all(durable=False)
+            await self._commits.commit_these(tuple(self._steps.files))
+        except ShoalError as error:
+            errors = [error]
+        for failure in errors[:1]:
+            log.warning("cannot commit all changes for a snapshot: %s", failure)
+        return not errors
 
     def _drop_born_below(self, directory: InodeId) -> None:
         """The recall may be for a quota. The leader cannot recall directories that waiting steps make, and in each of

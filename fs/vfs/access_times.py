@@ -29,6 +29,7 @@ import trio
 from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READS_NOTED_MAX, TIME_NS_MAX
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
@@ -76,6 +77,8 @@ class AccessTimes:
         return self._read(inode.ino, inode.atime_ns, inode.extents, inode.in_cache)
 
     def _read(self, ino: InodeId, atime_ns: int, extents: int, in_cache: bool) -> bool:
+        if is_shown(ino):  # its access time is that of its snapshot
+            return False
         if extents and self._counts and len(self._uncounted) < m.INODES_LISTED_MAX:
             self._uncounted.add(ino)
         if in_cache and len(self._cache_hits) < _UNSENT_MAX:

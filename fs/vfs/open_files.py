@@ -18,6 +18,7 @@ from typing import NamedTuple
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
@@ -78,6 +79,8 @@ class OpenFiles:
 
     async def open(self, who: m.Credentials, ino: InodeId, flags: int) -> tuple[int, Caching]:
         """Open an existing file. Returns the handle, and what the kernel may cache."""
+        if is_shown(ino) and flags & (os.O_ACCMODE | os.O_TRUNC):
+            raise PosixError(errno.EROFS, "a snapshot cannot be changed")
         # Before the request to the leader: otherwise the last close of another handle could be reported after this
         # open, and the leader would count the file as closed.
         self._handles.hold(ino)

@@ -28,6 +28,7 @@ from shoalfs.base.errors import DamagedRecord, UserError
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
+from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.model.store_format import FORMAT_VERSION, load_applied
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.store import keys, records
@@ -50,16 +51,19 @@ class _Kind:
     codec: records.Codec[Any] | None = None
     record: type[Message] | None = None
     named: bool = False
+    name_bytes_max: int = 255
 
 
 _KINDS: Final = (
     _Kind("xattr", b"A", ">Q", named=True),
+    _Kind("kept_label", b"B", ">Q", named=True, name_bytes_max=9 + 255),
     _Kind("cut_off", b"C", ">Q"),
     _Kind("dentry", b"D", ">Q", records.DENTRY, records.Dentry, named=True),
     _Kind("listing", b"E", ">QQ", records.LISTING, records.ListingRow),
     _Kind("group", b"G", ">H", records.GROUP, PlacementGroup),
     _Kind("links", b"H", ">QQ", records.LINKS, records.Links),
     _Kind("inode", b"I", ">Q", records.INODE, Inode),
+    _Kind("off_site", b"J", "", records.OFF_SITE, OffSiteBackup, named=True),
     _Kind("chunk", b"K", ">Q", records.CHUNK_USE, records.ChunkUse),
     _Kind("inline", b"L", ">Q"),
     _Kind("orphan", b"O", ">Q"),
@@ -70,15 +74,19 @@ _KINDS: Final = (
     _Kind("usage", b"V", ">BQ", records.USAGE, Usage),
     _Kind("quota", b"W", ">BQ", records.QUOTA, Quota),
     _Kind("extent", b"X", ">QQ", records.EXTENT, Extent),
+    _Kind("snapshot", b"Y", ">Q", records.SNAPSHOT, Snapshot),
     _Kind("garbage", b"Z", ">Q", records.GARBAGE, records.GarbageRow),
+    _Kind("kept", b"b", "", named=True, name_bytes_max=9 + 255 + 9),
     _Kind("grants", b"g", "", records.GRANTS, Grants, named=True),
     _Kind("trash_time", b"q", ">QQ"),
+    _Kind("schedule", b"y", "", records.SCHEDULE, Schedule, named=True),
     _Kind("garbage_time", b"z", ">QQ"),
 )
 _SINGLE: Final = (
     _Kind("counters", keys.COUNTERS, "", records.COUNTERS, records.Counters),
     _Kind("format", keys.FORMAT, "", records.FORMAT, records.Format),
     _Kind("grant_policy", keys.GRANT_POLICY, "", records.GRANT_POLICY, GrantPolicy),
+    _Kind("history", keys.HISTORY, "", records.HISTORY, records.HistoryRow),
     _Kind("map_epoch", keys.MAP_EPOCH, "", records.MAP_EPOCH, records.MapEpoch),
     _Kind("upkeep", keys.UPKEEP, "", records.UPKEEP, Upkeep),
 )
@@ -215,8 +223,8 @@ def _key(kind: _Kind, parts: tuple[int | str, ...]) -> bytes:
     if len(fixed) != count + kind.named:
         raise ValueError(f"a key of {kind.name} has {count + kind.named} parts")
     name = fixed[count] if kind.named else b""
-    if not isinstance(name, bytes) or (kind.named and not 0 < len(name) <= 255):
-        raise ValueError("the name in the key does not have 1 to 255 bytes")
+    if not isinstance(name, bytes) or (kind.named and not 0 < len(name) <= kind.name_bytes_max):
+        raise ValueError(f"the name in the key does not have 1 to {kind.name_bytes_max} bytes")
     if "s" in codes and (not isinstance(fixed[0], bytes) or len(fixed[0]) != struct.calcsize(kind.fields)):
         raise ValueError("the key has the wrong length")
     return struct.pack(kind.fields, *fixed[:count]) + name

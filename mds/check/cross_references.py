@@ -14,10 +14,11 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from shoalfs.base.ids import ChunkId, InodeId, SessionId, chunk_sequence
-from shoalfs.mds.check import usage
+from shoalfs.mds.check import kept, usage
 from shoalfs.mds.check.access import check_grants
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
+from shoalfs.mds.messages import Extent
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -32,6 +33,7 @@ def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]
     yield from _check_sessions(txn, findings)
     yield from _check_trash(txn, findings)
     yield from check_grants(txn, findings)
+    yield from kept.check(txn, findings)
     counts = yield from counted(txn, findings)
     _check_counters(txn, counts, findings)
     yield from usage.check(txn, new_file, findings)
@@ -43,10 +45,10 @@ def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]
 class _Used:
     """The number of extents of a chunk, and its length and hash in the first of them."""
 
-    __slots__ = ("chunk_bytes", "digest", "extents")
+    __slots__ = ("chunk_bytes", "digest", "extents", "kept")
 
     def __init__(self, chunk_bytes: int, digest: int) -> None:
-        self.extents = 0
+        self.extents = self.kept = 0
         self.chunk_bytes = chunk_bytes
         self.digest = digest
 
@@ -65,21 +67,30 @@ def _check_chunks(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterat
             yield
     ranges = Ranges(starts)
     with new_file() as file:
-        buckets = Buckets(file, len(ranges), 3)
-        for number, (key, value) in enumerate(findings.rows(txn, *keys.all_of(b"X")), 1):
-            extent = findings.decoded(records.EXTENT, key, value, InodeId(keys.first_field(key)))
+        buckets = Buckets(file, len(ranges), 4)
+        for number, (extent, is_kept) in enumerate(_all_extents(txn, findings), 1):
             if extent is not None and not extent.is_inline:
                 digest = _digest(extent.chunk_hash, extent.fragments)
-                buckets.add(ranges.of(extent.chunk), (extent.chunk, extent.chunk_bytes, digest))
+                buckets.add(ranges.of(extent.chunk), (extent.chunk, extent.chunk_bytes, digest, is_kept))
             if number % TICK_ROWS == 0:
                 yield
         for at in range(len(ranges)):
             used: dict[int, _Used] = {}
-            for number, (chunk, chunk_bytes, digest) in enumerate(buckets.read(at), 1):
-                used.setdefault(chunk, _Used(chunk_bytes, digest)).extents += 1
+            for number, (chunk, chunk_bytes, digest, kept_ones) in enumerate(buckets.read(at), 1):
+                uses = used.setdefault(chunk, _Used(chunk_bytes, digest))
+                uses.extents += 1
+                uses.kept += kept_ones
                 if number % TICK_ROWS == 0:
                     yield
             yield from _check_range(txn, ranges.bounds(at), used, findings)
+
+
+def _all_extents(txn: ReadTxn, findings: Findings) -> Iterator[tuple[Extent | None, bool]]:
+    """Each with whether a snapshot keeps it. None: a row without one."""
+    for key, value in findings.rows(txn, *keys.all_of(b"X")):
+        yield findings.decoded(records.EXTENT, key, value, InodeId(keys.first_field(key))), False
+    for _, extent in kept.extents(txn, findings):
+        yield extent, True
 
 
 def _check_range(
@@ -106,6 +117,9 @@ def _check_chunk(txn: ReadTxn, key: bytes, value: bytes, used: _Used | None, fin
     extents = 0 if used is None else used.extents
     if use is not None and use.extents != extents:
         text = f"chunk {chunk} counts {use.extents} extents, there are {extents}"
+        findings.add("wrong-chunk-count", _NONE, text, key)
+    elif use is not None and used is not None and use.kept != used.kept:
+        text = f"chunk {chunk} counts {use.kept} extents in snapshots, there are {used.kept}"
         findings.add("wrong-chunk-count", _NONE, text, key)
     if use is not None and used is not None:
         if use.chunk_bytes != used.chunk_bytes:
@@ -201,6 +215,7 @@ def counted(txn: ReadTxn, findings: Findings) -> Generator[None, None, Counter[s
         seen["sessions"] += 1
         seen["next_session"] = 1 + keys.first_field(key)
     seen["quotas"] = sum(1 for _ in findings.rows(txn, *keys.all_of(b"W"), _NONE))
+    seen["held_bytes"] = yield from kept.inline_bytes(txn, findings)
     seen["next_sequence"] = 1
     upkeep = findings.load(records.UPKEEP, txn, keys.UPKEEP, _NONE)
     released_ns = upkeep.deletions_released_ns if upkeep else None
@@ -211,6 +226,8 @@ def counted(txn: ReadTxn, findings: Findings) -> Generator[None, None, Counter[s
                 seen["garbage_chunks"] += 1
                 seen["merged_garbage"] += row is not None and row.merged
                 seen["removed_garbage"] += row is not None and row.counts_as_removed(released_ns)
+            elif (use := findings.decoded(records.CHUNK_USE, key, value, _NONE)) is not None and use.kept:
+                seen["held_bytes"] += use.held_bytes
             seen["next_sequence"] = max(seen["next_sequence"], 1 + chunk_sequence(ChunkId(keys.first_field(key))))
             if number % TICK_ROWS == 0:
                 yield

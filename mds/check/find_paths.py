@@ -9,6 +9,8 @@ from typing import Final
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LISTING_BYTES_MAX
+from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.mds.check import kept
 from shoalfs.mds.check.findings import TICK_ROWS, Findings
 from shoalfs.mds.messages import FoundPaths, Inode
 from shoalfs.mds.store import keys, records
@@ -31,7 +33,7 @@ def find(txn: ReadTxn, inos: Sequence[InodeId]) -> Iterator[FoundPaths | None]:
     page: list[tuple[InodeId, bytes]] = []
     size_bytes = 0
     for number, ino in enumerate(inos, 1):
-        path = _path(ino, names)
+        path = (yield from kept.path_of(txn, ino)) if is_shown(ino) else _path(ino, names)
         if path is not None:
             size_bytes += len(path) + _ROW_BYTES
             if size_bytes > LISTING_BYTES_MAX and page:

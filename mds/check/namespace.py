@@ -12,12 +12,13 @@ import stat
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from shoalfs.base.errors import DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import CONTROL_BYTES_MAX
-from shoalfs.mds.check import access, cross_references
+from shoalfs.mds.check import access, cross_references, kept
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
 from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, NamespaceChecked, Storage, acl
@@ -44,7 +45,7 @@ def check(txn: ReadTxn, new_file: NewFile) -> Iterator[NamespaceChecked | None]:
     """
     findings = Findings()
     page = _Page()
-    for checked in _check_inodes(txn, new_file, findings):
+    for checked in chain(_check_inodes(txn, new_file, findings), _kept_extents(txn, findings)):
         if checked is not None and not page.has_room_for(checked):
             yield page.end(findings)
             page = _Page()
@@ -72,6 +73,7 @@ class _Checked:
     extents: list[Extent]
     listed_bytes: int = 0
     unlisted_bytes: int | None = None
+    inodes: int = 1
 
     def add(self, extent: Extent) -> None:
         if self.unlisted_bytes is not None:
@@ -94,7 +96,7 @@ class _Page:
         return not self._extents or self._listed_bytes + checked.listed_bytes <= _LISTED_BYTES_MAX
 
     def add(self, checked: _Checked) -> None:
-        self._inodes += 1
+        self._inodes += checked.inodes
         self._listed_bytes += checked.listed_bytes
         self._extents += [(checked.ino, extent) for extent in checked.extents]
         if checked.unlisted_bytes is not None:
@@ -102,6 +104,17 @@ class _Page:
 
     def end(self, findings: Findings, *, done: bool = False) -> NamespaceChecked:
         return NamespaceChecked(done, self._inodes, findings.take(), tuple(self._extents), tuple(self._unlisted))
+
+
+def _kept_extents(txn: ReadTxn, findings: Findings) -> Iterator[_Checked | None]:
+    """The chunks of snapshots are looked for, too."""
+    for number, (ino, extent) in enumerate(kept.extents(txn, findings), 1):
+        if extent is not None and not extent.is_inline:
+            checked = _Checked(ino, [], inodes=0)
+            checked.add(extent)
+            yield checked
+        if number % TICK_ROWS == 0:
+            yield None
 
 
 # --- inodes, a range at a time --------------------------------------------------------------------------------------

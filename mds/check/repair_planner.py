@@ -81,6 +81,7 @@ WAYS: Final[dict[str, _Way]] = {
     "chunk-not-counted": _Way(4, repair_rows.chunk_use),
     "used-chunk-is-garbage": _Way(4, repair_rows.used_garbage),
     "wrong-garbage": _Way(4, repair_rows.garbage),
+    "wrong-kept-row": _Way(4, repair_rows.kept_row),
     "wrong-nonce": _Way(4, repair_rows.nonce),
     "wrong-chunk-range": _Way(4, repair_rows.chunk_range),
     "wrong-counter": _Way(5, repair_rows.counter),

@@ -4,7 +4,7 @@ from collections import Counter
 
 from shoalfs.base.ids import ChunkId, InodeId, SessionId
 from shoalfs.mds.check.repair_view import Change, View, gone, unrepaired
-from shoalfs.mds.messages import Account, AccountKind, Finding, Usage
+from shoalfs.mds.messages import Account, AccountKind, Finding, Snapshot, SnapshotState, Usage
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
 
@@ -22,7 +22,28 @@ def chunk_use(view: View, finding: Finding) -> Change:
     if len(kinds) > 1:
         return unrepaired("its extents have several lengths or hashes: restore the files from copies")
     change = Change(f"record that {len(extents)} extents use chunk {chunk:016x}, with their length and hash")
-    view.put(change, keys.chunk_use(chunk), records.CHUNK_USE.encode(records.ChunkUse(len(extents), *kinds.pop())))
+    use = records.ChunkUse(len(extents), *kinds.pop(), view.kept[chunk])
+    view.put(change, keys.chunk_use(chunk), records.CHUNK_USE.encode(use))
+    return change
+
+
+def kept_row(view: View, finding: Finding) -> Change:
+    """``b`` without ``B``: add that. ``B`` without ``b``: remove it. A label without its snapshot gets a removed one,
+    so that the leader hands its rows on to older snapshots, or drops them."""
+    key = finding.key
+    if key[:1] == b"b" and len(key) > 18 and view.txn.get(key) is not None:
+        by_label = keys.kept_by_label(keys.label_of(key), keys.kept_key(key))
+        return _beside(view, key, "record which snapshot keeps the row", by_label)
+    if key[:1] == b"B" and len(key) > 17:
+        change = Change("remove the record of a kept row that does not exist")
+        view.see(change, row := keys.kept(keys.name_of(key), keys.first_field(key)))
+        view.drop(change, key)
+        return change if change.is_repair and change.seen[row] is None else gone()
+    if key[:1] != b"Y" or len(key) != 9 or view.txn.get(key) is not None:
+        return gone()
+    change = Change(f"release the rows of snapshot {keys.first_field(key)}, whose record is lost")
+    lost = Snapshot(keys.first_field(key), "", InodeId(0), b"", 0, 0, 0, SnapshotState.REMOVED)
+    view.put(change, key, records.SNAPSHOT.encode(lost))
     return change
 
 

@@ -17,6 +17,7 @@ from shoalfs.mds.check import cross_references
 from shoalfs.mds.check.findings import TICK_ROWS, Findings
 from shoalfs.mds.check.usage import shares
 from shoalfs.mds.messages import Account, Extent, Inode, Usage
+from shoalfs.mds.model.history import kept_rows
 from shoalfs.mds.model.usage import ZERO, Shifts, Sums, added
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
@@ -66,6 +67,7 @@ class View:
         self.txn = txn
         self._names: dict[InodeId, list[Name]] = {}
         self._extents: dict[ChunkId, list[Extent]] = {}
+        self.kept: Counter[ChunkId] = Counter()  # how many of those are kept rows of snapshots
         self._counted: Counter[str] | None = None
         self._usage: Shifts = {}
         self._usage_wanted: set[bytes] = set()
@@ -119,6 +121,7 @@ class View:
                     self._extents[extent.chunk].append(extent)
                 if number % TICK_ROWS == 0:
                     yield
+            yield from self._read_kept_extents()
         if self._counting_wanted:
             self._counted = yield from cross_references.counted(self.txn, Findings())
         if self._usage_wanted:
@@ -132,6 +135,15 @@ class View:
         self._inodes_wanted.clear()
         self._chunks_wanted.clear()
         self._counting_wanted = False
+
+    def _read_kept_extents(self) -> Iterator[None]:
+        for number, row in enumerate(self.txn.range(*keys.kept_between(*keys.all_of(b"X"))), 1):
+            extent = kept_rows.extent_in(*row)
+            if extent is not None and extent.chunk in self._chunks_wanted:
+                self._extents[extent.chunk].append(extent)
+                self.kept[extent.chunk] += 1
+            if number % TICK_ROWS == 0:
+                yield
 
     def inode(self, ino: InodeId) -> Inode | None:
         return records.INODE.load(self.txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None

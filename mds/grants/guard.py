@@ -17,10 +17,11 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered
+from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
-from shoalfs.mds.store.txn import ReadTxn, Store
+from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
 
 _NOTHING_PROPOSED: Final = m.Mutated(0, ())
@@ -33,7 +34,7 @@ class Guard:
     """``leading`` returns when this node may answer; ``leads`` says whether it may now."""
 
     def __init__(
-        self, store: Store, sessions: SessionTable, leading: Callable[[], Awaitable[None]], leads: Callable[[], bool]
+        self, store: Readable, sessions: SessionTable, leading: Callable[[], Awaitable[None]], leads: Callable[[], bool]
     ) -> None:
         self._store = store
         self._sessions = sessions

@@ -15,6 +15,7 @@ from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.base.method import AnyMethod, Message
+from shoalfs.base.snapshot_numbers import original
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import above, ids
 from shoalfs.mds.grants.reach import Reach
@@ -63,7 +64,7 @@ def _lookup_many(reach: Reach, request: m.LookupMany) -> Any:
     def is_plain(item: tuple[InodeId, bytes]) -> bool:
         if item[0] not in grants:
             grants[item[0]] = reach.covering(reach.find(item[0]))
-        return grants[item[0]] is grant and (item[1] != b".." or item[0] not in reach.restricted.by_root)
+        return grants[item[0]] is grant and (item[1] != b".." or original(item[0]) not in reach.restricted.by_root)
 
     plain = tuple(takewhile(is_plain, request.items[:LOOKUP_BATCH_MAX])) if grant is not None else ()
     if grant is not None and plain:

@@ -24,7 +24,7 @@ from shoalfs.mds.grants.guard import Guard
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
-from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.messages.grants import (
     CHANGE_GRANTS,
     GET_CHUNK_RULES,
@@ -43,7 +43,8 @@ from shoalfs.mds.messages.roster import REVOCATION_MS
 from shoalfs.mds.model.access import grants, roster
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn, Store
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
 
@@ -60,7 +61,7 @@ class GrantService:
     """Create it when ``service`` has all methods for clients. :meth:`run` must be running."""
 
     def __init__(
-        self, store: Store, batcher: GroupCommit, state: LeaderState, metadata: MdsService, service: Service
+        self, store: LmdbStore, batcher: GroupCommit, state: LeaderState, metadata: MdsService, service: Service
     ) -> None:
         self._store = store
         self._batcher = batcher
@@ -69,7 +70,7 @@ class GrantService:
         self._service = service
         self._turn = trio.Lock()
         self._known_by: dict[Connection, int] = {}  # chunkservers, and the ``changes`` of the rules that they have
-        self._guard = Guard(store, state.sessions, metadata.leading, metadata.leads)
+        self._guard = Guard(ShownStore(store, state), state.sessions, metadata.leading, metadata.leads)
         self._guard.install(service)
         service.add(CHANGE_GRANTS, self._change)
         service.add(LIST_GRANTS, self._list)

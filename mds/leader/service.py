@@ -25,6 +25,7 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
+from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
@@ -32,7 +33,7 @@ from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.leader.senders import authorised
-from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.locks.service import LockService
@@ -40,7 +41,7 @@ from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.namespace.note_reads import is_news
-from shoalfs.mds.query import reads, scans, trash
+from shoalfs.mds.query import history, reads, scans, trash
 from shoalfs.mds.query.stored_replies import (
     StoredFetchedMany,
     StoredFoundMany,
@@ -71,7 +72,7 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
 
-def _settled_before(store: LmdbStore, request: Any) -> tuple[SessionId, Iterable[InodeId]]:
+def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[InodeId]]:
     """The session, and the inodes whose changes by other sessions must be committed first."""
     if type(request) is m.Lookup:
         return request.session, (request.parent,)
@@ -82,7 +83,7 @@ def _settled_before(store: LmdbStore, request: Any) -> tuple[SessionId, Iterable
     return (request.session, (request.ino,)) if type(request) in _SETTLING else (SessionId(0), ())
 
 
-def _directories_of(store: LmdbStore, path: bytes) -> Iterator[InodeId]:
+def _directories_of(store: Readable, path: bytes) -> Iterator[InodeId]:
     """Each is looked up only after the caller has settled the one before. Raises PosixError."""
     ino = ROOT_INODE
     for name in reads.names_of(path):
@@ -91,7 +92,7 @@ def _directories_of(store: LmdbStore, path: bytes) -> Iterator[InodeId]:
             ino = reads.lookup(txn, m.Lookup(m.ROOT_CREDENTIALS, ino, name)).inode.ino
 
 
-def _find(store: LmdbStore, ino: InodeId) -> m.Inode | None:
+def _find(store: Readable, ino: InodeId) -> m.Inode | None:
     with store.read() as txn, suppress(PosixError):
         return inodes.load(txn, ino)
     return None
@@ -115,6 +116,7 @@ class MdsService:
         is_overdue: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
+        self._shown = ShownStore(store, state)
         self._log = log
         self._batcher = batcher
         self._state = state
@@ -147,6 +149,8 @@ class MdsService:
             (m.RESOLVE, reads.resolve),
             (m.POOL_USERS, reads.pool_users),
             (m.LIST_TRASH, trash.list_trash),
+            (m.LIST_SNAPSHOTS, history.list_snapshots),
+            (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),
             (m.LIST_QUOTAS, list_quotas),
             (LIST_USAGE, list_usage),
@@ -163,7 +167,7 @@ class MdsService:
         for method, function in answers:
             service.add(method, self._reader(function), self._prompt_reader(function))
         service.add(m.MUTATE, self._mutate, self._prompt_mutate)
-        locks = LockService(self._state.locks, self._lead, self._hear, self._now_ms, partial(_find, self._store))
+        locks = LockService(self._state.locks, self._lead, self._hear, self._now_ms, partial(_find, self._shown))
         locks.install(service)
         InsightService(self._state, locks.holdups, self._lead).install(service)
         TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
@@ -184,7 +188,7 @@ class MdsService:
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
             await self._lead_with_room(request)
-            session, concerned = _settled_before(self._store, request)
+            session, concerned = _settled_before(self._shown, request)
             for ino in concerned:
                 if self._coherence.must_settle(session, ino):
                     self._hear_asking(call, request)
@@ -204,7 +208,7 @@ class MdsService:
                 return False
             if self._must_make_room(request):
                 return False
-            session, concerned = _settled_before(self._store, request)
+            session, concerned = _settled_before(self._shown, request)
             for ino in concerned:
                 if self._coherence.must_settle(session, ino):
                     return False
@@ -239,7 +243,7 @@ class MdsService:
         with self._store.read() as txn:
             if isinstance(request, m.Heartbeat):
                 check_reports(self._state.map_index(txn), request, call.connection.proved)
-            return function(txn, request)
+            return function(self._state.shown(txn), request)
 
     def _hear_asking(self, call: Call, request: Any) -> None:
         if type(request) in _OF_SESSION or (type(request) in _LEASING and request.session):
@@ -375,7 +379,7 @@ class MdsService:
             raise PosixError(errno.ENFILE, "the session has too many files open")
         coherence = self._coherence
         with self._store.read() as txn:
-            inode = inodes.load(txn, request.ino)
+            inode = inodes.load(self._state.shown(txn), request.ino)
             directory = inode.is_dir
             if inode.is_file and self._quotas.is_full(txn, inode):
                 return m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
@@ -571,6 +575,7 @@ class MdsService:
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),
             deletions_delayed=self._state.garbage.delay_reason,
+            snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),
         )
 
 

@@ -1,6 +1,7 @@
 """What the leader remembers besides the replicated state. Each leadership begins with an empty memory."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, TypeVar, cast
 
@@ -22,12 +23,15 @@ from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.service import LeaderLocks
 from shoalfs.mds.messages import Absence, GetMap, MapUpdate, NearlyFull
+from shoalfs.mds.model.history.coverage import NO_HISTORY, History
+from shoalfs.mds.model.history.view import with_snapshots
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
 from shoalfs.mds.redundancy.target_table import GarbageWindow, TargetTable
 from shoalfs.mds.redundancy.trash_reclaim import Tally
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 CARRIED_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of the map's changes in the reply to a renewal
 
@@ -62,7 +66,14 @@ class LeaderState:
     background_percent: int = BACKGROUND_PERCENT_DEFAULT
     # Keeps the cluster map in memory; None: the whole map is read again for each epoch.
     map_rows: MapCache | None = None
+    # The snapshots of directories, as the state machine has them; and why each schedule's last attempt has failed.
+    history: Callable[[], History] = lambda: NO_HISTORY
+    schedule_failures: dict[str, str] = field(default_factory=dict)
     _index: MapIndex | None = None
+
+    def shown(self, txn: BulkTxn) -> BulkTxn:
+        """The view that clients have: with the files in snapshots."""
+        return with_snapshots(self.history(), txn)
 
     def map_index(self, txn: ReadTxn) -> MapIndex:
         """The store's cluster map, indexed; kept as long as its epoch stays."""
@@ -103,7 +114,21 @@ class LeaderState:
         self.evictions.clear()
         self.strays.clear()
         self.reaping.clear()
+        self.schedule_failures.clear()
         self.absences = self.nearly_full = ()
         self.trash_tally = Tally()
         self.coherence = coherence
         self.term = term
+
+
+@dataclass(frozen=True)
+class ShownStore:
+    """The store as clients see it."""
+
+    store: LmdbStore
+    state: LeaderState
+
+    @contextmanager
+    def read(self) -> Iterator[BulkTxn]:
+        with self.store.read() as txn:
+            yield self.state.shown(txn)

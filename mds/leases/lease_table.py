@@ -40,6 +40,7 @@ from operator import itemgetter
 from typing import Final, TypeVar
 
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_list, is_shown
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.leases.compact_leases import CompactLeases
 from shoalfs.mds.ops.write_set import Name, WriteSet
@@ -115,7 +116,7 @@ class LeaseTable:
         """Grant a lease on ``ino``. False: the session may not cache the inode. ``own``: a change of this session that
         was applied and has not ended yet."""
         mine = own is not None and ino in own.touched.inodes
-        if self._changing_inodes.get(ino, 0) > mine or self._writers.get(ino, session) != session:
+        if self._changing_inodes.get(ino, 0) > mine or self._writers.get(ino, session) != session or is_list(ino):
             return False
         held = self._held_by(session)
         if ino in held.inodes:
@@ -163,14 +164,14 @@ class LeaseTable:
         if not self.hold_names(session, directory, now_ms):
             return False
         if name is not None:
-            return (directory, name) not in self._changing_names
+            return (directory, name) not in self._changing_names and name != SNAPSHOTS_NAME
         return directory not in self._names_changing_in
 
     def hold_names(self, session: SessionId, directory: InodeId, now_ms: int) -> bool:
         """As :meth:`lease_names`, if nothing was found yet. False: the session has no lease."""
         if directory in self._changing_directories or self._is_contended(directory, now_ms):
             return False
-        if self._writers.get(directory, session) != session:
+        if self._writers.get(directory, session) != session or is_list(directory):
             return False
         held = self._held_by(session)
         changes = held.names.pop(directory, None)
@@ -190,7 +191,7 @@ class LeaseTable:
         if ino in self._writers:
             return self._writers[ino] == session
         is_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.holders(ino)
-        if is_cached and not {*self.holders(ino), *self._names_holders.get(ino, ())} <= {session}:
+        if is_shown(ino) or (is_cached and not {*self.holders(ino), *self._names_holders.get(ino, ())} <= {session}):
             return False
         held = self._held_by(session)
         if len(held.writes) >= self._max:

@@ -23,7 +23,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.messages import INVALIDATE, WRITE_BACK, Invalidate, WriteBack
+from shoalfs.mds.messages import ALL_WRITES, INVALIDATE, WRITE_BACK, Invalidate, WriteBack
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.transport.rpc.server import Connection
 
@@ -58,6 +58,7 @@ class Recalls:
         self._is_current = is_current
         self._links: dict[SessionId, Connection] = {}
         self._lines: dict[SessionId, _Line] = {}
+        self.behind: set[SessionId] = set()  # they have failed to write back, and may keep bytes without a lease
         self.sent = 0  # messages
         self.items_recalled = 0  # names, inodes and directories in these messages
 
@@ -71,6 +72,7 @@ class Recalls:
 
     def ended(self, session: SessionId) -> None:
         self._links.pop(session, None)
+        self.behind.discard(session)
 
     def push(
         self, session: SessionId, what: WriteSet, acknowledged: Callable[[], None], *, everything: bool = False
@@ -123,7 +125,21 @@ class Recalls:
         reply = await self._call(session, WRITE_BACK, WriteBack(session, ino), attempt_ms)
         if reply is not None and not reply.done:
             log.warning("session %d could not write back inode %d when its lease was recalled", session, ino)
+            self.behind.add(session)
         done()
+
+    async def write_back_all(self, session: SessionId) -> bool:
+        """Have the session commit all that it has changed so far. True also if it or the leadership has ended."""
+        was_behind = session in self.behind
+        self.behind.discard(session)
+        attempt_ms, is_done = int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS), False
+        try:
+            reply = await self._call(session, WRITE_BACK, WriteBack(session, ALL_WRITES), attempt_ms)
+            is_done = reply is None or reply.done
+        finally:
+            if was_behind and not is_done:
+                self.behind.add(session)
+        return is_done
 
     async def _call(self, session: SessionId, method: Method[Q, A], request: Q, attempt_ms: int) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended."""

@@ -15,6 +15,7 @@ Import all of them from here: ``from shoalfs.mds import messages as m``.
 from shoalfs.mds.messages.admin import *
 from shoalfs.mds.messages.cluster import *
 from shoalfs.mds.messages.heartbeat import *
+from shoalfs.mds.messages.history import *
 from shoalfs.mds.messages.methods import *
 from shoalfs.mds.messages.namespace import *
 from shoalfs.mds.messages.operations import *

@@ -6,6 +6,7 @@ from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
+from shoalfs.mds.messages.history import SnapshotStatus
 from shoalfs.mds.messages.records import ClusterMap, Extent, Inode
 
 
@@ -126,6 +127,7 @@ class MdsStatus(Message, frozen=True):
     trashed_bytes: int | None = None  # their size, one copy of each; None: not added up yet
     store: StoreRoom = StoreRoom()
     deletions_delayed: str = ""  # why the mass-deletion limit delays deletion; empty: it does not
+    snapshots: SnapshotStatus = SnapshotStatus()
 
 
 class ListPoolUsers(Message, frozen=True):

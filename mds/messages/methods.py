@@ -32,6 +32,14 @@ from shoalfs.mds.messages.admin import (
 )
 from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.heartbeat import Heartbeat, HeartbeatReply, ReportReplicas
+from shoalfs.mds.messages.history import (
+    CreateSnapshot,
+    ListSnapshots,
+    ScheduleListing,
+    Snapshot,
+    SnapshotListing,
+    SyncTarget,
+)
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
 from shoalfs.mds.messages.quotas import AccountStatus, GetUsage, ListQuotas, QuotaListing
@@ -144,5 +152,9 @@ READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, O
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)
 GET_USAGE: Final = Method(350, "mds.get_usage", GetUsage, AccountStatus, roles=CLIENTS)
 LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
+TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, Snapshot, roles=OPERATORS)
+LIST_SNAPSHOTS: Final = Method(353, "mds.list_snapshots", ListSnapshots, SnapshotListing, roles=OPERATORS)
+LIST_SCHEDULES: Final = Method(354, "mds.list_schedules", Nothing, ScheduleListing, roles=OPERATORS)
+SYNC_TARGET: Final = Method(230, "chunk.sync_target", SyncTarget, Nothing, roles=frozenset({MDS}))
 
 assert _BULK <= PAYLOAD_BYTES_MAX

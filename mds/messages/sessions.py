@@ -175,9 +175,13 @@ class FreeLeased(Message, frozen=True):
     has_quotas: bool = False  # as in WriteLeased
 
 
+ALL_WRITES: Final = InodeId(0)
+
+
 class WriteBack(Message, frozen=True):
     """The leader recalls a write lease: commit the written bytes of this inode, and keep no more of them without a new
-    lease."""
+    lease. For ALL_WRITES, from cluster version 10 on: commit all that was changed under any lease, and keep the leases.
+    """
 
     session: SessionId
     ino: InodeId

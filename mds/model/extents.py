@@ -65,10 +65,39 @@ class ChunkDelta:
                 txn.delete(keys.chunk_use(chunk))
                 unused.append(chunk)
             elif use is None or extents != use.extents:
-                row = ChunkUse(extents, *self._chunks[chunk])
+                row = ChunkUse(extents, *self._chunks[chunk], use.kept if use else 0)
                 records.CHUNK_USE.store(txn, keys.chunk_use(chunk), row)
+                if use is not None and use.kept:
+                    count_held(txn, row.held_bytes - use.held_bytes)
         if unused:
             add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch)
+
+
+def count_kept(txn: Txn, extent: Extent, sign: int, now_ns: int) -> None:
+    """A snapshot keeps this extent (``sign`` 1), or keeps it no more (-1). A chunk whose row is lost stays without one,
+    as in :meth:`ChunkDelta.settle`. Garbage from here does not count towards the mass-deletion limit, or every expiry
+    would reach it."""
+    if extent.is_inline:
+        count_held(txn, sign * len(extent.data))
+        return
+    key = keys.chunk_use(extent.chunk)
+    use = records.CHUNK_USE.load(txn, key)
+    if use is None or use.kept + sign < 0:
+        return
+    row = msgspec.structs.replace(use, extents=use.extents + sign, kept=use.kept + sign)
+    if row.extents > 0:
+        records.CHUNK_USE.store(txn, key, row)
+        count_held(txn, row.held_bytes - use.held_bytes)
+    else:
+        txn.delete(key)
+        count_held(txn, -use.held_bytes)
+        add_garbage(txn, [extent.chunk], now_ns)
+
+
+def count_held(txn: Txn, more_bytes: int) -> None:
+    if more_bytes:
+        counters = inodes.load_counters(txn)
+        inodes.store_counters(txn, msgspec.structs.replace(counters, held_bytes=counters.held_bytes + more_bytes))
 
 
 def add_garbage(

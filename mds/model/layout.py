@@ -28,7 +28,9 @@ def is_layout(name: bytes) -> bool:
 def read(inode: Inode, name: bytes, pools: Sequence[Pool]) -> bytes:
     """The value of the attribute. Raises ENODATA if the inode has no such attribute."""
     if name == _POOL and (inode.is_dir or inode.is_file):
-        return next(pool.name for pool in pools if pool.id == inode.pool).encode()
+        if (found := next((pool.name for pool in pools if pool.id == inode.pool), None)) is None:
+            raise PosixError(errno.ENODATA, "its pool was removed after the snapshot")
+        return found.encode()
     if not inode.is_dir or name not in _FIELDS:
         raise PosixError(errno.ENODATA)
     return b"%d" % getattr(inode, _FIELDS[name])

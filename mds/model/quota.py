@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds.messages import Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash, usage
@@ -140,10 +141,17 @@ def _may_be_closed(txn: ReadTxn, context: Context, inode: Inode) -> bool:
     return row is not None and any(first <= inode.ino < end for first, end in row.inodes)
 
 
+def check_counted(directory: InodeId) -> None:
+    """Raises EOPNOTSUPP for a directory whose usage would seem to be nothing."""
+    if is_shown(directory):
+        raise PosixError(errno.EOPNOTSUPP, "directories in snapshots have no usage and no quota: use du(1)")
+
+
 def key_of(txn: ReadTxn, account: Account) -> bytes:
     """The key of the account's row ``V``. Raises EINVAL for an invalid id; for a directory ESTALE, ENOTDIR, and ENOENT
     if it was removed."""
     if account.kind is AccountKind.DIRECTORY:
+        check_counted(InodeId(account.id))
         directory = inodes.load(txn, InodeId(account.id))
         if not directory.is_dir or not directory.nlink:
             raise PosixError(errno.ENOENT if directory.is_dir else errno.ENOTDIR)

@@ -30,7 +30,10 @@ from shoalfs.base.errors import (
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.model.history import recorder
+from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.model.store_format import check_format, load_applied
+from shoalfs.mds.ops.history import refusals
 from shoalfs.mds.ops.log_entry import (
     cluster_version_of,
     decode_entry,
@@ -80,6 +83,7 @@ class Machine:
             self._applied = load_applied(txn)
             self._members = records.MEMBERS.load(txn, keys.MEMBERS)
             self._format = records.FORMAT.require(txn, keys.FORMAT)
+            self.history = History(all_snapshots(txn))  # as of the last applied entry
 
     @property
     def applied_index(self) -> int:
@@ -122,6 +126,7 @@ class Machine:
         outcomes: list[list[Outcome]] = []
         with self._store.write() as txn:
             batch = WriteBatch(txn)
+            recorder.follow(batch, self.history)
             for index, term, data in entries:
                 assert index == applied.index + 1, (index, applied.index)
                 now_ns, entry_outcomes = applied.now_ns, []
@@ -153,7 +158,7 @@ class Machine:
             records.APPLIED.store(txn, keys.APPLIED, applied)
             if members is not None:
                 records.MEMBERS.store(txn, keys.MEMBERS, members)
-        self._applied, self._format = applied, made
+        self._applied, self._format, self.history = applied, made, recorder.recorder_of(batch).history
         self._members = members or self._members
         return outcomes
 
@@ -210,11 +215,13 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
         return _outcome_of(BadMessage(f"{op.name} does not decode: {error}"))
     writes = txn.writes
     try:
+        if context.is_full and txn.watcher is not None:
+            refusals.check_room(txn, request)
         reply: Any = OPERATIONS[op].function(txn, context, request)
     except DamagedRecord:
         raise
     except ShoalError as error:
-        outcome = _outcome_of(error)
+        outcome = _outcome_of(refusals.explained(request, error))
         assert txn.writes == writes, f"{op.name} wrote before it refused: {outcome.text}"
         return outcome
     return Outcome(0, "", msgspec.Raw(_encode(reply)))

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import SCRATCH, WHOLE_FILES, Feature
+from shoalfs.base.versions import SCRATCH, SNAPSHOTS, WHOLE_FILES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops.access.change_grants import change_grants
@@ -32,6 +32,8 @@ from shoalfs.mds.ops.data.discard_chunks import discard_chunks
 from shoalfs.mds.ops.data.drop_garbage import drop_garbage
 from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
+from shoalfs.mds.ops.history.schedules import note_backup, set_schedule
+from shoalfs.mds.ops.history.snapshots import confirm_snapshot, create_snapshot, remove_snapshot, sweep_snapshot
 from shoalfs.mds.ops.namespace.apply_repair import apply_repair
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.evict_file import evict_file
@@ -142,4 +144,10 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.COUNT_OPEN: Row(m.CountOpen, Nothing, count_open, LEADER_ONLY, NEVER),
     m.Op.SET_SCRATCH: Row(m.SetScratch, Nothing, set_scratch, m.OPERATORS, NEVER, SCRATCH),
     m.Op.EVICT_FILE: Row(m.EvictFile, Nothing, evict_file, LEADER_ONLY, NEVER, SCRATCH),
+    m.Op.CREATE_SNAPSHOT: Row(m.CreateSnapshot, m.Snapshot, create_snapshot, LEADER_ONLY, NEVER, SNAPSHOTS),
+    m.Op.CONFIRM_SNAPSHOT: Row(m.ConfirmSnapshot, m.Snapshot, confirm_snapshot, LEADER_ONLY, NEVER, SNAPSHOTS),
+    m.Op.REMOVE_SNAPSHOT: Row(m.RemoveSnapshot, Nothing, remove_snapshot, m.OPERATORS, NEVER, SNAPSHOTS),
+    m.Op.SWEEP_SNAPSHOT: Row(m.SweepSnapshot, m.Swept, sweep_snapshot, LEADER_ONLY, NEVER, SNAPSHOTS),
+    m.Op.SET_SCHEDULE: Row(m.Schedule, Nothing, set_schedule, m.OPERATORS, NEVER, SNAPSHOTS),
+    m.Op.NOTE_BACKUP: Row(m.OffSiteBackup, Nothing, note_backup, m.OPERATORS, NEVER, SNAPSHOTS),
 }

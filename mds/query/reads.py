@@ -22,6 +22,7 @@ from shoalfs.base.limits import (
     READDIR_ENTRIES_MAX,
 )
 from shoalfs.base.method import Nothing
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS, WHOLE_FILES
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
@@ -201,6 +202,8 @@ def open_(txn: ReadTxn, request: m.Open) -> tuple[m.Opened, bytes]:
     inode = inodes.load(txn, request.ino)
     if inode.is_dir and request.write:
         raise PosixError(errno.EISDIR)
+    if request.write and is_shown(inode.ino):
+        raise PosixError(errno.EROFS)
     if request.check:
         mask = permission.READ * request.read | permission.WRITE * request.write
         permission.check(request.who, inode, mask)

@@ -34,6 +34,7 @@ def as_xattr(txn: ReadTxn, who: m.Credentials, inode: m.Inode) -> bytes:
     used = m.Usage(*usage.weight(inode))
     if inode.is_dir:
         _check_readable(who, inode)
+        quota.check_counted(inode.ino)
         used = usage.load(txn, usage.of_directory(inode.ino))
     return b"size_bytes=%d files=%d directories=%d" % (used.size_bytes, used.files, used.directories)
 
@@ -48,6 +49,7 @@ def list_usage(txn: ReadTxn, request: ListUsage) -> UsageListing:
     directory = inodes.load(txn, request.ino)
     if not directory.is_dir:
         raise PosixError(errno.ENOTDIR)
+    quota.check_counted(directory.ino)
     if not 0 <= request.cookie < keys.U64_MAX:
         raise PosixError(errno.EINVAL)
     first, (_, end) = keys.listing(directory.ino, request.cookie + 1), keys.under(b"E", directory.ino)

@@ -32,8 +32,13 @@ key   fields (bits)                  value
 ``P`` pool (32)                      Pool
 ``G`` group (16)                     PlacementGroup
 ``g`` name of a certificate          Grants
+``Y`` generation (64)                Snapshot of a directory
+``b`` a key, a zero byte, label (64) the value that this row had for snapshots: `mds/model/history/kept_rows.py`
+``B`` label (64), a key              empty: the same, by label
+``y`` name                           Schedule of snapshots
+``J`` path                           OffSiteBackup: the last one of this directory
 ``M`` name                           one row each: ``format``, ``map_epoch``, ``counters``, ``applied``,
-                                     ``members``, ``upkeep``, ``grant_policy``
+                                     ``members``, ``upkeep``, ``grant_policy``, ``history``
 ===== ============================== ========================================================================
 """
 
@@ -60,6 +65,10 @@ APPLIED: Final = b"Mapplied"
 MEMBERS: Final = b"Mmembers"
 UPKEEP: Final = b"Mupkeep"
 GRANT_POLICY: Final = b"Mgrant_policy"
+HISTORY: Final = b"Mhistory"
+
+KEPT_TABLES: Final = frozenset(b"ADEHILX")
+"""The tables of which snapshots keep rows. Each key begins with an inode, and none has a zero byte in a name."""
 
 
 def dentry(parent: InodeId, name: bytes) -> bytes:
@@ -166,6 +175,50 @@ def group(group: PgId) -> bytes:
 
 def grants(name: str) -> bytes:
     return b"g" + name.encode()
+
+
+# --- snapshots of directories -------------------------------------------------------------------------------
+
+
+def snapshot(generation: int) -> bytes:
+    return _U64.pack(b"Y", generation)
+
+
+def schedule(name: str) -> bytes:
+    return b"y" + name.encode()
+
+
+def off_site(path: bytes) -> bytes:
+    return b"J" + path
+
+
+def kept(key: bytes, label: int) -> bytes:
+    """These sort as their keys do, and then by label."""
+    return b"b" + key + _U64.pack(b"\0", label)
+
+
+def behind_kept(key: bytes) -> bytes:
+    """The end of the rows ``b`` of this key."""
+    return b"b%b\1" % key
+
+
+def kept_between(first: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """First key and end of the rows ``b`` of a range whose bounds have no name."""
+    return b"b" + first, b"b" + end
+
+
+def kept_key(key: bytes) -> bytes:
+    """The key of which this row ``b`` has a value."""
+    return key[1:-9]
+
+
+def label_of(key: bytes) -> int:
+    """Of a row ``b``."""
+    return int.from_bytes(key[-8:], "big")
+
+
+def kept_by_label(label: int, key: bytes) -> bytes:
+    return _U64.pack(b"B", label) + key
 
 
 # --- ranges -------------------------------------------------------------------------------------------------

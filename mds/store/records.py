@@ -16,6 +16,7 @@ from shoalfs.base.method import Message
 from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
+from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -51,6 +52,12 @@ class ChunkUse(Message, frozen=True):
     chunk_bytes: int
     chunk_hash: bytes = b""
     fragments: bytes = b""  # as in the extents
+    kept: int = 0  # how many of ``extents`` are kept rows of snapshots
+
+    @property
+    def held_bytes(self) -> int:
+        """What the chunk adds to ``Counters.held_bytes``."""
+        return self.chunk_bytes if self.kept >= self.extents else 0
 
 
 class TrashRow(Message, frozen=True):
@@ -126,6 +133,15 @@ class Counters(Message, frozen=True):
     merged_garbage: int = 0  # rows Z of chunks whose bytes are in other chunks now
     removed_garbage: int = 0  # rows Z of removed files that no operator has released since
     quotas: int = 0  # rows W
+    held_bytes: int = 0  # of chunks that only snapshots use, and of the inline data in kept rows
+
+
+class HistoryRow(Message, frozen=True):
+    """``generation`` and ``view``: those given out last. ``changes``: rises when a snapshot changes its state."""
+
+    generation: int = 0
+    view: int = 0
+    changes: int = 0
 
 
 class Applied(Message, frozen=True):
@@ -211,7 +227,7 @@ LISTING: Final = Codec(ListingRow, optional_from="kind")
 LINKS: Final = Codec(Links)
 USAGE: Final = Codec(Usage)
 QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes")
-CHUNK_USE: Final = Codec(ChunkUse)
+CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept")
 GARBAGE: Final = Codec(GarbageRow, optional_from="scratch")
 TRASH: Final = Codec(TrashRow)
 RANGE: Final = Codec(RangeRow)
@@ -219,9 +235,13 @@ SESSION: Final = Codec(SessionRow)
 RECORDED: Final = Codec(Recorded)
 FORMAT: Final = Codec(Format)
 MAP_EPOCH: Final = Codec(MapEpoch)
-COUNTERS: Final = Codec(Counters)
+COUNTERS: Final = Codec(Counters, optional_from="held_bytes")
 APPLIED: Final = Codec(Applied)
 MEMBERS: Final = Codec(Members)
 UPKEEP: Final = Codec(Upkeep)
 GRANTS: Final = Codec(Grants)
 GRANT_POLICY: Final = Codec(GrantPolicy)
+HISTORY: Final = Codec(HistoryRow)
+SNAPSHOT: Final = Codec(Snapshot)
+SCHEDULE: Final = Codec(Schedule)
+OFF_SITE: Final = Codec(OffSiteBackup)

@@ -6,11 +6,18 @@ Each sees what those before it have done, decoded and in memory; the store below
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
+from shoalfs.mds.store.keys import KEPT_TABLES
 from shoalfs.mds.store.txn import Txn
 
 ROWS_MAX: Final = 65_536  # kept in memory at a time, about 30 MB; then they are written and dropped
+
+
+class Watcher(Protocol):
+    def before_write(self, txn: Txn, key: bytes, new: Any, encode: Callable[[Any], bytes] | None) -> None:
+        """For a row of KEPT_TABLES. ``new``: the record that ``encode`` encodes; else its bytes, or None if the row is
+        deleted."""
 
 
 class WriteBatch:
@@ -29,6 +36,7 @@ class WriteBatch:
         self._unsaved: defaultdict[int, dict[bytes, Callable[[Any], bytes] | None]] = defaultdict(dict)
         self.derived: defaultdict[int, dict[Any, Any]] = defaultdict(dict)
         self.writes = 0  # to check that refused operations wrote nothing
+        self.watcher: Watcher | None = None
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.decoded and (encode := self._unsaved[key[0]].get(key)) is not None:
@@ -46,17 +54,23 @@ class WriteBatch:
         return self.below.range(first, end, reverse=reverse)
 
     def put(self, key: bytes, value: bytes) -> None:
+        if self.watcher is not None and key[0] in KEPT_TABLES:
+            self.watcher.before_write(self, key, value, None)
         self.writes += 1
         self.decoded.pop(key, None)
         self._rows[key] = value
         self._unsaved[key[0]][key] = None
 
     def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
+        if self.watcher is not None and key[0] in KEPT_TABLES:
+            self.watcher.before_write(self, key, record, encode)
         self.writes += 1
         self.decoded[key] = record
         self._unsaved[key[0]][key] = encode
 
     def delete(self, key: bytes) -> bool:
+        if self.watcher is not None and key[0] in KEPT_TABLES:
+            self.watcher.before_write(self, key, None, None)
         self.writes += 1
         found = key in self.decoded or self.get(key) is not None
         self.decoded.pop(key, None)
@@ -65,6 +79,10 @@ class WriteBatch:
         return found
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        if self.watcher is not None:
+            for key, value in rows.items():
+                if key[0] in KEPT_TABLES:
+                    self.watcher.before_write(self, key, value, None)
         self.writes += len(rows)
         self._rows.update(rows)
         for key in rows:

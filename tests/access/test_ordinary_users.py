@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import pickle  # noqa: TID251 - the client is sent to other processes in this way
 import stat
+import subprocess
 import tempfile
 
 import pytest
@@ -262,6 +263,37 @@ def command(*arguments):
             code = main([*map(str, arguments), "-o", "json"])
         printed.seek(0)
         return json.load(printed) if code == 0 else printed.read()
+
+
+def test_user_lists_compares_and_restores_from_snapshots(cluster, mnt, home):
+    data = os.urandom(300_000)
+    (home / "d").mkdir()
+    for path in (home / "d/file", mnt / "secret"):
+        path.write_bytes(data)
+    subprocess.run(["chown", "-R", str(USER), home], check=True)
+    (mnt / "secret").chmod(0o600)
+    cluster.run("snapshot", "create", mnt, "for-user")
+    try:
+        (home / "d/file").write_bytes(b"mistake")
+        command("snapshot", "restore", mnt / "secret", "for-user", "--to", mnt / "loaded")  # with the modules of root
+        command("snapshot", "diff", home, "for-user")
+        (row,) = as_user(lambda: command("snapshot", "versions", home / "d/file"))
+        assert (row["snapshot"], row["size_bytes"]) == ("for-user", len(data))
+        changes = as_user(lambda: command("snapshot", "diff", home, "for-user"))
+        assert changes == [{"change": "modified", "path": "d/file"}]
+        for words in ((home / "d", "for-user", "--to", home / "e"), (home / "d/file", "for-user", "--replace")):
+            assert as_user(lambda words=words: command("snapshot", "restore", *words))["copied"] == 1
+        for path in (home / "d/file", home / "e/file"):
+            assert (path.read_bytes(), path.stat().st_uid) == (data, USER)
+            assert command("info", path)["extents"] == command("info", row["path"])["extents"], "no byte has moved"
+        for words in (
+            (mnt / "secret", "for-user", "--to", home / "x"),
+            (home / "d/file", "for-user", "--to", mnt / "x"),
+        ):
+            assert "Permission denied" in as_user(lambda words=words: command("snapshot", "restore", *words))
+        assert sorted(os.listdir(home)) == ["d", "e"]
+    finally:
+        cluster.run("snapshot", "remove", "for-user", "--state", cluster.state)
 
 
 def test_commands_show_a_user_what_they_show_root(cluster, mnt, home):

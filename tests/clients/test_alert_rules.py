@@ -16,6 +16,8 @@ CASES = {  # series -> its values when all is well, and when not; "A+B" begins a
     "FrequentElections": {"shoal_raft_term": (70, "1+1")},
     "MetadataNearlyFull": {"shoal_mds_store_used_bytes": (79, 81), "shoal_mds_store_limit_bytes": (100, 100)},
     "MetadataFull": {"shoal_mds_store_full": (0, 1)},
+    "SnapshotMissed": {"shoal_snapshot_schedules_missed": (0, 1)},
+    "OffSiteBackupOverdue": {"shoal_off_site_backups_overdue": (0, 1)},
     "BackupFailing": {"shoal_backup_failing": (0, 1)},
     "TargetDown": {'shoal_target_state state="down"': ("_", 1), 'shoal_target_state state="up"': (1, "_")},
     "TargetNearlyFull": {"shoal_target_used_bytes": (84, 86), "shoal_target_capacity_bytes": (100, 100)},

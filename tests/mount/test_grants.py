@@ -105,6 +105,24 @@ def test_profile_of_a_narrowed_mount_names_only_its_own_contended_files(site, to
     site.umount(second)
 
 
+def test_snapshot_is_read_within_the_grant_only(site, top):
+    name = site.machine()
+    site.allow(name, inside(top))
+    site.run("snapshot", "create", top, "granted")
+    (top / "team/sub/large").unlink()
+    point = site.mount(name)
+    old = point / top.name / "team/.snapshots/granted"
+    assert (old / "sub/large").read_bytes() == LARGE
+    assert code((old / "small").write_text, "x") == errno.EROFS
+    for above in (f"{top.name}/.snapshots/granted", ".snapshots/.all/granted"):
+        assert code((point / above / "other/small").read_text) == errno.EACCES
+    done = site.attempt("snapshot", "restore", point / top.name / "team/sub/large", "granted", machine=name)
+    assert (top / "team/sub/large").read_bytes() == LARGE, done.stderr
+    assert site.attempt("snapshot", "remove", "granted", machine=name).returncode
+    site.umount(point)
+    site.run("snapshot", "remove", "granted")
+
+
 def test_data_sets_follow_the_grants_of_their_directories(site, top):
     writer, reader, own, other = site.machine(), site.machine(), inside(top, "team/set"), inside(top, "other/set")
     site.allow(writer, inside(top))

@@ -82,5 +82,21 @@ def test_stored_cache_still_evicts_and_data_set_is_intact(fresh: Cluster):
     fresh.down()
 
 
+def test_stored_snapshots_are_read_and_removed(fresh: Cluster):
+    stored.unpack("store-4-log-13", fresh.root)
+    before = json.loads((stored.COMPAT / "store-4-log-12" / stored.MANIFEST).read_text())
+    below = {name: told for name, told in before.items() if bytes.fromhex(name).startswith(b"./single/")}
+    fresh.up()
+    with fresh.unhung():
+        assert below.items() <= stored.describe(fresh.point / ".snapshots/whole").items()
+        assert (fresh.point / "small/.snapshots/small/later").read_bytes() == b"between"
+        assert fresh.status()["snapshots"]["held_bytes"] > 0
+        fresh.run("snapshot", "remove", "small", "whole", "--state", fresh.state)
+        wait_until(lambda: not fresh.status()["snapshots"]["removing"], "they are swept")
+        assert fresh.status()["snapshots"]["held_bytes"] == 0
+        fresh.fsck()
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()

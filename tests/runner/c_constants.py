@@ -27,6 +27,7 @@ SHARED = {
         RDMA_MESSAGE_BYTES RDMA_BULK_SLOTS RDMA_BULK_SLOT_BYTES RDMA_SIGNAL_EVERY""",
     "base.metrics.timings": "TIMING_BOUNDS_S=BOUNDS_S",
     "base.permit": "PERMIT_BYTES PERMIT_HASH_BYTES=_HASH_BYTES",
+    "base.snapshot_numbers": "SNAPSHOTS_NAME",
     "chunkserver.client.messages": "METHOD_GET=GET METHOD_GET_MANY=GET_MANY",
     "chunkserver.client.node_cache": "TOUCH_S",
     "chunkserver.store.index": "PACKED_ROW_BYTES",

@@ -55,6 +55,9 @@ def test_what_only_the_leader_proposes():
         m.Op.CHANGE_GRANTS,
         m.Op.COUNT_OPEN,
         m.Op.EVICT_FILE,
+        m.Op.CREATE_SNAPSHOT,
+        m.Op.CONFIRM_SNAPSHOT,
+        m.Op.SWEEP_SNAPSHOT,
     }
 
 

@@ -49,6 +49,9 @@
 #define PERMIT_BYTES 28
 #define PERMIT_HASH_BYTES 16
 
+/* base/snapshot_numbers.py */
+#define SNAPSHOTS_NAME "\056snapshots"
+
 /* chunkserver/client/messages.py */
 #define METHOD_GET 201
 #define METHOD_GET_MANY 208

@@ -50,6 +50,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot write its metadata dumps"
+      - alert: ShoalSnapshotMissed
+        expr: shoal_snapshot_schedules_missed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule has missed its snapshot"
+      - alert: ShoalOffSiteBackupOverdue
+        expr: shoal_off_site_backups_overdue > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last off-site backup is too old"
       - alert: ShoalTargetDown
         expr: shoal_target_state{state="down"} == 1
         for: 2m

@@ -35,11 +35,15 @@ function figures(cluster, now) {
   const fails = cluster.backups.some((backup) => backup.failure);
   const isUnknown = !newest && cluster.members.some((member) => !member.up);
   const backups = fails ? "dumps fail" : isUnknown ? "a metadata node is down" : cluster.backups.length ? "without the data of large files" : "set mds.backup_dir";
+  const { snapshots, off_site_backups: offSite } = cluster;
+  const oldest = Math.min(...offSite.map((one) => one.snapshot_ns / 1e9));
   return h("section.card.figures",
     figure("Stored", size(sum(cluster.tiers, "used_bytes")), `of ${size(sum(cluster.tiers, "capacity_bytes"))}`),
     figure("Files and directories", count(cluster.inodes - 1), `${size(cluster.trashed_bytes)} in the trash`),
     figure("Disks up", `${count(disks.length - down)} of ${count(disks.length)}`, `on ${plural(new Set(disks.map((disk) => disk.node)).size, "server")}`, down && "bad"),
     figure("Clients", count(cluster.clients.length), plural(sum(cluster.clients, "opens"), "open file")),
+    figure("Snapshots", count(snapshots.count), snapshots.missed_schedules ? "a schedule is missed" : `hold ${size(snapshots.held_bytes)}`, snapshots.missed_schedules && "bad"),
+    figure("Last off-site backup", offSite.length ? `${duration(Math.max(0, now - oldest))} ago` : "none", offSite.length ? `of ${offSite.map((one) => one.directory).join(", ")}` : "see shoal backup", offSite.some((one) => one.overdue) && "bad"),
     figure("Last metadata backup", newest ? `${duration(now - newest)} ago` : isUnknown ? "unknown" : "none", backups, fails ? "bad" : !newest && "warn"));
 }
 

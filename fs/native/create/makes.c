@@ -27,6 +27,8 @@ bool deny_here(struct session *session, struct request *request)
 
     if (!grant || session->makes.files.bytes >= CROWDED_BYTES || !granted_parse(request->body, request->size, &length))
         return false;
+    if (length == strlen(SNAPSHOTS_NAME) && !memcmp(request->body, SNAPSHOTS_NAME, length))
+        return false; /* no listing has it */
     return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
 }
 

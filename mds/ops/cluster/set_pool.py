@@ -122,7 +122,7 @@ def remove_pool(txn: Txn, context: Context, request: RemovePool) -> MapChanged:
         raise PosixError(errno.EAGAIN, f"pool {pool.name} was opened again while its use was checked: try again")
     groups = [group for group in map_store.load_groups(txn) if group.pool == pool.id]
     for group in groups:
-        for what, row in (("used by files", keys.chunk_use), (_WAITING, keys.garbage)):
+        for what, row in (("used by files or snapshots", keys.chunk_use), (_WAITING, keys.garbage)):
             first, last = row(chunk_id(group.id, 1)), row(chunk_id(group.id, CHUNK_SEQUENCE_MAX))
             if next(iter(txn.range(first, last + b"\0")), None) is not None:
                 raise PosixError(errno.EBUSY, f"pool {pool.name} has chunks that are {what}")

@@ -2,7 +2,7 @@
 
 Chunks never change, so sharing one costs a row and a reference count. Holes are cloned as holes, and inline extents
 are copied. Permission was checked when both files were opened. No receipts are needed, because the chunks are in the
-filesystem already. Towards quotas the bytes count in each file that has them.
+filesystem already. Towards quotas the bytes count in each file that has them. The source may be in a snapshot.
 """
 
 import errno
@@ -16,9 +16,12 @@ from shoalfs.base.limits import (
     FILE_SIZE_BYTES_MAX,
     INLINE_BYTES_MAX,
 )
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds.messages import Cloned, CloneRange, Extent, Inode, Storage
 from shoalfs.mds.model import extents, holes, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.history.recorder import recorder_of
+from shoalfs.mds.model.history.view import WithSnapshots
 from shoalfs.mds.ops.data.commit_extents import check_quotas
 from shoalfs.mds.ops.data.commit_inline import load_file, load_writable
 from shoalfs.mds.store.context import Context
@@ -26,15 +29,16 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
-    source, target = load_file(txn, request.source), load_writable(txn, request.ino)
+    shown = WithSnapshots(recorder_of(txn).history, txn) if is_shown(request.source) else txn
+    source, target = load_file(shown, request.source), load_writable(txn, request.ino)
     length = _length(request, source)
     if length == 0:
         return Cloned(target, 0)
     context.check_growth()
     if source.storage is Storage.INLINE:
-        target, fields = _clone_inline(txn, context, request, source, target, length)
+        target, fields = _clone_inline(txn, context, request, inline.load(shown, source.ino), target, length)
     else:
-        pieces, length = _pieces(txn, request, source, length)
+        pieces, length = _pieces(shown, request, source, length)
         _check_chunks(txn, request, source, target, pieces, length)
         written = [(piece.offset_bytes, piece.end_bytes) for piece in pieces]
         target = check_quotas(txn, context, target, written, (request.offset_bytes, request.offset_bytes + length))
@@ -65,7 +69,7 @@ def _length(request: CloneRange, source: Inode) -> int:
 
 
 def _clone_inline(
-    txn: Txn, context: Context, request: CloneRange, source: Inode, target: Inode, length: int
+    txn: Txn, context: Context, request: CloneRange, data: bytes, target: Inode, length: int
 ) -> tuple[Inode, dict[str, int]]:
     """Copy bytes within the metadata. Returns the target and its changed fields. Raises LayoutConflict if it has chunks
     or would need one, EDQUOT."""
@@ -73,7 +77,7 @@ def _clone_inline(
     if target.storage is not Storage.INLINE or end > min(target.inline_bytes_max, INLINE_BYTES_MAX):
         raise LayoutConflict("the bytes have to be put into a chunk")
     first = request.source_offset_bytes
-    piece = inline.load(txn, source.ino)[first : first + length]
+    piece = data[first : first + length]
     before = inline.load(txn, target.ino)
     after = bytearray(before.ljust(end, b"\0"))
     after[request.offset_bytes : end] = piece.ljust(length, b"\0")

@@ -14,9 +14,11 @@ from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND, REPAIR_ROWS_MAX
 from shoalfs.base.method import Nothing
-from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, Usage
+from shoalfs.base.versions import SNAPSHOTS
+from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, SnapshotState, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.history import recorder
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
@@ -29,6 +31,8 @@ _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"K": records.CHUNK_USE,
     b"Z": records.GARBAGE,
     b"Q": records.TRASH,
+    b"Y": records.SNAPSHOT,
+    b"B": None,
     b"O": None,  # raw, at most 8 bytes
     b"C": None,
     b"z": None,
@@ -36,7 +40,7 @@ _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"n": None,
     b"s": None,
 }
-_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNnsHW")
+_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNnsHWB")
 _COUNTED: Final = frozenset(
     {
         "inodes",
@@ -49,6 +53,7 @@ _COUNTED: Final = frozenset(
         "removed_garbage",
         "sessions",
         "quotas",
+        "held_bytes",
         "next_ino",
         "next_session",
         "next_sequence",
@@ -60,6 +65,7 @@ _LOST_MODE: Final = 0o040700
 def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
     """Raises BadMessage, and EAGAIN if anything has changed since the repair was planned."""
     _check_form(request)
+    _check_snapshot_rows(request, context)
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
         raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")
     counters = inodes.load_counters(txn)
@@ -74,14 +80,16 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
         **{name: max(0, getattr(counters, name) + delta) for name, delta in request.counters},
     )
     lost = _lost_found(txn, request, changed, context.now_ns)
+    if lost is None:
+        inodes.store_counters(txn, changed)  # first, because the rows that snapshots keep change them, too
     usage.forget(txn)
     for key in request.delete:
         txn.delete(key)
     for key, value in request.put:
         txn.put(key, value)
-    if lost is None:
-        inodes.store_counters(txn, changed)
-    else:
+    if any(key[:1] == b"Y" for key, _ in request.put):
+        recorder.follow(txn)
+    if lost is not None:
         for ino in request.nameless:
             lost = _give_name(txn, lost, ino, context.now_ns)
         inodes.store(txn, lost)
@@ -113,7 +121,7 @@ def _check_form(request: ApplyRepair) -> None:
     if not seen and not request.counters and not request.usage:
         raise BadMessage("a repair of nothing")
     for key, value in request.put:
-        if key[:1] not in _WRITTEN or not 9 <= len(key) <= 9 + 255:
+        if key[:1] not in _WRITTEN or not 9 <= len(key) <= 9 + 255 + 9 * (key[:1] == b"B"):
             raise BadMessage(f"no repair writes rows {key[:1]!r}")
         codec = _WRITTEN[key[:1]]
         try:
@@ -126,6 +134,19 @@ def _check_form(request: ApplyRepair) -> None:
         raise BadMessage("a repair deletes a row that no repair deletes")
     if any(name not in _COUNTED for name, _ in request.counters):
         raise BadMessage("a repair changes a counter that no repair changes")
+
+
+def _check_snapshot_rows(request: ApplyRepair, context: Context) -> None:
+    """Older releases refuse them. No repair changes a snapshot that exists."""
+    tables = {key[:1] for key in (*dict(request.put), *request.delete)}
+    if (tables & {b"B", b"Y"} or "held_bytes" in dict(request.counters)) and not SNAPSHOTS.is_in(
+        context.cluster_version
+    ):
+        raise BadMessage("a repair of snapshots, which this cluster does not have")
+    seen = dict(request.seen)
+    for key, value in request.put:
+        if key[:1] == b"Y" and (seen[key] or records.SNAPSHOT.decode(key, value).state is not SnapshotState.REMOVED):
+            raise BadMessage("a repair only removes a snapshot whose record is lost")
 
 
 def _is_correction(txn: Txn, account: Account, more: Usage) -> bool:

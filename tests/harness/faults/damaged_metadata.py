@@ -125,6 +125,13 @@ def extent_row(w, offset):
     return keys.extent(w.g, offset)
 
 
+def kept(w):
+    """Only a snapshot has chunk b."""
+    w.do(m.ConfirmSnapshot(w.do(m.CreateSnapshot("s", ROOT_INODE, b"/"), session=0).generation), session=0)
+    w.write(w.g, 100, 100)
+    return w
+
+
 def linked(w):
     """f has a name in d, and two in sub."""
     for name in (b"one", b"two"):
@@ -387,6 +394,24 @@ FAULTS = {
     "quota of nothing": (quota_of_nothing, {"wrong-quota"}, None),
     "grace period not begun": (lambda w: w.change(records.QUOTA, limited(w), files_over_ns=None), {"wrong-quota"}, "d"),
     "counter of quotas": (lambda w: (limited(w), w.counters(quotas=0)), {"wrong-counter"}, None),
+    "count of a snapshot's chunk": (
+        lambda w: kept(w).change(records.CHUNK_USE, keys.chunk_use(w.chunk_b), extents=5),
+        {"wrong-chunk-count", "wrong-counter"},
+        None,
+    ),
+    "chunk of a snapshot not counted": (
+        lambda w: kept(w).delete(keys.chunk_use(w.chunk_b)),
+        {"chunk-not-counted", "wrong-counter"},
+        None,
+    ),
+    "kept row without its label": (
+        lambda w: kept(w).delete(keys.kept_by_label(1, keys.inode(w.g))),
+        {"wrong-kept-row"},
+        None,
+    ),
+    "label without its kept row": (lambda w: kept(w).delete(keys.kept(keys.inode(w.g), 1)), {"wrong-kept-row"}, None),
+    "snapshot gone": (lambda w: kept(w).delete(keys.snapshot(1)), {"wrong-kept-row"}, None),
+    "counter of held bytes": (lambda w: kept(w).counters(held_bytes=1), {"wrong-counter"}, None),
     "counter": (lambda w: w.counters(inodes=1), {"wrong-counter"}, None),
     "counter of merged chunks": (lambda w: w.counters(merged_garbage=3), {"wrong-counter"}, None),
     "counter of removed chunks": (lambda w: w.counters(removed_garbage=3), {"wrong-counter"}, None),

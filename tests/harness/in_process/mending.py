@@ -9,7 +9,8 @@ from shoalfs.base.errors import BadMessage
 from shoalfs.chunkserver.client.messages import LIST, VERIFY, ChunksListed, ChunksVerified, VerifiedChunk
 from shoalfs.cli.commands.repair import carry_out
 from shoalfs.mds import messages as m
-from shoalfs.mds.check import find_paths, repair_planner
+from shoalfs.mds.check import find_paths, kept, repair_planner
+from shoalfs.mds.check.findings import Findings
 from shoalfs.mds.check.namespace import check
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -75,6 +76,9 @@ class Desk:
             for key, value in txn.range(*keys.all_of(b"X")):
                 extent = records.EXTENT.decode(key, value)
                 said[extent.chunk] = VerifiedChunk(0, extent.chunk_bytes, extent.chunk_hash)
+            for _, extent in kept.extents(txn, Findings()):
+                if extent is not None:
+                    said[extent.chunk] = VerifiedChunk(0, extent.chunk_bytes, extent.chunk_hash)
         return SimpleNamespace(body=ChunksVerified(tuple(said[chunk] for chunk in request.chunks)))
 
     async def repair(self, *, apply):

@@ -80,6 +80,10 @@ def kept_rows(rows):
 
 
 def test_all_rows_come_back(md, tmp_path):
+    md.do(m.ConfirmSnapshot(md.do(m.CreateSnapshot("s", ROOT_INODE, b"/"), session=0).generation), session=0)
+    md.create(b"after the snapshot")
+    md.do(m.Schedule("hourly", ROOT_INODE, b"/", 3600, 24), session=0)
+    md.do(m.OffSiteBackup(b"/", md.now_ns), session=0)
     lines = dumped(md)
     assert all(len(line) <= dump_format.LINE_BYTES_MAX and json.loads(line) for line in lines)
     header = load_into(tmp_path, lines)

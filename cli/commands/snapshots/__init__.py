@@ -1,0 +1,1 @@
+"""`shoal snapshot` and `shoal backup`: snapshots of directories, their schedules, and off-site backups."""

@@ -1,0 +1,117 @@
+"""`shoal snapshot schedule`: which snapshots the leader takes by itself, and how many of them it keeps."""
+
+import os
+import re
+from typing import Annotated, Any, Final
+
+import typer
+from msgspec.structs import replace
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, find
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.cli.readable import duration
+from shoalfs.host.connection import locate
+from shoalfs.mds.client.snapshots import SnapshotClient
+from shoalfs.mds.messages import SNAPSHOTS_MAX, Schedule, ScheduleStatus
+from shoalfs.process.progress import say
+
+app = typer.Typer(rich_markup_mode=None)
+
+_PERIODS_S: Final = {"hourly": 3_600, "daily": 86_400, "weekly": 7 * 86_400}
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+_COLUMNS: Final = {"name": "name", "directory": "directory", "every": "every", "keep": "keep", "due_ns": "next"}
+
+
+def _keep_option(what: str) -> Any:
+    return typer.Option(min=1, max=SNAPSHOTS_MAX - 1, metavar="N", help=f"Take one {what}, and keep the last N.")
+
+
+def seconds(option: str, text: str) -> int:
+    """Of a time such as 15m. Raises UserError."""
+    if (found := re.fullmatch(r"([1-9][0-9]{0,7})([smhd])", text)) is None:
+        raise UserError(f"{option} {text}: expected a number and s, m, h or d, such as 15m")
+    return int(found[1]) * _UNITS_S[found[2]]
+
+
+@app.command("set")
+def set_(
+    directory: DirectoryArgument,
+    hourly: Annotated[int | None, _keep_option("every hour")] = None,
+    daily: Annotated[int | None, _keep_option("every day, at 00:00 UTC")] = None,
+    weekly: Annotated[int | None, _keep_option("every Thursday, at 00:00 UTC")] = None,
+    every: Annotated[str | None, typer.Option(metavar="TIME", help="Another period, such as 15m or 6h.")] = None,
+    keep: Annotated[int | None, _keep_option("in each period of --every")] = None,
+    prefix: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="The beginning of the names; by default the directory's name.")
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Add schedules to a directory, or change them; its others stay. Each takes its first snapshot at once. With a
+    lower N than before, the surplus snapshots are removed."""
+    counts = {"hourly": hourly, "daily": daily, "weekly": weekly}
+    wanted = {name: (_PERIODS_S[name], count) for name, count in counts.items() if count is not None}
+    if every is not None and keep is not None:
+        wanted[f"every-{every}"] = seconds("snapshot schedule set: --every", every), keep
+    if not wanted or (every is None) != (keep is None):
+        raise UserError("snapshot schedule set: give --hourly N, --daily N, --weekly N, or --every TIME with --keep N")
+    reach, path = find(directory, mds, config, state)
+    if prefix is None:
+        prefix = re.sub(r"[^A-Za-z0-9_]+", "-", os.fsdecode(os.path.basename(path))).strip("-")[:64]
+    if not prefix.isascii():
+        raise UserError(f"snapshot schedule set: --prefix {prefix}: it has only ASCII letters, digits and _ . + @ -")
+    named = {f"{prefix}-{name}" if prefix else name: how for name, how in wanted.items()}
+
+    async def work(snapshots: SnapshotClient) -> None:
+        root = await snapshots.directory(path)
+        for name, (period_s, count) in named.items():
+            await snapshots.set_schedule(Schedule(name, root, path, period_s, count))
+            say(f"schedule {name}: a snapshot of {directory} every {duration(1000 * period_s)}, the last {count} stay")
+
+    ask(reach, f"snapshot schedule set: {directory}", work)
+
+
+def as_row(status: ScheduleStatus) -> dict[str, Any]:
+    one = status.schedule
+    return {
+        "name": one.name,
+        "directory": os.fsdecode(one.path),
+        "period_s": one.period_s,
+        "every": duration(1000 * one.period_s),
+        "keep": one.keep,
+        "due_ns": status.due_ns,
+        "missed": status.is_missed,
+        "failure": status.failure,
+    }
+
+
+@app.command("list")
+def list_(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List the schedules, and when their next snapshots are due."""
+    found = ask(locate(mds, config, state), "snapshot schedule list", SnapshotClient.schedules)
+    print_rows(output, [as_row(one) for one in found], _COLUMNS | {"missed": "missed", "failure": "failure"})
+
+
+@app.command()
+def remove(
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Schedules, as `list` shows them.")],
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Remove schedules. Their snapshots stay until you remove them."""
+
+    async def work(snapshots: SnapshotClient) -> None:
+        known = {one.schedule.name: one.schedule for one in await snapshots.schedules()}
+        if unknown := [name for name in names if name not in known]:
+            raise UserError(f"snapshot schedule remove: {unknown[0]}: no such schedule: see `list`")
+        for name in names:
+            await snapshots.set_schedule(replace(known[name], keep=0))
+
+    ask(locate(mds, config, state), "snapshot schedule remove", work)
+    say(f"removed {', '.join(names)}; the snapshots stay")

@@ -1,0 +1,173 @@
+"""`shoal snapshot versions`, `diff` and `restore`, which need no more rights than the files' permissions give."""
+
+import errno
+import os
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeVar
+
+import trio
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
+from shoalfs.cli.readable import duration, size
+from shoalfs.host import mountinfo
+from shoalfs.process import umask
+from shoalfs.process.progress import BYTES, Meter, say
+
+if TYPE_CHECKING:  # the operators' commands of this group do without the client, which is slow to load
+    from shoalfs.client.client import AsyncClient
+
+T = TypeVar("T")
+
+PathArgument = Annotated[
+    str, typer.Argument(metavar="PATH", help="In a mount, or shoal://PATH. It need not exist now.")
+]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A snapshot, as `versions` shows it.")]
+
+_SCHEME: Final = "shoal://"
+_COLUMNS: Final = {"snapshot": "snapshot", "taken_ns": "taken", "mtime_ns": "modified", "size_bytes": "size"}
+
+
+class _Place(NamedTuple):
+    """``top``: a mount point, or the scheme with one slash. ``path``: below it."""
+
+    top: str
+    path: str
+
+
+def _place(text: str) -> _Place:
+    """The last name is not followed: it may be a symlink that is to be restored. Raises UserError."""
+    if text.startswith(_SCHEME):
+        return _Place(_SCHEME[:-1], os.path.normpath("/" + text.removeprefix(_SCHEME).strip("/")))
+    above, name = os.path.split(text)
+    is_directory = name in ("", ".", "..")
+    real = os.path.realpath(text) if is_directory else os.path.join(os.path.realpath(above), name)
+    mount = mountinfo.mount_of(real, mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
+        raise UserError(f"snapshot: {text}: not in a mount of shoalfs: name a path in one, or shoal://PATH")
+    return _Place(mount.point, real.removeprefix(mount.point) or "/")
+
+
+def _run(
+    place: _Place,
+    access: tuple[list[str] | None, str | None, str | None],
+    work: Callable[["AsyncClient"], Awaitable[T]],
+) -> T:
+    from shoalfs.client.connect import connect_async
+
+    mds, config, state = access
+
+    async def connected() -> T:
+        target = mds or None if place.top == _SCHEME[:-1] else place.top
+        async with connect_async(target, config=config, state=state, label="snapshot") as client:
+            return await work(client)
+
+    return trio.run(connected)
+
+
+def versions(
+    path: PathArgument,
+    everything: Annotated[bool, typer.Option("--all", help="Also list snapshots in which it has not changed.")] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the earlier versions of a file, each in the last snapshot that has it, with the path at which any program
+    can read it. For a directory, list all its snapshots. Exit code 1 if there is none."""
+    from shoalfs.client.history import versions as finding
+
+    place = _place(path)
+    found = _run(place, (mds, config, state), lambda client: finding.versions(client, place.path))
+    rows: list[dict[str, Any]] = [
+        {"snapshot": one.snapshot, "taken_ns": one.taken_ns, "mtime_ns": one.status.mtime_ns}
+        | {"size_bytes": None if one.status.is_dir else one.status.size_bytes, "path": place.top + one.path}
+        for one, later in zip(found, [*found[1:], None], strict=False)
+        if everything or later is None or one.status.is_dir or not finding.is_same(one.status, later.status)
+    ]
+    if rows or output is Format.JSON:
+        print_rows(output, rows, _COLUMNS | {"path": "path"})
+    if not rows:
+        say(f"{path}: no snapshot that you may read has it")
+        raise typer.Exit(1)
+
+
+def diff(
+    path: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH.")],
+    name: NameArgument,
+    other: Annotated[str | None, typer.Argument(metavar="[OTHER]", help="A snapshot; by default the present.")] = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List what was added, removed and modified in a directory since a snapshot. A rename counts as a removal and an
+    addition. Exit code 1 if a directory could not be read."""
+    from shoalfs.client.history.differences import Difference, differences
+    from shoalfs.client.history.versions import version_in
+
+    place, kept = _place(path), list[Difference]()
+
+    async def work(client: "AsyncClient") -> None:
+        old = await version_in(client, place.path, name)
+        if not old.status.is_dir:
+            raise NotADirectoryError(errno.ENOTDIR, "not a directory: `shoal snapshot versions` is for files", path)
+        new = place.path if other is None else (await version_in(client, place.path, other)).path
+        async for one in differences(client, old.path, new):
+            if output is not Format.JSON:
+                print_line(f"{one.change:<10} {one.path}")
+            if output is Format.JSON or one.change == "unreadable":
+                kept.append(one)
+
+    _run(place, (mds, config, state), work)
+    if output is Format.JSON:
+        print_json_list(one._asdict() for one in kept)
+    if any(one.change == "unreadable" for one in kept):
+        raise typer.Exit(1)
+
+
+def restore(
+    path: PathArgument,
+    name: NameArgument,
+    to: Annotated[str | None, typer.Option(metavar="NEW", help="Restore to this path instead of PATH.")] = None,
+    replace: Annotated[bool, typer.Option("--replace", help="Replace files that exist and have changed.")] = False,
+    delete: Annotated[bool, typer.Option("--delete", help="As --replace, and remove what was added since.")] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Restore a file or a directory from a snapshot, without moving its bytes. The files are yours, unless you are
+    root. After an interruption, run it again with --replace. Exit code 1 if any file has failed."""
+    from shoalfs.cli.commands.sync import as_json
+    from shoalfs.client.history.restore import restore as restore_tree
+    from shoalfs.client.history.versions import version_in
+    from shoalfs.client.transfer.report import Report
+
+    place, began_s = _place(path), time.monotonic()
+    target = place if to is None else _place(to)
+    if target.top != place.top:
+        raise UserError(f"snapshot restore: --to {to}: name a path in the same mount; `shoal sync` copies elsewhere")
+    meter = Meter("restoring", BYTES)
+    report = Report(on_bytes=meter.advance, on_warning=lambda text: say(f"warning: {text}"))
+
+    async def work(client: "AsyncClient") -> None:
+        old = await version_in(client, place.path, name)
+        await restore_tree(client, old.path, target.path, report, replaces=replace or delete, deletes=delete)
+
+    with umask.for_others(), meter:
+        _run(place, (mds, config, state), work)
+    counts = report.counts
+    if output is Format.JSON:
+        print_json(as_json(report))
+    else:
+        for failed, error in report.failures:
+            say(f"failed: {failed}: {error}")
+        others = ", ".join(f"{counts[key]} {key}" for key in ("unchanged", "deleted", "failed"))
+        took = duration(round(1000 * (time.monotonic() - began_s)))
+        say(f"{counts['copied']} files restored ({size(counts['copied_bytes'])}), {others}; {took}")
+    if counts["failed"]:
+        raise typer.Exit(1)

@@ -1,0 +1,1 @@
+"""Operations on snapshots of directories, their schedules, and the records of off-site backups."""

@@ -1,0 +1,72 @@
+"""Reads for operators: snapshots of directories, when their schedules are due, and off-site backups. Pure.
+
+The periods of a schedule begin at multiples of its length, counted in UTC from 1970. It is due while the present period
+has no snapshot of it. So a new leader needs no memory, and a cluster that was stopped takes one snapshot, not many.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Final
+
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import InodeId
+from shoalfs.mds import messages as m
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.history.coverage import all_snapshots, is_listed
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
+
+_SECOND_NS: Final = 10**9
+_LISTED_MAX: Final = 500
+_MISSED_LISTED_MAX: Final = 16
+_LATE_S_MAX: Final = 300  # a snapshot counts as missed after so long, or after a whole period
+
+
+def list_snapshots(txn: ReadTxn, request: m.ListSnapshots) -> m.SnapshotListing:
+    """Raises BadMessage."""
+    if not 0 <= request.after < keys.U64_MAX:
+        raise BadMessage(f"{request.after} is no generation of a snapshot")
+    ready = (one for one in all_snapshots(txn, request.after) if one.state is m.SnapshotState.READY)
+    page = tuple(islice(ready, _LISTED_MAX))
+    return m.SnapshotListing(page, len(page) < _LISTED_MAX, max(0, inodes.load_counters(txn).held_bytes))
+
+
+def by_schedule(snapshots: Iterable[m.Snapshot]) -> Mapping[tuple[str, InodeId], list[m.Snapshot]]:
+    """Those that are ready, by the name and the root of their schedule, the oldest first."""
+    found = defaultdict(list)
+    for one in filter(is_listed, snapshots):
+        found[one.schedule, one.root].append(one)
+    return found
+
+
+def schedules(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.ScheduleListing:
+    stored = [records.SCHEDULE.decode(*row) for row in txn.range(*keys.all_of(b"y"))]
+    taken = by_schedule(all_snapshots(txn) if stored else ())
+    found = []
+    for one in stored:
+        due_ns, period_ns = one.since_ns, one.period_s * _SECOND_NS
+        if own := taken.get((one.name, one.root)):
+            due_ns = max(due_ns, (own[-1].created_ns // period_ns + 1) * period_ns)
+        is_missed = now_ns - due_ns > min(one.period_s, _LATE_S_MAX) * _SECOND_NS
+        found.append(m.ScheduleStatus(one, due_ns, is_missed, failures.get(one.name, "")))
+    return m.ScheduleListing(tuple(found))
+
+
+def status(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.SnapshotStatus:
+    snapshots = list(all_snapshots(txn))
+    ready = list(filter(is_listed, snapshots))
+    planned = schedules(txn, now_ns, failures).schedules
+    missed = [one for one in planned if one.is_missed]
+    backups = tuple(records.OFF_SITE.decode(*row) for row in txn.range(*keys.all_of(b"J")))
+    return m.SnapshotStatus(
+        count=len(ready),
+        held_bytes=max(0, inodes.load_counters(txn).held_bytes),
+        newest_ns=ready[-1].created_ns if ready else 0,
+        removing=sum(one.state is m.SnapshotState.REMOVED for one in snapshots),
+        schedules=len(planned),
+        missed_count=len(missed),
+        missed=tuple(missed[:_MISSED_LISTED_MAX]),
+        backups=backups,
+        overdue=tuple(one.path for one in backups if 0 < one.max_age_s * _SECOND_NS < now_ns - one.snapshot_ns),
+    )
