@@ -97,7 +97,10 @@ class NativeReads:
         for fields in self._native.reports(self._server, SLOW_READER_MS):
             self._book(Report._make(fields))
         for target in self._targets.living.values():
-            for chunk, offset, length in target.native.collect(target.counters) if target.native is not None else ():
+            before = target.counters["native_gets"]
+            failed = target.native.collect(target.counters) if target.native is not None else ()
+            target.jobs.note(target.counters["native_gets"] - before)
+            for chunk, offset, length in failed:
                 if len(self._rechecks) < _RECHECKS_MAX and (target, chunk) not in self._rechecks:
                     self._rechecks.add((target, chunk))
                     self._nursery.start_soon(self._recheck, target, chunk, offset, length)

@@ -73,7 +73,7 @@ from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
-from shoalfs.mds.messages import SYNC_TARGET, Receipt, SyncTarget
+from shoalfs.mds.messages import CHUNKSERVER, SYNC_TARGET, Receipt, SyncTarget
 from shoalfs.transport.rpc.service import Call, Done, Service
 
 _ID_MAX: Final = (1 << 64) - 1
@@ -109,6 +109,13 @@ class ChunkService:
                 return target
         raise TargetDown(f"target {number} is not on {self._node}")
 
+    def _read_target(self, call: Call, number: TargetId) -> Target:
+        """Other chunkservers read only to repair."""
+        target = self._target(number)
+        if call.peer.role != CHUNKSERVER:
+            target.jobs.note()
+        return target
+
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
         return ChunkStored(await self._store(request.target, request, payload))
 
@@ -143,7 +150,9 @@ class ChunkService:
             if not 0 <= put.chunk | put.ino | put.offset_bytes < _ID_MAX:
                 return None
             chunks.append(NewChunk(put.chunk, put.ino, put.offset_bytes, [part], put.chunk_hash, put.fragment))
-        return await self._target(first.target).put_new(chunks, durable=first.durable)
+        target = self._target(first.target)
+        target.jobs.note(len(chunks))
+        return await target.put_new(chunks, durable=first.durable)
 
     async def _put_chain(self, call: Call, request: PutChain, payload: memoryview) -> ChainStored:
         """Store the chunk here, and pass it on at the same time. If one of these fails, the other continues."""
@@ -174,7 +183,9 @@ class ChunkService:
 
     async def _store(self, target: TargetId, request: PutChunk | PutChain, payload: memoryview) -> Receipt:
         _check_ids(request.chunk, request.ino, request.offset_bytes)
-        return await self._target(target).put(
+        found = self._target(target)
+        found.jobs.note()
+        return await found.put(
             chunk=request.chunk,
             ino=request.ino,
             offset_bytes=request.offset_bytes,
@@ -195,7 +206,10 @@ class ChunkService:
 
     async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
         _check_ids(request.chunk)
-        target, wanted = self._target(request.target), (request.chunk, request.offset_bytes, request.length_bytes)
+        target, wanted = (
+            self._read_target(call, request.target),
+            (request.chunk, request.offset_bytes, request.length_bytes),
+        )
         came = await target.joined.get(*wanted) if request.may_be_unverified and target.joined is not None else None
         if came is None:
             return _read_reply(await target.get(*wanted))
@@ -207,7 +221,7 @@ class ChunkService:
         _check_ids(*request.chunks)
         if not 0 < len(request.chunks) <= GET_MANY_CHUNKS_MAX:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are read at a time")
-        found = await self._target(request.target).get_many(request.chunks)
+        found = await self._read_target(call, request.target).get_many(request.chunks)
         reply = [
             FoundChunk(code=wire_code(one))
             if isinstance(one, ShoalError)
@@ -218,7 +232,7 @@ class ChunkService:
 
     async def _locate(self, call: Call, request: LocateChunks, payload: memoryview) -> ChunksLocated:
         _check_ids(*request.chunks)
-        sharing = self._target(request.target).sharing
+        sharing = self._read_target(call, request.target).sharing
         return ChunksLocated((None,) * len(request.chunks) if sharing is None else await sharing.locate(request.chunks))
 
     async def _open_segment(self, call: Call, request: OpenSegment, payload: memoryview) -> SegmentOpened:

@@ -31,7 +31,7 @@ from shoalfs.base.errors import (
     from_wire,
 )
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS
+from shoalfs.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS, MIB
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import replicator
 from shoalfs.chunkserver.heartbeat.report_state import ReportState, reports_of_absent
@@ -56,6 +56,7 @@ from shoalfs.mds.messages import (
 )
 
 BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done early
+YIELDING_BYTES: Final = 2 * MIB  # of the copies under way, beside those of clients
 
 _log: Final = logging.getLogger("shoal.chunkserver.heartbeat")
 _LOOK_S: Final = 5.0
@@ -74,6 +75,10 @@ async def report_absent_targets(leader: LeaderFinder, node: str, targets: Target
             except ShoalError as error:
                 _log.info("cannot report missing targets to the metadata service: %s", error)
         await trio.sleep(ABSENCE_REPORT_MS / 1000)
+
+
+def _fetched_bytes(order: CopyOrder) -> int:
+    return order.chunk_bytes * (1 if order.sources or order.rebuild is None else order.rebuild.data)
 
 
 class HeartbeatLoop:
@@ -98,6 +103,7 @@ class HeartbeatLoop:
         self._orders_came = trio.Event()
         self._copies_came = trio.Event()
         self._copying: Counter[bytes] = Counter()  # copies under way, by their target
+        self._copying_bytes: Counter[bytes] = Counter()  # that they fetch
         self._refusals: dict[bytes, str] = {}  # why a target is not registered, as logged last
         self._look_at = -math.inf  # when to check again whether a failed target was removed
         self._something_came = trio.Event()  # reasons for an early heartbeat: copies are done, a target was added
@@ -266,15 +272,19 @@ class HeartbeatLoop:
         while True:
             while (work := self._begin_copy()) is not None:
                 self._copying[work[0]] += 1
+                self._copying_bytes[work[0]] += _fetched_bytes(work[1])
                 nursery.start_soon(self._copy, *work)
             self._copies_came = trio.Event()
             await self._copies_came.wait()
 
     def _begin_copy(self) -> tuple[bytes, CopyOrder] | None:
         """The next copy. COPIES_AT_ONCE_MAX run at a time, besides at most as many to each disk that does not
-        answer."""
+        answer. While clients use this server, another begins only if those under way are small."""
         stalled = {uuid for uuid, target in self._targets.items() if target.is_stalled}
         if sum(count for uuid, count in self._copying.items() if uuid not in stalled) >= COPIES_AT_ONCE_MAX:
+            return None
+        under_way_bytes = sum(size for uuid, size in self._copying_bytes.items() if uuid not in stalled)
+        if under_way_bytes >= YIELDING_BYTES and any(target.jobs.is_busy for target in self._targets.values()):
             return None
         return self._membership.begin_copy(stalled)
 
@@ -283,6 +293,7 @@ class HeartbeatLoop:
             copied, failures = await replicator.carry_out(self._targets[uuid], order, self._peers)
         finally:
             self._copying[uuid] -= 1
+            self._copying_bytes[uuid] -= _fetched_bytes(order)
         self._membership.end_copy(uuid, order.chunk, copied=copied, failures=failures)
         self._copies_came.set()
         self._something_came.set()

@@ -5,8 +5,9 @@ metadata service checks that the record is the one that files use: inventories c
 stays where it is, until the service orders a good copy in its place.
 
 A round takes the ordered period, but reads no faster than the ordered bytes per second. A round that an operator
-requests runs at that speed, and replaces the one under way. The progress of a round is saved in the target's directory
-every minute, so that a restart continues from there.
+requests runs at that speed, and replaces the one under way. While clients use the target, any round takes a tenth of
+its time at most. The progress of a round is saved in the target's directory every minute, so that a restart continues
+from there.
 """
 
 import logging
@@ -27,6 +28,7 @@ _CHUNKS_PER_STEP: Final = 64
 _LOOK_S: Final = 0.5  # between checks whether a round is due, or a report can be made
 _PAUSE_S: Final = 5.0  # after the target could not be read
 _NOTE_S: Final = 60.0  # between two saves of the round's progress
+_YIELD_FACTOR: Final = 9  # while clients use the target, a pause is so many times as long as the read before it
 _HASTE_PERCENT: Final = 110  # of the speed that is needed, because more data may be stored meanwhile
 
 
@@ -112,12 +114,15 @@ class Scrubber:
             began = trio.current_time()
             page = await self._target.chunks_after(ChunkId(self._state.after), _CHUNKS_PER_STEP)
             for chunk, _ in page:
+                reading_s = trio.current_time()
                 read_bytes = await self._verify(chunk)
+                now_s = trio.current_time()
                 if read_bytes is None:
                     await trio.sleep(_LOOK_S)
                     break
                 began += read_bytes / bytes_per_s(order, self._state, used_bytes)
-                await self._pause_until(began, order)
+                yield_s = _YIELD_FACTOR * (now_s - reading_s) if self._target.jobs.is_busy else 0
+                await self._pause_until(max(began, now_s + yield_s), order)
                 if self._order() != order:
                     break
             else:

@@ -59,6 +59,7 @@ from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.store.storage import Storage, Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
+from shoalfs.chunkserver.target.job_traffic import JobTraffic
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
@@ -121,6 +122,7 @@ class Target:
         self.sharing = Sharing(store, self._in_thread) if isinstance(store, ChunkStore) else None
         self.joined = JoinedReads(store, self._in_thread) if isinstance(store, ObjectStore) else None
         self.native = store.native if isinstance(store, ChunkStore) else None
+        self.jobs = JobTraffic()
         self._store = store
         self._watch = watch
         self._waiting: set[trio.CancelScope] = set()  # of the requests that wait for a thread

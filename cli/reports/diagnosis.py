@@ -1,7 +1,8 @@
 """Describes problems of targets and pools for operators: what, why, what happens next, what to do. Pure."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection
+from statistics import median_low
 from typing import Final
 
 from shoalfs.base.ids import TargetId
@@ -107,7 +108,28 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
-    return lines + single_copies(found) + scarce_metadata(found)
+    return lines + slow_targets(found) + single_copies(found) + scarce_metadata(found)
+
+
+def slow_targets(found: MdsStatus) -> list[str]:
+    """Servers and disks that clients have found much slower than their peers. One client alone may be at fault itself,
+    so it is named."""
+    nodes = {target.id: target.node for target in found.map.targets if target.state is TargetState.UP}
+    reports: defaultdict[tuple[str, int], list[tuple[int, str]]] = defaultdict(list)
+    for session in found.sessions:
+        for slow in session.slow:
+            if slow.target in nodes:
+                reports[nodes[slow.target], 0 if slow.is_server else slow.target].append((slow.factor, session.client))
+    lines: list[str] = []
+    for (node, target), seen in sorted(reports.items()):
+        factor, client = median_low(seen)
+        how = f"is {factor} times slower than the other {'disks of its server' if target else 'chunkservers'}"
+        who = f"{len(seen)} clients" if len(seen) > 1 else f"client {client}"
+        if target:
+            lines.append(f"target {target} on {node} {how} for {who}: check its disk, or `shoal target drain {target}`")
+        else:
+            lines.append(f"chunkserver {node} {how} for {who}: check its network link, its disks and its load")
+    return lines
 
 
 def single_copies(found: MdsStatus) -> list[str]:

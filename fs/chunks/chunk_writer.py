@@ -9,11 +9,10 @@ ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_man
 is larger than that.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import count
 from math import ceil, inf
 from typing import Final, NamedTuple
 
@@ -39,7 +38,9 @@ from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
-from shoalfs.mds.messages import Inode, PlacementGroup, Receipt, Target, TargetState
+from shoalfs.fs.chunks.slowness import Done
+from shoalfs.fs.chunks.write_load import LOOK_S, Owed, Turns, WriteLoad
+from shoalfs.mds.messages import OBJECT_STORE, Inode, PlacementGroup, Receipt, Target, TargetState
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
@@ -49,6 +50,7 @@ SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
+_ROOM_WAIT_S: Final = 5.0  # for busy servers; if all hang, the chunks must not meet their timeouts one after the other
 _SPLIT_SERVERS_MIN: Final = 3  # with fewer, consecutive batches keep all of them busy
 _PART_BYTES: Final = 256 * KIB  # a part of a batch is worth its own requests with this much,
 _PART_CHUNKS: Final = 32  # or with this many chunks
@@ -101,7 +103,8 @@ class ChunkWriter:
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
         self._placement = Placement(metadata.map)
-        self._batch_turns: dict[PoolId, tuple[InodeId, Iterator[int]]] = {}
+        self._loads: defaultdict[PoolId, WriteLoad] = defaultdict(WriteLoad)
+        self._batch_turns: dict[PoolId, tuple[InodeId, Turns]] = {}
 
     async def min_ack(self, pool: PoolId) -> int:
         """Receipts that a commit needs for each chunk of ``pool``. Fetches the cluster map if the pool is unknown.
@@ -109,6 +112,10 @@ class ChunkWriter:
         if not self._current().knows(pool):
             await self._metadata.refresh_map()
         return self._current().min_ack(pool)
+
+    def take_done(self) -> list[Done]:
+        """What the targets have stored since the last call."""
+        return [done for load in self._loads.values() for done in load.take_done()]
 
     def holders(self, chunk: ChunkId) -> tuple[TargetId, ...]:
         """The targets that should store the chunk with this number."""
@@ -136,17 +143,21 @@ class ChunkWriter:
                 if attempt >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
                     break
                 try:
-                    group = await self._group(inode.pool, inode.ino, index)
+                    if pieces is None:
+                        await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
+                        pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
+                    sequence = await self._metadata.chunk_sequence()
+                    group, owed = await self._admit(inode.pool, inode.ino, index, sum(map(len, pieces.at(0)[0])))
                 except TargetDown as error:  # all chunkservers may just be starting
                     errors = [error]
                     await self._recover(errors, pauses)
                     continue
-                if pieces is None:
-                    pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
-                chunk = chunk_id(group.id, await self._metadata.chunk_sequence())
-                receipts, errors = await self._put(group, chunk, inode, offset_bytes, pieces, durable=durable)
+                with owed:
+                    chunk, need = chunk_id(group.id, sequence), self._current().min_ack(inode.pool)
+                    copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, need, owed)
+                    receipts, errors = await self._put(group, copies)
                 has_room = not any(isinstance(error, TargetFull) for error in errors)
-                if has_room and len(receipts) >= self._current().min_ack(inode.pool):
+                if has_room and len(receipts) >= need:
                     self._outages.pop(inode.pool, None)
                     self._keep(chunk, offset_bytes, pieces)
                     return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
@@ -202,14 +213,11 @@ class ChunkWriter:
         pool = self._current().pool(first.inode.pool)
         if pool.data > 1 or not self._fans_out:
             return {}
-        # All parts of all batches take consecutive turns, as if they were chunks of the first file.
-        ino, turns = self._batch_turns.setdefault(pool.id, (first.inode.ino, count()))
-        turn = next(turns)
         digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
-        group = await self._group(pool.id, ino, turn)
-        if not self._was_full.isdisjoint(group.targets):
-            return {}
-        chunks = [chunk_id(group.id, await self._metadata.chunk_sequence()) for _ in batch]
+        size_bytes = sum([len(part) for write in batch.values() for part in write.payload])
+        sequences = [await self._metadata.chunk_sequence() for _ in batch]
+        group, owed = await self._admit(pool.id, *self._batch_turn(first.inode), size_bytes)
+        chunks = [chunk_id(group.id, sequence) for sequence in sequences]
 
         async def put(target: Target) -> list[Outcome]:
             puts = [
@@ -218,10 +226,15 @@ class ChunkWriter:
                     chunks, digests, batch.values(), strict=True
                 )
             ]
-            return await self._chunks.put_many(target, puts)
+            outcomes = await self._chunks.put_many(target, puts)
+            owed.end(target.id, is_stored=isinstance(outcomes[0], Receipt))
+            return outcomes
 
-        targets = [target for _, target in self._current().targets(group)]
-        answers = await settle_all([partial(put, target) for target in targets])
+        with owed:
+            if not self._was_full.isdisjoint(group.targets):
+                return {}
+            targets = [target for _, target in self._current().targets(group)]
+            answers = await settle_all([partial(put, target) for target in targets])
         by_target = [[one] * len(batch) if isinstance(one, ShoalError) else one for one in answers]
         stored, need = {}, self._current().min_ack(pool.id)
         for (at, write), chunk, digest, *outcomes in zip(batch.items(), chunks, digests, *by_target, strict=True):
@@ -234,6 +247,20 @@ class ChunkWriter:
                     self._keep(chunk, write.offset_bytes, pieces)
         self._counters["chunks_stored_together"] += len(stored)
         return stored
+
+    def _batch_turn(self, first: Inode) -> tuple[InodeId, int]:
+        """All parts of all batches share the turns of one file. A batch is as late as its last part, so these go to
+        servers that owe least."""
+        if first.pool not in self._batch_turns:
+            self._batch_turns[first.pool] = first.ino, Turns()
+        (ino, turns), placement, load = self._batch_turns[first.pool], self._current(), self._loads[first.pool]
+        has_choice = placement.servers[first.pool] >= _SPLIT_SERVERS_MIN and load.is_busy
+
+        def owed_bytes(turn: int) -> int:
+            group = placement.group_for(first.pool, ino, turn, ()) if has_choice else None
+            return 0 if group is None else sum([load.owed_bytes(target) for _, target in placement.targets(group)])
+
+        return ino, turns.take(owed_bytes)
 
     def cache(self, stored: Stored, data: bytes) -> None:
         """Cache the chunk of a write without ``is_cached`` after all. Fragments are cached in any case."""
@@ -343,23 +370,45 @@ class ChunkWriter:
             raise PosixError(TargetFull.errno)
         raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
-    async def _put(
-        self,
-        group: PlacementGroup,
-        chunk: ChunkId,
-        inode: Inode,
-        offset_bytes: int,
-        pieces: Pieces,
-        *,
-        durable: bool,
-    ) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
+    async def _admit(self, pool: PoolId, ino: InodeId, index: int, size_bytes: int) -> tuple[PlacementGroup, Owed]:
+        """The group whose turn it is, once its servers have room; or the least busy of the next ones, if it has a slow
+        member. Raises as :meth:`_group`."""
+        load, until_s = self._loads[pool], trio.current_time() + _ROOM_WAIT_S
+        while True:
+            group, placement = await self._group(pool, ino, index), self._current()
+            targets = [target for _, target in placement.targets(group)]
+            if targets[0].media == OBJECT_STORE:
+                return group, Owed(None, targets, size_bytes)
+            if len(placement.takers[pool]) <= len(group.targets):  # there is no choice
+                break
+            is_rerouted = False
+            if not (slow := load.slow(placement.takers[pool])).isdisjoint(group.targets):
+                avoid = {*slow, *self._full.now(placement.target), *self._failed.now(placement.target)}
+                others = {
+                    one: [t for _, t in placement.targets(one)]
+                    for one in placement.instead_of(group, ino, index, avoid)
+                }
+                if is_rerouted := bool(others):
+                    group, targets = min(others.items(), key=lambda other: sum(map(load.owed_bytes, other[1])))
+            if (
+                placement.servers[pool] <= len(targets)
+                or all(map(load.has_room, targets))
+                or trio.current_time() >= until_s
+            ):
+                if is_rerouted:
+                    self._counters["puts_rerouted"] += 1
+                break
+            with trio.move_on_after(LOOK_S):
+                await load.changed.wait()
+        return group, Owed(load, targets, size_bytes)
+
+    async def _put(self, group: PlacementGroup, copies: Copies) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
         """Store one chunk on all targets of a group. Returns receipts and errors."""
 
         placement = self._current()
         failed = self._failed.now(placement.target)
         # Targets that failed recently come last in a chain, where no other target waits for them.
         members = sorted(placement.targets(group), key=lambda member: member[1].id in failed)
-        copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, placement.min_ack(inode.pool))
         first = [member for member in members if member[1].id in self._was_full]
         outcomes = await self._replicator.store(copies, first) if first else []
         if any(isinstance(outcome, TargetFull) for outcome in outcomes):

@@ -7,15 +7,18 @@ that are created one after the other spread in the same way.
 
 from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
+from itertools import islice
 from typing import Final
 
 from shoalfs.base.errors import TargetDown
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
-from shoalfs.mds.client.group_schedule import GroupSchedule
+from shoalfs.mds.client.group_schedule import GroupSchedule, Risk, risk_of
 from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, PlacementGroup, Pool, Target, TargetState
 
 _UP: Final = frozenset({TargetState.UP, TargetState.SYNCING})
 _LAST_ASKED: Final = {TargetState.SYNCING: 1, TargetState.DOWN: 2, TargetState.OUT: 3}
+_ALTERNATIVES: Final = 8
+_SEARCHED_MAX: Final = 128  # turns
 _GOLDEN: Final = 0x9E3779B97F4A7C15  # 2^64 over the golden ratio: Fibonacci hashing spreads consecutive numbers
 
 
@@ -99,10 +102,28 @@ class Placement:
         return {pool: _interleaved([g for g in self._groups.values() if g.pool == pool]) for pool in self._pools}
 
     @cached_property
+    def takers(self) -> Mapping[PoolId, list[Target]]:
+        """The targets that take new chunks of each pool."""
+        up = [target for target in self._targets.values() if target.state in _UP]
+        return {pool.id: [target for target in up if pool.uses(target)] for pool in self._pools.values()}
+
+    @cached_property
     def servers(self) -> Mapping[PoolId, int]:
         """How many chunkservers take new chunks of each pool."""
-        up = [target for target in self._targets.values() if target.state in _UP]
-        return {pool.id: len({target.node for target in up if pool.uses(target)}) for pool in self._pools.values()}
+        return {pool: len({target.node for target in targets}) for pool, targets in self.takers.items()}
+
+    def instead_of(
+        self, due: PlacementGroup, ino: InodeId, index: int, avoid: Collection[TargetId]
+    ) -> list[PlacementGroup]:
+        """The next few groups whose targets are all up and not in ``avoid``, and that are as safe as ``due``."""
+        risk = risk_of([self._targets[target] for target in due.targets if target in self._targets])
+        found = (
+            group
+            for group in islice(self._candidates(due.pool, ino, index), _SEARCHED_MAX)
+            if all(self._is_up(target) and target not in avoid for target in group.targets)
+            and _is_as_safe(risk_of([self._targets[target] for target in group.targets]), risk)
+        )
+        return list(islice(found, _ALTERNATIVES))
 
     def choose(
         self, pool: PoolId, ino: InodeId, index: int, full: Collection[TargetId], failed: Collection[TargetId]
@@ -172,6 +193,14 @@ class Placement:
 
     def _state(self, target: TargetId) -> TargetState:
         return self._targets[target].state if target in self._targets else TargetState.OUT
+
+
+def _is_as_safe(risk: Risk, other: Risk) -> bool:
+    return (
+        risk.negated_members <= other.negated_members
+        and risk.on_nodes <= other.on_nodes
+        and risk.in_racks <= other.in_racks
+    )
 
 
 def _interleaved(groups: list[PlacementGroup]) -> list[PlacementGroup]:

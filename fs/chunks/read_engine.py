@@ -29,6 +29,7 @@ from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.degraded_read import Piece, fragment
 from shoalfs.fs.chunks.engine_cache import EngineCache
 from shoalfs.fs.chunks.placement import Placement
+from shoalfs.fs.chunks.slowness import REQUEST_BYTES, Done, Work
 from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Module, Result
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
@@ -122,6 +123,13 @@ class ReadEngine:
     def count(self) -> None:
         """Bring ``counters`` up to date."""
         self.counters.update({name: n for name, n in zip(COUNTERS, self.native.take_counts(), strict=True) if n})
+
+    def take_done(self) -> list[Done]:
+        """What the targets have sent since the last call."""
+        return [
+            Done(TargetId(target), Work(size_bytes + replies * REQUEST_BYTES, wait_us / 1e6), busy_us / 1e6)
+            for target, replies, size_bytes, wait_us, busy_us in self.native.take_work()
+        ]
 
     # --- supplying ---------------------------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from shoalfs.chunkserver.client.messages import ChainLink, PutChain
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.encoding import Pieces
+from shoalfs.fs.chunks.write_load import Owed
 from shoalfs.mds.messages import Receipt, Target
 
 Replication = Literal["fanout", "chain"]
@@ -28,7 +29,8 @@ Outcome = Receipt | ShoalError
 
 
 class Copies(NamedTuple):
-    """One chunk to be stored. ``need``: the number of receipts that is enough."""
+    """One chunk to be stored. ``need``: the number of receipts that is enough. ``owed`` learns when each target has
+    stored it."""
 
     chunk: ChunkId
     ino: InodeId
@@ -36,6 +38,7 @@ class Copies(NamedTuple):
     pieces: Pieces
     durable: bool
     need: int
+    owed: Owed
 
 
 class Replicator:
@@ -55,7 +58,7 @@ class Replicator:
 
     async def _directly(self, copies: Copies, place: int, target: Target) -> Receipt:
         payload, digest = copies.pieces.at(place)
-        return await self._chunks.put(
+        receipt = await self._chunks.put(
             target,
             chunk=copies.chunk,
             ino=copies.ino,
@@ -66,6 +69,8 @@ class Replicator:
             fragment=copies.pieces.fragment(place),
             timeout_ms=REQUEST_TIMEOUT_MS_DEFAULT,
         )
+        copies.owed.end(target.id, is_stored=True)
+        return receipt
 
     async def _along_chain(self, copies: Copies, members: Sequence[tuple[int, Target]]) -> list[Outcome]:
         payload, digest = copies.pieces.at(0)
@@ -79,6 +84,9 @@ class Replicator:
 
         passed = await pass_on([(target.id, target) for _, target in members], send)
         outcomes: list[Outcome] = [link.receipt or error_of(link) for link in passed.links]
+        for link in passed.links:
+            if link.receipt is not None:
+                copies.owed.end(link.target, is_stored=True)
         stored = sum(link.receipt is not None for link in passed.links)
         again = [
             at

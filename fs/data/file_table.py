@@ -26,6 +26,7 @@ from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
+from shoalfs.fs.chunks.slow_targets import SlowTargets
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.compactor import Compactor
@@ -98,6 +99,7 @@ class FileTable:
         )
         self._services.reader.limit_gets(budget.gets)
         self.writer = self._services.writer
+        self.slow_targets = SlowTargets(metadata, [self.writer.take_done, *([engine.take_done] if engine else [])])
         self.plain = PlainFiles(self._services, self.written, self.file)
 
     @contextmanager

@@ -37,8 +37,8 @@ void pace_update(struct server *server, int64_t now_us);
 /* The server owes so many bytes more, or fewer. */
 void pace_begin(struct server *server, size_t bytes, int64_t now_us);
 void pace_end(struct server *server, size_t bytes, int64_t now_us);
-/* A reply has begun after this time. ``was_idle``: the server owed no other. */
-void pace_note_wait(struct target *target, int64_t wait_us, bool was_idle, int64_t now_us);
+/* A reply of so many bytes had begun after this time. ``was_idle``: the server owed no other. */
+void pace_note_wait(struct target *target, size_t bytes, int64_t wait_us, bool was_idle, int64_t now_us);
 double pace_us_per_byte(const struct engine *engine, const struct server *server);
 /* How much later its replies begin than those of the other targets of its server; 0 unless that is much. */
 int64_t pace_disk_lag_us(const struct target *target, int64_t now_us);

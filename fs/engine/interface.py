@@ -66,6 +66,10 @@ class Engine(Protocol):
     def trouble(self, chunk: int, fragment: int, /) -> tuple[int, bool]:
         """The target because of which a recent read of this has failed, or 0; and whether it was merely slow."""
 
+    def take_work(self) -> list[tuple[int, int, int, int, int]]:
+        """Since the last call: a target, its replies, their bytes, the microseconds until they began, and those in
+        which its server owed any. The last comes with one target of each server."""
+
     def ahead_bytes(self) -> int:
         """The readahead, of all streams together, that keeps the servers busy."""
 

@@ -152,39 +152,6 @@ static PyObject *method_close_links(PyObject *self, PyObject *args)
     return PyArg_ParseTuple(args, "I", &idle_ms) ? close_links(self, idle_ms) : NULL;
 }
 
-/* --- slow servers ------------------------------------------------------------------------------------------------- */
-
-static PyObject *method_review(PyObject *self, PyObject *Py_UNUSED(args))
-{
-    struct engine *engine = locked(self);
-    bool is_busy = !engine->is_closed && hedges_review(engine);
-
-    engine_unlock(engine);
-    return PyBool_FromLong(is_busy);
-}
-
-static PyObject *method_trouble(PyObject *self, PyObject *args)
-{
-    struct trouble trouble = {0};
-    const struct trouble *found;
-    unsigned long long chunk;
-    struct engine *engine;
-    uint8_t fragment;
-
-    if (!PyArg_ParseTuple(args, "Kb", &chunk, &fragment))
-        return NULL;
-    engine = locked(self);
-    if ((found = troubles_find(engine, &(struct range){.chunk = chunk, .fragment = fragment}, now_in_us())))
-        trouble = *found;
-    engine_unlock(engine);
-    return Py_BuildValue("IN", trouble.target, PyBool_FromLong(trouble.is_late));
-}
-
-static PyObject *method_ahead_bytes(PyObject *self, PyObject *Py_UNUSED(args))
-{
-    return PyLong_FromSize_t(engine_of(self)->api.ahead_bytes);
-}
-
 /* --- local disks -------------------------------------------------------------------------------------------------- */
 
 static PyObject *method_unlocated(PyObject *self, PyObject *args)
@@ -385,6 +352,7 @@ static PyTypeObject engine_type = {
             METHOD(close_links, METH_VARARGS),
             METHOD(review, METH_NOARGS),
             METHOD(trouble, METH_VARARGS),
+            METHOD(take_work, METH_NOARGS),
             METHOD(ahead_bytes, METH_NOARGS),
             METHOD(unlocated, METH_VARARGS),
             METHOD(set_location, METH_VARARGS),

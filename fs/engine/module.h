@@ -39,3 +39,9 @@ PyObject *method_finished(PyObject *self, PyObject *args);
 PyObject *method_peek(PyObject *self, PyObject *args);
 PyObject *method_spend(PyObject *self, PyObject *args);
 PyObject *method_put(PyObject *self, PyObject *args);
+
+/* speeds.c */
+PyObject *method_review(PyObject *self, PyObject *args);
+PyObject *method_trouble(PyObject *self, PyObject *args);
+PyObject *method_take_work(PyObject *self, PyObject *args);
+PyObject *method_ahead_bytes(PyObject *self, PyObject *args);

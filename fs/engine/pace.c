@@ -7,11 +7,14 @@
  */
 #include "engine.h"
 
+#include <stdlib.h>
+
 #define MEMORY_US 500000 /* of the time in which a server owed bytes; what was before fades */
 #define STALE_US 5000000 /* a server that was not asked for so long counts as typical, and so is tried again */
 #define PRIOR_BYTES (256u << 10) /* at the typical speed, so that the first few replies do not decide alone */
 #define QUEUED_US 50000 /* what a server is asked for beyond its delay */
 #define SERVER_WINDOW_BYTES_MIN (3u << 20) /* two steps of readahead: one is sent while the next is read from disk */
+#define SAMPLED_MAX 64 /* servers whose median is the typical speed */
 #define SLOW_DISK_FACTOR 3
 #define SLOW_DISK_US 2000
 
@@ -26,6 +29,7 @@ void pace_update(struct server *server, int64_t now_us)
         return;
     }
     pace->busy_us += (double)(now_us - pace->at_us);
+    pace->untaken_us += now_us - pace->at_us;
     pace->bytes += (double)(received_bytes - pace->counted_bytes);
     pace->at_us = now_us;
     pace->counted_bytes = received_bytes;
@@ -54,10 +58,13 @@ static int64_t smoothed(int64_t mean, int64_t sample)
     return mean ? mean + (sample - mean) / 4 : sample;
 }
 
-void pace_note_wait(struct target *target, int64_t wait_us, bool was_idle, int64_t now_us)
+void pace_note_wait(struct target *target, size_t bytes, int64_t wait_us, bool was_idle, int64_t now_us)
 {
     struct pace *pace = &target->server->pace;
 
+    target->untaken.replies++;
+    target->untaken.bytes += bytes;
+    target->untaken.wait_us += wait_us;
     target->wait_us = smoothed(now_us - target->waited_at_us > STALE_US ? 0 : target->wait_us, wait_us);
     target->waited_at_us = now_us;
     if (!pace->quickest_target || pace->quickest_target == target->id || target->wait_us < pace->quickest_wait_us) {
@@ -91,12 +98,18 @@ size_t pace_window_bytes(const struct engine *engine, const struct server *serve
     return larger((size_t)bytes, SERVER_WINDOW_BYTES_MIN);
 }
 
+static int compare_paces(const void *first, const void *second)
+{
+    double one = *(const double *)first, other = *(const double *)second;
+
+    return (one > other) - (one < other);
+}
+
 /* A chunk is on few servers, so it takes two chunks for each server to keep all busy, however slow they are. To that
- * comes what they could send during their delay. The typical speed is the mean of the rates, which slow servers hardly
- * change. */
+ * comes what they could send during their delay. */
 void pace_survey(struct engine *engine, int64_t now_us)
 {
-    double rates = 0, bytes = 2.0 * RUN_BYTES_MAX * (double)engine->map.servers_count;
+    double paces[SAMPLED_MAX], bytes = 2.0 * RUN_BYTES_MAX * (double)engine->map.servers_count;
     size_t measured = 0, bytes_max = engine->api.cache_bytes / 2;
 
     assert_held(&engine->lock);
@@ -106,11 +119,12 @@ void pace_survey(struct engine *engine, int64_t now_us)
         pace_update(server, now_us);
         if (server->pace.bytes < PRIOR_BYTES || server->pace.busy_us <= 0)
             continue;
-        measured++;
-        rates += server->pace.bytes / server->pace.busy_us;
+        if (measured < SAMPLED_MAX)
+            paces[measured++] = server->pace.busy_us / server->pace.bytes;
         bytes += 2 * (double)server->pace.delay_us * server->pace.bytes / server->pace.busy_us;
     }
+    qsort(paces, measured, sizeof *paces, compare_paces);
     if (measured)
-        engine->typical_us_per_byte = (double)measured / rates;
+        engine->typical_us_per_byte = paces[(measured - 1) / 2];
     engine->api.ahead_bytes = bytes < (double)bytes_max ? (size_t)bytes : bytes_max;
 }

@@ -288,7 +288,7 @@ static void count_reply(struct pipeline *line, const struct batch *batch)
     struct target *target = map_target(&engine->map, batch->target);
 
     if (target)
-        pace_note_wait(target, line->wait_us, batch->owed_bytes == batch->bytes, now_in_us());
+        pace_note_wait(target, batch->bytes, line->wait_us, batch->owed_bytes == batch->bytes, now_in_us());
     engine->counters[COUNTER_NATIVE_GETS]++;
     engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch->count > 1 ? batch->count : 0;
     engine->counters[COUNTER_GETS_PIPELINED] += batch != line->batches;

@@ -136,6 +136,7 @@ struct pace {
     double busy_us, bytes; /* recent sums */
     int64_t at_us; /* they are up to date until then, */
     uint64_t counted_bytes; /* and until this value of ``received_bytes`` */
+    int64_t untaken_us; /* of ``busy_us``, unfaded: since Python last asked */
     int64_t delay_us; /* until a reply begins, if the server owes no other */
     uint32_t quickest_target;
     int64_t quickest_wait_us;
@@ -165,6 +166,10 @@ struct target {
     struct server *server;
     int64_t remote_until_ms; /* its segments are not read here before that */
     int64_t wait_us, waited_at_us; /* until its recent replies began; the time of the last */
+    struct untaken {
+        uint64_t replies, bytes;
+        int64_t wait_us;
+    } untaken; /* sums, since Python last asked */
 };
 
 struct trouble {

@@ -60,6 +60,7 @@ class Dispatcher:
             on_lost=lambda: self.parts.session_lost() if self.parts else None,
             on_locks_lost=handles.lose,
             read_bytes=lambda: Sources.counted(self.parts.core.files.counters).chunk_bytes if self.parts else 0,
+            slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
         )
 
     async def _meet_new_leader(self) -> None:

@@ -62,6 +62,7 @@ from shoalfs.mds.messages import (
     ReserveChunks,
     ReserveInodes,
     SessionOpened,
+    SlowTarget,
     Step,
     Stepped,
     Steps,
@@ -117,6 +118,7 @@ class SessionOwner:
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
     on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
     read_bytes: Callable[[], int] = int  # see Renew
+    slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,7 +351,7 @@ class MdsClient:
             session, sent = self.session, boot_time()
             try:
                 used, read_bytes = self._owner.take_used(), self._owner.read_bytes()
-                renew = Renew(session, opens, writes, term, used, self._map.epoch, read_bytes)
+                renew = Renew(session, opens, writes, term, used, self._map.epoch, read_bytes, self._owner.slow())
                 reply = await self._leader.call(RENEW, renew, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
                 term = reply.body.term
                 await self.locks.leader_is(reply.body.term)

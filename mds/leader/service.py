@@ -341,6 +341,7 @@ class MdsService:
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
         want_opens = self._state.sessions.renew(request.session, opens, self._now_ms(), request.read_bytes)
+        self._state.sessions.note_slow(request.session, request.slow)
         if reports:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
@@ -555,7 +556,12 @@ class MdsService:
             map=index.map,
             usage=self._heartbeats.usage(index),
             sessions=tuple(
-                m.SessionInfo(*row, self._coherence.table.held_by(row[0]), self._state.sessions.read_rate(row[0]))
+                m.SessionInfo(
+                    *row,
+                    self._coherence.table.held_by(row[0]),
+                    self._state.sessions.read_rate(row[0]),
+                    self._state.sessions.slow(row[0]),
+                )
                 for row in self._state.sessions.describe(now_ms)
             ),
             inodes=counts.inodes,

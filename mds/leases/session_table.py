@@ -14,6 +14,7 @@ from typing import Final
 
 from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.mds.messages import SLOW_REPORTED_MAX, SlowTarget
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
 _READ_BYTES_MAX: Final = 1 << 48  # between two renewals: whatever a client reports, its rate fits the status
@@ -29,6 +30,7 @@ class _Live:
     owner: str = ""  # the identity that may use it: see LinkInfo.peer
     read_bytes: int | None = None  # as its last renewal reported
     read_bytes_per_s: int = 0  # between its last two renewals
+    slow: tuple[SlowTarget, ...] = ()  # as its last renewal reported
 
 
 class SessionTable:
@@ -162,6 +164,12 @@ class SessionTable:
 
     def read_rate(self, session: SessionId) -> int:
         return self._live[session].read_bytes_per_s
+
+    def note_slow(self, session: SessionId, slow: tuple[SlowTarget, ...]) -> None:
+        self._live[session].slow = slow[:SLOW_REPORTED_MAX]
+
+    def slow(self, session: SessionId) -> tuple[SlowTarget, ...]:
+        return self._live[session].slow
 
     def _in_grace(self, now_ms: int) -> bool:
         return now_ms < self._grace_until_ms and bool(self._unreported)

@@ -8,6 +8,7 @@ from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
 from shoalfs.mds.messages.history import SnapshotStatus
 from shoalfs.mds.messages.records import ClusterMap, Extent, Inode
+from shoalfs.mds.messages.sessions import SlowTarget
 
 
 class GetStatus(Message, frozen=True):
@@ -42,6 +43,7 @@ class SessionInfo(Message, frozen=True):
     renewed_ms_ago: int
     leases: int = 0
     read_bytes_per_s: int = 0  # see Renew
+    slow: tuple[SlowTarget, ...] = ()  # likewise
 
 
 class RepairStatus(Message, frozen=True):

@@ -3,9 +3,19 @@
 import enum
 from typing import Final
 
-from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.ids import InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
+
+SLOW_REPORTED_MAX: Final = 16
+
+
+class SlowTarget(Message, frozen=True):
+    """A client has found this disk, or its whole server, ``factor`` times slower than its peers."""
+
+    target: TargetId
+    is_server: bool
+    factor: int
 
 
 class Renew(Message, frozen=True):
@@ -21,6 +31,7 @@ class Renew(Message, frozen=True):
     used: tuple[InodeId, ...] = ()
     map_epoch: int = 0  # of the map that the sender has
     read_bytes: int = 0  # of chunks, since its start; no server sees what it reads from its own machine's disks
+    slow: tuple[SlowTarget, ...] = ()  # at most SLOW_REPORTED_MAX
 
 
 class Renewed(Message, frozen=True):

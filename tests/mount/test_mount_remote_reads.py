@@ -1,9 +1,11 @@
 """The native extension asks chunkservers itself: programs get what Python would give, whatever these do."""
 
+import json
 import os
 import random
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
@@ -172,6 +174,23 @@ def test_reads_go_around_a_stopped_chunkserver(site):
         finally:
             site.process("disk2").send_signal(signal.SIGCONT)
         held_up.result()
+    site.wait_up()
+
+
+def test_status_names_a_chunkserver_that_keeps_stopping(site):
+    def is_named():
+        site.process("disk2").send_signal(signal.SIGSTOP)
+        try:
+            reader.read_all_over()
+            time.sleep(1)
+        finally:
+            site.process("disk2").send_signal(signal.SIGCONT)
+        notes = json.loads(shoal("status", "-o", "json", "--config", site.config("admin")).stdout)["notes"]
+        return any(note.startswith("chunkserver disk2 is") and "times slower" in note for note in notes)
+
+    with Reader(site) as reader:
+        reader.until_native()
+        wait_until(is_named, "the leader has the mount's report", 60.0)
     site.wait_up()
 
 

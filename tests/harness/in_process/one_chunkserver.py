@@ -33,6 +33,7 @@ class FakeMds:
         self.targets: dict[bytes, m.Target] = {}
         self.heartbeats: list[m.Heartbeat] = []
         self.delete: dict[TargetId, tuple[ChunkId, ...]] = {}
+        self.copy: dict[TargetId, tuple[m.CopyOrder, ...]] = {}
         self.forget = False
         self.leading = True
         self.beat = trio.Event()
@@ -74,7 +75,10 @@ class FakeMds:
             self.delete[report.target] = tuple(
                 chunk for chunk in self.delete.get(report.target, ()) if chunk not in report.deleted
             )
-            orders.append(m.TargetOrders(report.target, not self.forget, self.delete[report.target]))
+            copy = self.copy[report.target] = tuple(
+                order for order in self.copy.get(report.target, ()) if order.chunk not in report.copied
+            )
+            orders.append(m.TargetOrders(report.target, not self.forget, self.delete[report.target], copy))
         self.forget = False
         self.beat.set()
         return m.HeartbeatReply(1, tuple(orders))

@@ -48,6 +48,10 @@ def check_equal_servers(module) -> None:
         assert Counter(request.target for request in rig.requests) == {1: 6, 2: 6}
         released.set()
         assert b"".join(rig.result(ticket)[0] for ticket in range(12)) == _DATA[: 12 * BLOCK]
+        work = rig.engine.take_work()
+        assert [one[:3] for one in work] == [(1, 6, 6 * BLOCK), (2, 6, 6 * BLOCK)]
+        assert all(busy_us > 0 for *_, busy_us in work)
+        assert not rig.engine.take_work()
 
 
 def check_silent_server(module) -> None:

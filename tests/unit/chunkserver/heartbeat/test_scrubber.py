@@ -167,3 +167,21 @@ async def test_a_pause_that_is_over_while_it_is_looked_at(make_rig, monkeypatch)
         times = itertools.count(0.0, 1.2)
         monkeypatch.setattr(trio, "current_time", lambda: next(times))
         await scrubber._pause_until(1.0, order)
+
+
+@pytest.mark.parametrize(("has_jobs", "least", "most"), [(False, 90, 100), (True, 8, 12)])
+async def test_a_round_yields_to_clients_and_goes_on(world, patient_clock, has_jobs, least, most):
+    world.fill(200)
+    async with world.running() as target:
+        verify = target.verify
+
+        async def taking_time(chunk, *, deep):
+            await trio.sleep(0.1)
+            target.jobs.note(100 * has_jobs)
+            return await verify(chunk, deep=deep)
+
+        target.verify, world.order = taking_time, FAST
+        await world.until(lambda: world.scrubber.report.chunks)
+        before = world.scrubber.report.chunks
+        await trio.sleep(10)
+        assert least <= world.scrubber.report.chunks - before <= most

@@ -186,3 +186,15 @@ def test_metadata_that_will_be_full_soon(room, words):
     assert words in told
     assert not notes(status(TargetState.UP, store=msgspec.structs.replace(room, is_full=True)))
     assert not notes(status(TargetState.UP, store=m.StoreRoom(79, 100, 9 << 40)))
+
+
+def test_slow_servers_and_disks_are_named_with_the_clients_that_found_them():
+    server, disk = m.SlowTarget(1, True, 9), m.SlowTarget(2, False, 5)
+    gone = (m.SlowTarget(3, True, 50), m.SlowTarget(99, False, 50))
+    sessions = (
+        m.SessionInfo(1, "gpu1", 0, 0, slow=(server, disk, *gone)),
+        m.SessionInfo(2, "gpu2", 0, 0, slow=(server,)),
+    )
+    first, second = notes(status(TargetState.UP, TargetState.UP, TargetState.DOWN, sessions=sessions))
+    assert first.startswith("chunkserver n1 is 9 times slower than the other chunkservers for 2 clients: check")
+    assert second.startswith("target 2 on n2 is 5 times slower than the other disks of its server for client gpu1: ")

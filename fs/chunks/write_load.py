@@ -1,0 +1,190 @@
+"""WriteLoad: what the servers and disks of one pool owe this client, and how fast they store it.
+
+Servers of about equal speed keep their shares of new data: a chunk whose group is busy waits for it. That bounds what a
+server has been given by the time it turns out to be slow. A slow server or disk gets nothing for a while, and then one
+chunk, which measures it again.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from statistics import median_low
+from typing import Final, Self
+
+import trio
+
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.fs.chunks.slowness import REQUEST_BYTES, Done, Work, is_slow, typical_rate
+from shoalfs.mds.messages import Target
+
+LOOK_S: Final = 0.05  # between two comparisons
+_MEMORY_S: Final = 2.0  # of the time in which it owed anything
+_WINDOW_S: Final = 0.5  # a server may owe what it stores in this time,
+_WINDOW_BYTES_MIN: Final = 2 * CHUNK_BYTES_DEFAULT  # or one chunk that it receives and one that it writes
+_SLOW_FACTOR: Final = 3
+_LOST_S: Final = 0.5  # a shorter delay is taken for noise
+_REST_FACTOR: Final = 8  # of the time that a slow one took: a writer that waits for each request loses a ninth
+_REST_S_MAX: Final = 60.0
+_TURNS_COMPARED: Final = 32
+_TURNS_LATE_MAX: Final = 96
+
+
+@dataclass(slots=True)
+class _Gauge:
+    """Of a server or a disk. ``since_s``: when it last answered, or began to owe."""
+
+    owed: list[int] = field(default_factory=list)  # the sizes of its requests
+    since_s: float = 0.0
+    is_proven: bool = False  # it has answered since it was last idle for long
+    recent: Work = field(default_factory=Work)
+    untaken: Work = field(default_factory=Work)
+
+    def begin(self, size_bytes: int, now_s: float) -> None:
+        if not self.owed:
+            self.is_proven &= now_s < self.since_s + _MEMORY_S
+            self.since_s = now_s
+        self.owed.append(size_bytes)
+
+    def end(self, size_bytes: int, now_s: float, *, is_stored: bool) -> None:
+        """A failure says nothing of its speed, and it may come back as another."""
+        self.owed.remove(size_bytes)
+        self.recent = self._with(size_bytes, now_s) if is_stored else Work()
+        if is_stored:
+            self.untaken = self.untaken.plus(Work(size_bytes + REQUEST_BYTES, now_s - self.since_s))
+        self.since_s, self.is_proven = now_s, is_stored
+
+    def at_best(self, now_s: float) -> Work:
+        """Its recent work if it answered now."""
+        return self._with(max(self.owed), now_s) if self.owed else self.recent
+
+    def _with(self, size_bytes: int, now_s: float) -> Work:
+        last = Work(size_bytes + REQUEST_BYTES, now_s - self.since_s)
+        room_s = max(0.0, _MEMORY_S - last.seconds)
+        return last.plus(self.recent.times(room_s / self.recent.seconds if self.recent.seconds > room_s else 1))
+
+    def window_bytes(self, first_chunks: int) -> float:
+        if not self.is_proven:
+            return first_chunks * CHUNK_BYTES_DEFAULT
+        return max(_WINDOW_BYTES_MIN, _WINDOW_S * (typical_rate([self.recent]) or inf))
+
+
+def _resting(peers: Sequence[tuple[_Gauge, list[Target]]], now_s: float) -> Iterator[Target]:
+    """The targets of the slow ones; those whose rest is over are measured again. One that is smaller than its peers
+    gets less, and so may be slower by as much."""
+    rate = typical_rate(gauge.recent for gauge, _ in peers)
+    capacities = [max(1, sum(target.capacity_bytes for target in own)) for _, own in peers]
+    usual_bytes = median_low(capacities or [1])
+    for (gauge, own), capacity_bytes in zip(peers, capacities, strict=True):
+        due = rate * min(1, capacity_bytes / usual_bytes)
+        if not any(is_slow(work, due, _SLOW_FACTOR, _LOST_S) for work in (gauge.recent, gauge.at_best(now_s))):
+            continue
+        if gauge.owed or now_s < gauge.since_s + min(_REST_FACTOR * gauge.recent.seconds, _REST_S_MAX):
+            yield from own
+        else:
+            gauge.recent, gauge.is_proven = Work(), False
+
+
+class WriteLoad:
+    def __init__(self) -> None:
+        self.changed = trio.Event()  # set when a request has ended
+        self._targets: dict[TargetId, Target] = {}
+        self._servers: defaultdict[str, _Gauge] = defaultdict(_Gauge)
+        self._disks: defaultdict[TargetId, _Gauge] = defaultdict(_Gauge)
+        self._slow: set[TargetId] = set()
+        self._slow_disks: set[TargetId] = set()  # of those, the ones that are slower than the others of their server
+        self._looked_s = -inf
+
+    @property
+    def is_busy(self) -> bool:
+        return any(gauge.owed for gauge in self._servers.values())
+
+    def owed_bytes(self, target: Target) -> int:
+        """Of its server."""
+        return sum(self._servers[target.address].owed)
+
+    def has_room(self, target: Target) -> bool:
+        """A disk that was idle gets one chunk until it answers, and a server two. What a slow disk owes does not hold
+        up the other disks of its server."""
+        disk, server = self._disks[target.id], self._servers[target.address]
+        stuck = [one for one in self._slow_disks if self._targets[one].address == target.address]
+        owed_bytes = sum(server.owed) - sum([sum(self._disks[one].owed) for one in stuck])
+        return sum(disk.owed) < disk.window_bytes(1) and owed_bytes < server.window_bytes(2)
+
+    def begin(self, target: Target, size_bytes: int) -> None:
+        self._targets[target.id] = target
+        for gauge in (self._servers[target.address], self._disks[target.id]):
+            gauge.begin(size_bytes, trio.current_time())
+
+    def end(self, target: Target, size_bytes: int, *, is_stored: bool) -> None:
+        for gauge in (self._servers[target.address], self._disks[target.id]):
+            gauge.end(size_bytes, trio.current_time(), is_stored=is_stored)
+        self.changed.set()
+        self.changed = trio.Event()
+
+    def slow(self, members: Iterable[Target]) -> set[TargetId]:
+        """Those of the pool's targets that should get no chunk now."""
+        if (now_s := trio.current_time()) < self._looked_s + LOOK_S:
+            return self._slow
+        of_server: defaultdict[str, list[Target]] = defaultdict(list)
+        for target in members:
+            of_server[target.address].append(target)
+        disks = [[(self._disks[target.id], [target]) for target in own] for own in of_server.values() if len(own) > 1]
+        self._slow_disks = {target.id for peers in disks for target in _resting(peers, now_s)}
+        servers = [
+            (self._servers[address], own)
+            for address, own in of_server.items()
+            if self._slow_disks.isdisjoint(target.id for target in own)
+        ]
+        self._looked_s, self._slow = now_s, self._slow_disks | {target.id for target in _resting(servers, now_s)}
+        return self._slow
+
+    def take_done(self) -> list[Done]:
+        """Since the last call."""
+        done = []
+        for target in self._targets.values():
+            disk, server = self._disks[target.id], self._servers[target.address]
+            done.append(Done(target.id, disk.untaken, server.untaken.seconds))
+            disk.untaken = server.untaken = Work()
+        return done
+
+
+class Owed:
+    """What the targets of a group owe for one request. Leaving the ``with`` block ends what :meth:`end` has not.
+    Without a ``load`` nothing is counted."""
+
+    def __init__(self, load: WriteLoad | None, targets: Iterable[Target], size_bytes: int) -> None:
+        self._load = load
+        self._size_bytes = size_bytes
+        self._targets: dict[TargetId, Target] = {}
+        if load is not None:
+            for target in targets:
+                self._targets[target.id] = target
+                load.begin(target, size_bytes)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for target in [*self._targets]:
+            self.end(target, is_stored=False)
+
+    def end(self, target: TargetId, *, is_stored: bool) -> None:
+        if self._load is not None and target in self._targets:
+            self._load.end(self._targets.pop(target), self._size_bytes, is_stored=is_stored)
+
+
+class Turns:
+    """The turns of a schedule, in an order that keeps all servers busy. None is skipped, so each keeps its share."""
+
+    def __init__(self) -> None:
+        self._open = list(range(_TURNS_COMPARED))
+
+    def take(self, owed_bytes: Callable[[int], int]) -> int:
+        """The earliest of the turns whose groups owe least, unless one has been passed over too often."""
+        following = self._open[-1] + 1
+        turn = self._open[0] if following - self._open[0] > _TURNS_LATE_MAX else min(self._open, key=owed_bytes)
+        self._open.remove(turn)
+        self._open.append(following)
+        return turn

@@ -1,0 +1,45 @@
+"""Repairs yield to the clients of a chunkserver, and go on."""
+
+import pytest
+import trio
+
+from chunkserver_support import content
+from harness.in_process.one_chunkserver import running
+from shoalfs.base.limits import COPIES_AT_ONCE_MAX, KIB, MIB
+from shoalfs.chunkserver.heartbeat import replicator
+from shoalfs.chunkserver.target import job_traffic
+from shoalfs.mds import messages as m
+
+
+@pytest.mark.parametrize(
+    ("puts", "chunk_bytes", "at_once"),
+    [(1, 4 * MIB, COPIES_AT_ONCE_MAX), (8, 4 * MIB, 1), (8, 100 * KIB, COPIES_AT_ONCE_MAX)],
+)
+async def test_large_copies_go_one_at_a_time_beside_clients(tmp_path, monkeypatch, puts, chunk_bytes, at_once):
+    under_way, counts = set(), []
+
+    async def carry_out(target, order, client):
+        under_way.add(order.chunk)
+        counts.append(len(under_way))
+        await trio.sleep(0.02)
+        under_way.remove(order.chunk)
+        return True, []
+
+    monkeypatch.setattr(replicator, "carry_out", carry_out)
+    monkeypatch.setattr(job_traffic, "_WITHIN_S", 600)
+    async with running(tmp_path) as cluster:
+        for chunk in range(100, 100 + puts):
+            await cluster.put(1, chunk, content(chunk, 100))
+        cluster.mds.copy[1] = tuple(m.CopyOrder(chunk, chunk_bytes, bytes(16), ()) for chunk in range(1, 13))
+        while len(counts) < 12:
+            await cluster.mds.wait_beats(1)
+    assert max(counts) == at_once
+
+
+async def test_traffic_ends_when_clients_pause(autojump_clock):
+    jobs = job_traffic.JobTraffic()
+    jobs.note(1_000)
+    assert jobs.is_busy
+    await trio.sleep(3)
+    jobs.note()
+    assert not jobs.is_busy
