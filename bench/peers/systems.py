@@ -101,8 +101,9 @@ class System:
     def unmount(self) -> None:
         at_once(self.unmount_on, self.clients)
 
-    def remount(self, hosts: Iterable[Host]) -> None:
-        at_once(lambda host: (self.unmount_on(host), self.mount_on(host)), hosts)
+    def remount(self, hosts: Iterable[Host] = ()) -> None:
+        """These clients; by default all."""
+        at_once(lambda host: (self.unmount_on(host), self.mount_on(host)), hosts or self.clients)
 
     def detach(self) -> None:
         """Take the mounts away, in whatever state they are."""
