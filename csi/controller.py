@@ -17,6 +17,7 @@ from shoalfs.csi import attachments, checks, cluster, parameters, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, invalid
 from shoalfs.csi.server import Route, route
+from shoalfs.csi.snapshots import Snapshots
 from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.csi.volumes import VolumeRecord, Volumes
 from shoalfs.host.operator_calls import ask_status
@@ -30,6 +31,8 @@ _FEATURES: Final = (
     m.ControllerFeature.CREATE_DELETE_VOLUME,
     m.ControllerFeature.LIST_VOLUMES,
     m.ControllerFeature.GET_CAPACITY,
+    m.ControllerFeature.CREATE_DELETE_SNAPSHOT,
+    m.ControllerFeature.LIST_SNAPSHOTS,
     m.ControllerFeature.EXPAND_VOLUME,
     m.ControllerFeature.SINGLE_NODE_MULTI_WRITER,
 )
@@ -64,6 +67,7 @@ class Controller:
             route(m.LIST, self.list_volumes),
             route(m.CAPACITY, self.capacity),
             route(m.EXPAND, self.expand),
+            *Snapshots(self._cluster).routes(),
             *((route(m.ATTACH, self.attach), route(m.DETACH, self.detach)) if self._gives_grants else ()),
         ]
 
@@ -106,16 +110,25 @@ class Controller:
         volume_id = volume_ids.of_name(self._root, request.name)
         for capability in request.volume_capabilities:
             checks.use_of(capability)
-        if request.volume_content_source is not None:
-            raise invalid("dataSource: the driver has no snapshots and no clones: copy the files with a job")
+        source = request.volume_content_source
+        snapshot_id = source.snapshot.snapshot_id if source is not None and source.snapshot is not None else ""
+        if source is not None and not snapshot_id:
+            raise invalid("dataSource: the driver clones no claims: name a VolumeSnapshot of it")
         if request.accessibility_requirements is not None or request.mutable_parameters:
             raise invalid("topology and mutable parameters are not supported: remove them")
-        wanted = VolumeRecord(parameters.parse(request.parameters), checks.size_of(request.capacity_range))
-        with self._locks.hold(volume_id):
-            found = self._with_volumes(lambda volumes: volumes.create(volume_id, wanted))
-        if found.parameters != wanted.parameters or not checks.fits(found.size_bytes, request.capacity_range):
-            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists with a different size or different parameters")
-        return m.OneVolume(m.Volume(found.size_bytes, volume_id))
+        wanted = VolumeRecord(parameters.parse(request.parameters), checks.size_of(request.capacity_range), snapshot_id)
+        # Restoring visits every file. That continues when the caller gives up, for its next try.
+        timeout_s = math.inf if snapshot_id else cluster.CALL_S
+        try:
+            with self._locks.hold(volume_id):
+                found = self._with_volumes(lambda volumes: volumes.create(volume_id, wanted), timeout_s)
+        finally:
+            if snapshot_id:
+                self._has_deleted.set()  # a failure leaves files
+        is_same = (found.parameters, found.snapshot_id) == (wanted.parameters, snapshot_id)
+        if not is_same or not checks.fits(found.size_bytes, request.capacity_range):
+            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists with a different size, source or parameters")
+        return m.OneVolume(m.Volume(found.size_bytes, volume_id, source))
 
     def delete(self, request: m.DeleteVolume) -> m.Empty:
         checks.required(volume_id=request.volume_id)

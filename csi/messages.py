@@ -36,6 +36,8 @@ class ControllerFeature(enum.IntEnum):
     PUBLISH_UNPUBLISH_VOLUME = 2
     LIST_VOLUMES = 3
     GET_CAPACITY = 4
+    CREATE_DELETE_SNAPSHOT = 5
+    LIST_SNAPSHOTS = 6
     PUBLISH_READONLY = 8
     EXPAND_VOLUME = 9
     LIST_VOLUMES_PUBLISHED_NODES = 10
@@ -87,9 +89,18 @@ class CapacityRange(Message, frozen=True):
     limit_bytes: Annotated[int, 2] = 0
 
 
+class SnapshotSource(Message, frozen=True):
+    snapshot_id: Annotated[str, 1] = ""
+
+
+class ContentSource(Message, frozen=True):
+    snapshot: Annotated[SnapshotSource | None, 1] = None
+
+
 class Volume(Message, frozen=True):
     capacity_bytes: Annotated[int, 1] = 0
     volume_id: Annotated[str, 2] = ""
+    content_source: Annotated[ContentSource | None, 4] = None
 
 
 class Feature(Message, frozen=True):
@@ -125,7 +136,7 @@ class CreateVolume(Message, frozen=True):
     capacity_range: Annotated[CapacityRange | None, 2] = None
     volume_capabilities: Annotated[tuple[VolumeCapability, ...], 3] = ()
     parameters: Annotated[dict[str, str], 4] = {}
-    volume_content_source: Annotated[Empty | None, 6] = None
+    volume_content_source: Annotated[ContentSource | None, 6] = None
     accessibility_requirements: Annotated[Empty | None, 7] = None
     mutable_parameters: Annotated[dict[str, str], 8] = {}
 
@@ -208,6 +219,46 @@ class ExpandVolume(Message, frozen=True):
 class Expanded(Message, frozen=True):
     capacity_bytes: Annotated[int, 1] = 0
     node_expansion_required: Annotated[bool, 2] = False
+
+
+class Timestamp(Message, frozen=True):
+    seconds: Annotated[int, 1] = 0
+    nanos: Annotated[int, 2] = 0
+
+
+class Snapshot(Message, frozen=True):
+    snapshot_id: Annotated[str, 2] = ""
+    source_volume_id: Annotated[str, 3] = ""
+    creation_time: Annotated[Timestamp | None, 4] = None
+    ready_to_use: Annotated[bool, 5] = False
+
+
+class CreateSnapshot(Message, frozen=True):
+    source_volume_id: Annotated[str, 1] = ""
+    name: Annotated[str, 2] = ""
+    parameters: Annotated[dict[str, str], 4] = {}
+
+
+class OneSnapshot(Message, frozen=True):
+    """The reply to CreateSnapshot, and an entry of a list."""
+
+    snapshot: Annotated[Snapshot | None, 1] = None
+
+
+class DeleteSnapshot(Message, frozen=True):
+    snapshot_id: Annotated[str, 1] = ""
+
+
+class ListSnapshots(Message, frozen=True):
+    max_entries: Annotated[int, 1] = 0
+    starting_token: Annotated[str, 2] = ""
+    source_volume_id: Annotated[str, 3] = ""
+    snapshot_id: Annotated[str, 4] = ""
+
+
+class SnapshotPage(Message, frozen=True):
+    entries: Annotated[tuple[OneSnapshot, ...], 1] = ()
+    next_token: Annotated[str, 2] = ""
 
 
 # --- node ------------------------------------------------------------------------------------------------------------
@@ -296,6 +347,9 @@ VALIDATE: Final = Call(_CONTROLLER, "ValidateVolumeCapabilities", ValidateVolume
 LIST: Final = Call(_CONTROLLER, "ListVolumes", ListVolumes, VolumePage)
 CAPACITY: Final = Call(_CONTROLLER, "GetCapacity", GetCapacity, Capacity)
 EXPAND: Final = Call(_CONTROLLER, "ControllerExpandVolume", ExpandVolume, Expanded)
+CREATE_SNAPSHOT: Final = Call(_CONTROLLER, "CreateSnapshot", CreateSnapshot, OneSnapshot)
+DELETE_SNAPSHOT: Final = Call(_CONTROLLER, "DeleteSnapshot", DeleteSnapshot, Empty)
+LIST_SNAPSHOTS: Final = Call(_CONTROLLER, "ListSnapshots", ListSnapshots, SnapshotPage)
 
 NODE_FEATURES: Final = Call(_NODE, "NodeGetCapabilities", Empty, Features)
 NODE_INFO: Final = Call(_NODE, "NodeGetInfo", Empty, NodeInfo)

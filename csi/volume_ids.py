@@ -18,11 +18,16 @@ _PLAIN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
 
+def check_name(name: str) -> None:
+    """Of a volume or a snapshot. Raises Refusal."""
+    if not name or len(name.encode()) > TEXT_BYTES_MAX or _CONTROL.search(name):
+        raise invalid(f"name: expected 1 to {TEXT_BYTES_MAX} bytes without control characters")
+
+
 def of_name(root: str, name: str) -> str:
     """The id of the volume that is made for ``name``. A name that is too long or no plain file name is replaced by "_"
     and its digest, which no plain name can be. Raises Refusal."""
-    if not name or len(name.encode()) > TEXT_BYTES_MAX or _CONTROL.search(name):
-        raise invalid(f"name: expected 1 to {TEXT_BYTES_MAX} bytes without control characters")
+    check_name(name)
     if _PLAIN.fullmatch(name) and len(f"{root}/{name}".encode()) <= TEXT_BYTES_MAX:
         return f"{root}/{name}"
     return f"{root}/_{hashlib.sha256(name.encode()).hexdigest()[:_DIGEST_CHARS]}"

@@ -1,7 +1,7 @@
 """Volumes: the directories that the controller makes, all in one directory of the cluster.
 
     ROOT/NAME               a volume; its size is its quota, and an extended attribute has its parameters
-    ROOT/.making/RANDOM     one that is being set up
+    ROOT/.making/RANDOM     one that is being set up, or filled from a snapshot
     ROOT/.deleted/NAME.INO  one whose files are being removed
     ROOT/.retained/NAME.INO one that was deleted, and whose files stay
 
@@ -21,17 +21,23 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import PosixError
+from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.history.restore import restore
+from shoalfs.client.transfer.report import Report
+from shoalfs.csi import snapshots
 from shoalfs.csi.directory import Directory
 from shoalfs.csi.parameters import Parameters
 from shoalfs.csi.refusal import Code, Refusal, invalid, no_volume
 from shoalfs.host.connection import Operator
 from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages.quotas import LIMIT_MAX, Limits
 
 log: Final = logging.getLogger("shoal.csi")
 
 _RECORD: Final = "trusted.csi.volume"
+_SOURCE: Final = "trusted.csi.snapshot"
 _POOL: Final = "trusted.shoal.pool"
 _MAKING: Final = ".making"
 _DELETED: Final = ".deleted"
@@ -39,10 +45,11 @@ _RETAINED: Final = ".retained"
 
 
 class VolumeRecord(msgspec.Struct, frozen=True):
-    """``size_bytes`` 0: an operator has removed its quota."""
+    """``size_bytes`` 0: an operator has removed its quota. ``snapshot_id``: what it was filled from, if anything."""
 
     parameters: Parameters
     size_bytes: int
+    snapshot_id: str = ""
 
 
 class Volumes:
@@ -73,7 +80,9 @@ class Volumes:
         try:
             directory = await self._top.descend(path)
             made = msgspec.json.decode(await directory.files.get_xattr("/", _RECORD), type=Parameters)
-            return VolumeRecord(made, (await self._limits(path)).size_bytes or 0)
+            has_source = _SOURCE in await directory.files.list_xattrs("/")
+            source = (await directory.files.get_xattr("/", _SOURCE)).decode(errors="replace") if has_source else ""
+            return VolumeRecord(made, (await self._limits(path)).size_bytes or 0, source)
         except msgspec.DecodeError as error:
             log.warning(
                 "%s: the attribute %s is damaged, so the directory is not treated as a volume: %s", path, _RECORD, error
@@ -110,9 +119,9 @@ class Volumes:
                 await self._set_up(await making.child(name, create_mode=0o700), name, record)
                 await making.move(name, root, os.path.basename(volume_id))
             except FileExistsError:  # another controller was quicker
-                await making.files.rmdir(f"/{name}")
-            except Refusal:
-                await making.files.rmdir(f"/{name}")
+                await self._discard(making, name)
+            except (Refusal, OSError, PosixError):
+                await self._discard(making, name)
                 raise
         found = await self.record_if_any(volume_id)
         if found is None:
@@ -131,7 +140,39 @@ class Volumes:
         await files.chown("/", wanted.uid, wanted.gid)
         await files.chmod("/", int(wanted.mode, 8))
         await self._quotas.set(os.fsencode(f"{self._root}/{_MAKING}/{name}"), Limits(record.size_bytes, wanted.files))
+        if record.snapshot_id:
+            await self._fill(f"{self._root}/{_MAKING}/{name}", record.snapshot_id)
+            await files.set_xattr("/", _SOURCE, record.snapshot_id.encode())
         await files.set_xattr("/", _RECORD, msgspec.json.encode(wanted))
+
+    async def _fill(self, path: str, snapshot_id: str) -> None:
+        """Its root gets the owner and the mode that the snapshot's has."""
+        if await snapshots.find(SnapshotClient(self.operator.leader), snapshot_id) is None:
+            raise Refusal(
+                Code.NOT_FOUND, f"snapshot {snapshot_id[:200]!r}: no such snapshot: see `shoal snapshot list`"
+            )
+        report = Report(on_warning=lambda text: log.warning("restoring snapshot %s: %s", snapshot_id, text))
+        try:
+            await restore(self._files, path_of(snapshot_id), path, report, replaces=True)
+        except OSError:
+            if not report.failures:
+                raise
+        for failed, error in report.failures[:1]:
+            if "quota" in error:
+                raise Refusal(
+                    Code.OUT_OF_RANGE, f"snapshot {snapshot_id} is larger than the claim ({error}): ask for more"
+                )
+            raise Refusal(Code.INTERNAL, f"snapshot {snapshot_id}: {failed[:200]!r}: {error}")
+
+    async def _discard(self, making: Directory, name: str) -> None:
+        """One with files leaves by one rename, so that no controller can finish it while they are removed."""
+        with suppress(FileNotFoundError):
+            try:
+                await making.files.rmdir(f"/{name}")
+            except OSError as error:
+                if error.errno != errno.ENOTEMPTY:
+                    raise
+                await making.move(name, (await self._place(_DELETED))[1], name)
 
     async def resize(self, volume_id: str, size_bytes: int) -> None:
         """Other limits, which an operator may have set, stay."""
@@ -182,8 +223,7 @@ class Volumes:
             log.warning("no volume can be created: %s", refusal)  # the existing ones can still be attached
             return
         for place, name in unfinished:
-            with suppress(FileNotFoundError):
-                await place.files.rmdir(f"/{name}")
+            await self._discard(place, name)
 
     async def sweep(self) -> bool:
         """Remove the files of deleted volumes, by which they come into the cluster's trash. Returns whether all are

@@ -124,6 +124,9 @@ def manifest(
         ),
     ] = "shoalfs-controller",
     kubelet_dir: Annotated[str, typer.Option(metavar="DIR", help="The kubelet's directory.")] = "/var/lib/kubelet",
+    snapshots: Annotated[
+        bool, typer.Option("--snapshots", help="Serve VolumeSnapshots. Kubernetes must have their definitions.")
+    ] = False,
     root: RootOption = ROOT,
     name: NameOption = NAME,
 ) -> None:
@@ -133,7 +136,9 @@ def manifest(
     _check("--kubelet-dir", kubelet_dir, r"(/[\w.-]+)+", "an absolute path of letters, digits, '.', '_' and '-'")
     for option, value in (("--namespace", namespace), ("--storage-class", storage_class), ("--secret", keys)):
         _check_label(option, value)
-    template = Template((resources.files("shoalfs.csi") / "templates/driver.yaml").read_text())
+    text = (resources.files("shoalfs.csi") / "templates/driver.yaml").read_text()
+    optional = r"(?s) *# With --snapshots:\n(.*?) *# End of --snapshots\.\n"
+    template = Template(re.sub(optional, r"\1" if snapshots else "", text))
     values = {"image": image, "namespace": namespace, "storage_class": storage_class, "secret": keys}
     sys.stdout.write(template.substitute(values, kubelet_dir=kubelet_dir, root=root, name=name))
 

@@ -74,6 +74,17 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  # With --snapshots:
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotclasses, volumesnapshots]
+    verbs: [get, list, watch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents]
+    verbs: [get, list, watch, update, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents/status]
+    verbs: [update, patch]
+  # End of --snapshots.
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -165,6 +176,13 @@ spec:
           args: [--csi-address=/run/csi/csi.sock, --leader-election, --timeout=60s, --handle-volume-inuse-error=false]
           volumeMounts:
             - {name: socket, mountPath: /run/csi}
+        # With --snapshots:
+        - name: snapshotter
+          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.3.0
+          args: [--csi-address=/run/csi/csi.sock, --leader-election, --timeout=60s]
+          volumeMounts:
+            - {name: socket, mountPath: /run/csi}
+        # End of --snapshots.
       volumes:
         - {name: socket, emptyDir: {}}
         - {name: sessions, emptyDir: {}}

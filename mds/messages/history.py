@@ -17,6 +17,10 @@ SNAPSHOT_PATH_BYTES_MAX: Final = 255  # of a directory's path that is recorded, 
 TAKE_MS: Final = 120_000  # by then the leader has taken a snapshot, or has given up
 
 
+def recorded_path(path: bytes) -> bytes:
+    return path if len(path) <= SNAPSHOT_PATH_BYTES_MAX else b"..." + path[3 - SNAPSHOT_PATH_BYTES_MAX :]
+
+
 class SnapshotState(enum.IntEnum):
     PENDING = 0  # rows are kept for it, and its chunks may not be on disk yet: no client sees it
     READY = 1
@@ -41,6 +45,9 @@ class Snapshot(Message, frozen=True):
     is_for_backup: bool = False  # it is not listed, and has the same inode numbers as the directory's previous one
     is_enclosed: bool = False  # not all users could reach its root, so no other directory lists it
     kept_bytes: int = 0
+
+    def is_of(self, path: bytes) -> bool:
+        return self.path == recorded_path(path)
 
 
 class CreateSnapshot(Message, frozen=True):

@@ -65,11 +65,9 @@ def test_every_role_has_the_same_identity_and_only_its_own_service(site, csi):
     assert all(name.endswith(".sock") for name in os.listdir(csi.path.parent))
 
 
-@pytest.mark.parametrize(
-    "method", ["CreateSnapshot", "ListSnapshots", "ControllerPublishVolume", "ControllerGetVolume"]
-)
+@pytest.mark.parametrize("method", ["GetSnapshot", "ControllerPublishVolume", "ControllerGetVolume"])
 def test_what_is_not_announced_is_unimplemented(csi, method):
-    assert {feature.rpc.value for feature in csi(m.CONTROLLER_FEATURES).capabilities} == {1, 3, 4, 9, 13}
+    assert {feature.rpc.value for feature in csi(m.CONTROLLER_FEATURES).capabilities} == {1, 3, 4, 5, 6, 9, 13}
     with refused("UNIMPLEMENTED"):
         csi.send(f"/csi.v1.Controller/{method}", b"")
 
@@ -161,7 +159,7 @@ def test_any_name_that_is_allowed_gets_a_volume_of_its_own_inside_the_root(site,
         ("INVALID_ARGUMENT", {"parameters": {"uid": "-1"}}),
         ("INVALID_ARGUMENT", {"parameters": {"onDelete": "shred"}}),
         ("INVALID_ARGUMENT", {"parameters": {"pool": "nowhere"}}),
-        ("INVALID_ARGUMENT", {"volume_content_source": m.Empty()}),
+        ("INVALID_ARGUMENT", {"volume_content_source": m.ContentSource()}),
         ("INVALID_ARGUMENT", {"accessibility_requirements": m.Empty()}),
         ("INVALID_ARGUMENT", {"mutable_parameters": {"a": "b"}}),
     ],

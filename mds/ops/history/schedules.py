@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
-from shoalfs.mds.ops.history.snapshots import check_name, check_root, shortened
+from shoalfs.mds.ops.history.snapshots import check_name, check_root
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -27,7 +27,7 @@ def set_schedule(txn: Txn, context: Context, request: m.Schedule) -> Nothing:
     if not 0 < request.keep < m.SNAPSHOTS_MAX or not 0 < request.period_s <= _PERIOD_S_MAX:
         raise PosixError(errno.EINVAL, f"a schedule keeps 1 to {m.SNAPSHOTS_MAX - 1} snapshots, at least one a year")
     check_root(txn, request.root)
-    before, path = records.SCHEDULE.load(txn, key), shortened(request.path)
+    before, path = records.SCHEDULE.load(txn, key), m.recorded_path(request.path)
     if before is None:
         _check_room(txn, b"y", m.SCHEDULES_MAX, "schedules")
     elif before.root != request.root and before.path != path:
@@ -40,13 +40,13 @@ def note_backup(txn: Txn, context: Context, request: m.OffSiteBackup) -> Nothing
     """Raises EINVAL, EMLINK."""
     if not request.path or not 0 <= request.snapshot_ns <= context.now_ns or request.max_age_s < 0:
         raise PosixError(errno.EINVAL, "a backup has a directory, and a time that is not in the future")
-    key = keys.off_site(shortened(request.path))
+    key = keys.off_site(m.recorded_path(request.path))
     if not request.snapshot_ns:
         txn.delete(key)
         return Nothing()
     if txn.get(key) is None:
         _check_room(txn, b"J", m.OFF_SITE_MAX, "directories with backups")
-    records.OFF_SITE.store(txn, key, replace(request, path=shortened(request.path)))
+    records.OFF_SITE.store(txn, key, replace(request, path=m.recorded_path(request.path)))
     return Nothing()
 
 

@@ -59,8 +59,8 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
     turn = state.view if request.is_for_backup else view
     records.HISTORY.store(txn, keys.HISTORY, replace(_load_state(txn), generation=state.generation + 1, view=turn))
     made = m.Snapshot(
-        state.generation + 1, request.name, request.root, shortened(request.path), view, next_ino, context.now_ns,
-        schedule=request.schedule, token=request.token, is_for_backup=request.is_for_backup,
+        state.generation + 1, request.name, request.root, m.recorded_path(request.path), view, next_ino,
+        context.now_ns, schedule=request.schedule, token=request.token, is_for_backup=request.is_for_backup,
         is_enclosed=is_enclosed(txn, request.root),
     )  # fmt: skip
     return _store(txn, made)
@@ -117,10 +117,6 @@ def check_root(txn: ReadTxn, ino: InodeId) -> None:
         raise PosixError(errno.ENOTDIR, "not a directory: name the directory that has the file")
     if scratch.covers(txn, ino):
         raise PosixError(errno.EINVAL, "scratch directories and caches have no snapshots: see `shoal scratch get`")
-
-
-def shortened(path: bytes) -> bytes:
-    return path if len(path) <= m.SNAPSHOT_PATH_BYTES_MAX else b"..." + path[3 - m.SNAPSHOT_PATH_BYTES_MAX :]
 
 
 def _free_view(request: m.CreateSnapshot, state: records.HistoryRow, used: set[int]) -> int:

@@ -37,8 +37,17 @@ KNOWN = [
     (m.Features((m.Feature(m.Choice(9)),)), fields(fields(fields(9)))),
     (m.VolumeCapability(block=m.Empty()), fields(b"")),
     (
-        m.CreateVolume("n", RANGE, (USE,), MAP, m.Empty(), m.Empty(), MAP),
+        m.CreateVolume("n", RANGE, (USE,), MAP, m.ContentSource(), m.Empty(), MAP),
         fields("n", RANGE_BYTES, USE_BYTES, MAP_BYTES, None, b"", b"", MAP_BYTES),
+    ),
+    (m.Volume(7, "/v", m.ContentSource(m.SnapshotSource("s"))), fields(7, "/v", None, fields(fields("s")))),
+    (m.CreateSnapshot("/v", "n", MAP), fields("/v", "n", None, MAP_BYTES)),
+    (m.OneSnapshot(m.Snapshot("s")), fields(fields(None, "s"))),
+    (m.DeleteSnapshot("s"), fields("s")),
+    (m.ListSnapshots(3, "t", "/v", "s"), fields(3, "t", "/v", "s")),
+    (
+        m.SnapshotPage((m.OneSnapshot(m.Snapshot("s", "/v", m.Timestamp(7, 9), True)),), "t"),
+        fields(fields(fields(None, "s", "/v", fields(7, 9), 1)), "t"),
     ),
     (m.DeleteVolume("/v"), fields("/v")),
     (m.ValidateVolume("/v", MAP, (USE,), MAP, MAP), fields("/v", MAP_BYTES, USE_BYTES, MAP_BYTES, None, MAP_BYTES)),

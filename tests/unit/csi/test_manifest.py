@@ -14,7 +14,7 @@ from harness.commands import run_command
 EXAMPLES = sorted((Path(__file__).parents[3] / "docs/kubernetes").glob("*.yaml"))
 OTHER = (
     *("--name", "second.example", "--namespace", "123", "--storage-class", "true", "--secret", "null"),
-    *("--image", "host:5000/a/b@sha256:0f", "--kubelet-dir", "/data/kubelet", "--root", "/a/b"),
+    *("--image", "host:5000/a/b@sha256:0f", "--kubelet-dir", "/data/kubelet", "--root", "/a/b", "--snapshots"),
 )
 
 
@@ -39,6 +39,13 @@ def test_the_schemas_find_a_misspelt_key():
     node["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0]["mountPropogation"] = "None"
     with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(node, "1.37", strict=True)
+
+
+def test_snapshotter_and_its_rights_come_only_on_request():
+    assert "snapshot" not in str(manifest())
+    objects = manifest("--snapshots")
+    assert pods(objects)["controller"]["template"]["spec"]["containers"][-1]["name"] == "snapshotter"
+    assert "volumesnapshotcontents/status" in str([each.get("rules") for each in objects])
 
 
 def test_options_reach_every_place():
