@@ -51,7 +51,8 @@ SECTIONS: Final = {
         "fsck": ("repair:app", "Check the filesystem, and repair it."),
         "scrub": ("scrub:app", "Verify the checksums of all stored data."),
         "trash": ("trash:app", "List, restore and purge deleted files."),
-        "dump": ("dump:dump", "Back up the metadata; `sync` backs up the files."),
+        "backup": ("snapshots.backup:app", "Back up all files off site with restic, and restore."),
+        "dump": ("dump:dump", "Back up the metadata; `backup` has the files, too."),
         "load": ("mds:load_dump", "Load a dump into an empty data directory."),
     },
     "For operators, to manage storage": {

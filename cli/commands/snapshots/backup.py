@@ -1,0 +1,173 @@
+"""`shoal backup`: has restic store a snapshot of a directory off site, and restore it with its quotas.
+
+restic reads only the files whose size, times or inode number differ from its last backup of the same path. So the
+snapshot is always mounted at the same place, and the leader gives it the same inode numbers.
+"""
+
+import hashlib
+import os
+import secrets
+import signal
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+import typer
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.cli.commands import mount as mounting
+from shoalfs.cli.commands.snapshots import backup_settings, restic
+from shoalfs.cli.commands.snapshots.backup_settings import FILE
+from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
+from shoalfs.cli.commands.snapshots.schedule import seconds
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.readable import date
+from shoalfs.host import joined, mountinfo
+from shoalfs.host.connection import Reach, call
+from shoalfs.host.state_dir import StateDir
+from shoalfs.mds.client.snapshots import SnapshotClient
+from shoalfs.mds.messages import OffSiteBackup, Snapshot
+from shoalfs.process import system
+from shoalfs.process.progress import say
+
+app = typer.Typer(rich_markup_mode=None)
+
+_MOUNT_S: Final = 30.0
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:12]
+
+
+@app.command()
+def run(
+    directory: Annotated[str, typer.Argument(metavar="[DIR]", help=DIRECTORY_HELP)] = "/",
+    max_age: Annotated[
+        str, typer.Option(metavar="TIME", help="At this age the backup is overdue, and `shoal status` is degraded.")
+    ] = "2d",
+    option: Annotated[
+        list[str] | None,
+        typer.Option("--restic", metavar="OPTION", help="For `restic backup`, as in --restic=--exclude=*.tmp."),
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Take a snapshot, store it with its quotas in the repository that RESTIC_REPOSITORY names, and remove it. Needs
+    root, and an operator's rights. Exit code 1 if a file could not be read: that backup gets the tag "incomplete"."""
+    max_age_s = seconds("backup run: --max-age", max_age)
+    reach, path = find(directory, mds, config, state)
+    before = restic.backups(path)  # a wrong password shows before anything is done
+    work = Path(StateDir(state).for_mounts.path, "backup", _digest(path))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
+    with ExitStack() as stack:
+        stack.enter_context(_only_run(work, directory))
+        snapshot = stack.enter_context(_snapshot(reach, path))
+        quotas = call(reach, partial(backup_settings.quotas_below, directory=path))
+        point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, config, state))
+        if os.path.lexists(f"{point}/{FILE}"):
+            raise UserError(f"backup: {directory}: it has a file {FILE}, as `restic restore` leaves it: remove that")
+        (work / FILE).write_bytes(msgspec.json.encode(backup_settings.of_snapshot(point, quotas)))
+        is_whole = restic.back_up(path, point, FILE, option or ())
+    if not is_whole:
+        raise ShoalError(f"backup: {directory}: the backup lacks the files that restic names above: run `shoal fsck`")
+    if restic.backups(path)[-1:] == before[-1:]:
+        raise ShoalError(f"backup: {directory}: restic has stored no backup: check the options of --restic")
+    ask(reach, "backup", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, snapshot.created_ns, max_age_s)))
+    say(f"{directory} is backed up as of {date(snapshot.created_ns)}")
+
+
+@contextmanager
+def _only_run(work: Path, directory: str) -> Iterator[None]:
+    work.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    work.mkdir(mode=0o700, exist_ok=True)
+    with open(work / "lock", "ab") as lock:
+        if not system.lock(lock.fileno()):
+            raise UserError(f"backup: {directory}: another backup of it runs on this machine: wait for its end")
+        yield
+
+
+@contextmanager
+def _snapshot(reach: Reach, path: bytes) -> Iterator[Snapshot]:
+    """Also removes the snapshot that a killed backup of this machine has left."""
+    prefix = f"backup-{_digest(socket.gethostname().encode() + path)}-"
+
+    async def remove_ours(snapshots: SnapshotClient) -> None:
+        for one in (await snapshots.all()).snapshots:
+            if one.is_for_backup and one.name.startswith(prefix):
+                await snapshots.remove(one)
+
+    name, what = prefix + secrets.token_hex(4), f"backup: {os.fsdecode(path)}"
+    ask(reach, what, remove_ours)
+    try:
+        yield ask(reach, what, lambda snapshots: snapshots.take(path, name, is_for_backup=True))
+    finally:
+        ask(reach, what, remove_ours)
+
+
+@contextmanager
+def _mounted(snapshot: Snapshot, point: str, reach: Reach, config: str | None, state: str | None) -> Iterator[str]:
+    """The machine's own mount settings stay out: its metrics port is in use, and its cache is for jobs."""
+    if mountinfo.mounted_at(point, mountinfo.mounts()) is not None:
+        mounting.umount(point, lazy=True, config=config, state=state)
+    os.makedirs(point, mode=0o700, exist_ok=True)
+    options = f"snapshot={snapshot.name},subdir=,metrics=,cache=,cache_size=0,cache_group="
+    arguments = ["mount", ",".join(reach.mds), point, "-o", options, "--state", StateDir(state).path]
+    if config := config or joined.config_with(reach.mds):
+        arguments += ["--config", os.path.abspath(config)]
+    mounting.mount_in_background(arguments, point, StateDir(state), _MOUNT_S)
+    try:
+        yield point
+    finally:
+        mounting.umount(point, config=config, state=state)
+
+
+@app.command()
+def restore(
+    target: Annotated[str, typer.Argument(metavar="TARGET", help="An empty directory in a mount, or its mount point.")],
+    of: Annotated[str, typer.Option(metavar="DIR", help="The directory that was backed up, by its path then.")] = "/",
+    which: Annotated[
+        str, typer.Option("--id", metavar="ID", help="One from `restic snapshots`, instead of the newest of DIR.")
+    ] = "",
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="TARGET may have files, as after a failure.")] = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Restore a backup from the repository that RESTIC_REPOSITORY names: files, owners, ACLs, links and quotas. Needs
+    root, and an operator's rights. Exit code 1 if anything is missing."""
+    mount = mountinfo.mount_of(real := os.path.realpath(target), mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
+        raise UserError(f"backup restore: {target}: not in a mount of shoalfs: `restic restore` writes elsewhere")
+    reach, path = find(real, mds, config, state)
+    ask(reach, f"backup restore: {target}", lambda snapshots: snapshots.directory(path))
+    if not overwrite and os.listdir(real):
+        raise UserError(f"backup restore: {target}: it is not empty: name a new directory, or add --overwrite")
+    found = restic.backups(b"/" + os.fsencode(os.path.normpath(of)).strip(b"/"), which)
+    if not found:
+        raise UserError(f"backup restore: {which or of}: the repository has no such backup: see `restic snapshots`")
+    backup = found[-1]
+    settings = backup_settings.decode(restic.read(backup, FILE))
+    restic.restore(backup, real, FILE)
+    backup_settings.apply_to_top(settings, real)
+    failures = call(reach, partial(backup_settings.set_quotas, settings=settings, directory=path))
+    if restic.INCOMPLETE in backup.tags:
+        failures.append("this backup lacks files that could not be read: take those from an older one, with --id")
+    for failure in failures:
+        say(f"failed: {failure}")
+    say(f"restored backup {backup.id[:8]} of {backup.time:%Y-%m-%d %H:%M:%S}; for data sets run `shoal dataset seal`")
+    if failures:
+        raise typer.Exit(1)
+
+
+@app.command()
+def untrack(
+    directory: DirectoryArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Stop showing the age of a directory's last backup, and warning of it. The backups stay in the repository."""
+    reach, path = find(directory, mds, config, state)
+    ask(reach, "backup untrack", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, 0)))

@@ -1,0 +1,100 @@
+"""What a backup has besides the files: quotas, and the attributes of its top directory, which restic leaves out."""
+
+import errno
+import os
+import stat
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.cli.commands.quotas.accounts import Names
+from shoalfs.host.connection import Operator
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.messages import ACL_NAMES, Account, AccountKind, Limits
+
+FILE: Final = ".shoal-backup.json"
+
+
+class SavedQuota(msgspec.Struct, frozen=True):
+    """Of the directory at ``path`` below the top, or of the user or group ``id``. ``limits``: as in Limits."""
+
+    kind: AccountKind
+    limits: dict[str, int | None]
+    path: bytes = b""
+    id: int = 0
+    evict_above_bytes: int = 0
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """Stored as JSON: fields are only ever added."""
+
+    mode: int
+    uid: int
+    gid: int
+    mtime_ns: int
+    xattrs: list[tuple[bytes, bytes]]
+    quotas: list[SavedQuota]
+
+
+def decode(data: bytes) -> Settings:
+    """Raises ShoalError."""
+    try:
+        return msgspec.json.decode(data, type=Settings)
+    except msgspec.DecodeError as error:
+        raise ShoalError(f"backup: its {FILE} is damaged ({error}): use `restic restore`, or another --id") from error
+
+
+async def quotas_below(operator: Operator, directory: bytes) -> list[SavedQuota]:
+    """Those of users and groups belong to the whole filesystem. Raises ShoalError."""
+    names, found, prefix = Names(operator), [], directory.rstrip(b"/") + b"/"
+    async for status in QuotaClient(operator.leader).all():
+        assert status.quota is not None
+        account, limits = status.account, msgspec.structs.asdict(status.quota.limits)
+        if account.kind is not AccountKind.DIRECTORY:
+            found += [SavedQuota(account.kind, limits, id=account.id)] if directory == b"/" else []
+            continue
+        try:
+            path = os.fsencode(await names.of(account)).rstrip(b"/") + b"/"
+        except PosixError as error:
+            if error.errno != errno.ESTALE:  # otherwise it was removed meanwhile
+                raise
+            continue
+        if path.startswith(prefix):
+            found.append(SavedQuota(account.kind, limits, path[len(prefix) :], 0, status.quota.evict_above_bytes))
+    return found
+
+
+def of_snapshot(point: str, quotas: list[SavedQuota]) -> Settings:
+    """``point``: where it is mounted. Raises OSError."""
+    top = os.stat(point)
+    names = [name for name in map(os.fsencode, os.listxattr(point)) if name.startswith(b"user.") or name in ACL_NAMES]
+    present = [one for one in quotas if os.path.isdir(os.path.join(os.fsencode(point), one.path))]
+    xattrs = [(name, os.getxattr(point, name)) for name in names]
+    return Settings(stat.S_IMODE(top.st_mode), top.st_uid, top.st_gid, top.st_mtime_ns, xattrs, present)
+
+
+def apply_to_top(settings: Settings, target: str) -> None:
+    """After the files, which must not inherit its default ACL. Raises OSError."""
+    os.chown(target, settings.uid, settings.gid)
+    for name, value in settings.xattrs:
+        os.setxattr(target, name, value)
+    os.chmod(target, settings.mode)
+    os.utime(target, ns=(settings.mtime_ns, settings.mtime_ns))
+
+
+async def set_quotas(operator: Operator, settings: Settings, directory: bytes) -> list[str]:
+    """Returns what has failed. Those of users and groups are set only for a restore into the root."""
+    quotas, failures = QuotaClient(operator.leader), []
+    for one in settings.quotas:
+        which = directory + b"/" + one.path if one.kind is AccountKind.DIRECTORY else Account(one.kind, one.id)
+        if isinstance(which, Account) and directory != b"/":
+            continue
+        try:
+            limits = msgspec.convert([one.limits.get(name) for name in Limits.__struct_fields__], Limits)
+            if one.evict_above_bytes:
+                await quotas.set_scratch(which, is_scratch=True, evict_above_bytes=one.evict_above_bytes)
+            await quotas.set(which, limits)
+        except (PosixError, msgspec.ValidationError) as error:
+            failures.append(f"the quota of {one.kind.name.lower()} {os.fsdecode(one.path) or one.id}: {error}")
+    return failures
