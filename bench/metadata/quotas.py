@@ -104,7 +104,7 @@ def du(files: int, *, upgrades: bool) -> None:
         cluster.up()
         cluster.down()
         store = LmdbStore.open(str(cluster.state / "data/mds-1/store"))
-        _fill(store, files)
+        fill(store, files)
         store.checkpoint().write()
         if upgrades:
             _upgrade(store, files)
@@ -122,7 +122,7 @@ def du(files: int, *, upgrades: bool) -> None:
         cluster.down()
 
 
-def _fill(store: LmdbStore, files: int) -> None:
+def fill(store: LmdbStore, files: int) -> None:
     """Empty files, by the functions that the operations use."""
     for first in range(0, files, _PER_DIRECTORY):
         with store.write() as txn:
