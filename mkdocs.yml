@@ -71,6 +71,7 @@ nav:
       - Read path: internals/read_path.md
       - Leases: internals/leases.md
       - Steps: internals/steps.md
+      - Sharing: internals/sharing.md
       - Native extension: internals/native.md
       - Replicated log: internals/raft.md
       - Chunk store: internals/chunk_store.md

@@ -110,6 +110,10 @@ LOCK_PARK_MS: Final = 8_000  # a lock request waits at the leader for this long:
 READS_NOTED_MAX: Final = 256  # access times in one request; applying them takes 6 ms
 CHUNK_RANGE_MAX: Final = 65_536  # chunk numbers reserved by one request
 NEW_FILES_MAX: Final = 1_024  # pending creates of one mount
+RANGES_PER_SESSION_MAX: Final = (
+    4_096  # write leases on byte ranges, of all files; beyond, a mount commits and begins again
+)
+RANGE_AHEAD_BYTES_MAX: Final = 64 * MIB  # that such a lease reaches beyond the write which has requested it
 NEW_FILE_MS: Final = 1_000  # a new file that is still open is committed after this time
 CLOSED_BYTES_MAX: Final = MIB  # a larger new file is committed before its close returns
 CLOSE_MS: Final = 10  # new files that are closed within this time are committed together

@@ -45,6 +45,7 @@ SEALED_FILES: Final = Feature("sealed-files", 7)
 WHOLE_FILES: Final = Feature("whole-files", 8)
 LISTED_KINDS: Final = Feature("listed-kinds", 9)
 SNAPSHOTS: Final = Feature("snapshots", 10)
+SHARED_WRITES: Final = Feature("shared-writes", 10)
 # Those after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -54,6 +55,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     WHOLE_FILES,
     LISTED_KINDS,
     SNAPSHOTS,
+    SHARED_WRITES,
 )
 
 OLDEST_VERSION: Final = FIRST_VERSION

@@ -191,7 +191,7 @@ class Operations(pyfuse3.Operations):
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         if name in _DOTS:
             return await self._by_handle(self._ino(parent), name)
-        inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name)
+        inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name, ctx.pid)
         if inode is None:
             return self._absent(parent, name)
         self._add_reference(inode)

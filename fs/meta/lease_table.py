@@ -17,6 +17,7 @@ from typing import Final
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
+from shoalfs.fs.meta.shared_directories import SharedDirectories
 from shoalfs.mds.messages import Inode
 
 Name = tuple[InodeId, bytes]
@@ -106,6 +107,7 @@ class LeaseCache:
         # so
         # they have a bound of their own.
         self.filled: set[InodeId] = set()
+        self.shared = SharedDirectories()
 
     # --- using -------------------------------------------------------------------------------------------------------
 
@@ -299,6 +301,7 @@ class LeaseCache:
         for asking in self._asking:
             asking.writes.add(ino)
         self.writes.discard(ino)
+        self.shared.recalled(ino)
 
     def drop_all(self) -> None:
         """Invalidate everything except write leases."""
@@ -308,6 +311,7 @@ class LeaseCache:
         self._on_invalid(None, None)
         self._names.clear()
         self._complete.clear()
+        self.shared.clear()
         self._names_count = 0
 
     def shrink(self) -> None:

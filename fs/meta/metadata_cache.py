@@ -64,6 +64,9 @@ class Listener(Protocol):
     def shown(self, inode: m.Inode, /) -> m.Inode:
         """As :meth:`view`, but a directory is without the files that are still being created in it."""
 
+    def claimed(self, directory: InodeId, name: bytes, /) -> InodeId | Unknown:
+        """The pending file of this name in a shared directory, whose names are not cached."""
+
     async def settle(self, request: object, /) -> None:
         """Commit those that matter to the request. Raises ShoalError."""
 
@@ -200,13 +203,16 @@ class MetadataCache:
         """What the name leads to; None if it does not exist. Raises ShoalError.
 
         For a cached name the search permission is not checked again: the kernel has checked it with leased attributes.
+        Size and times of an inode that is not leased may be outdated.
         """
         if self.left_s():
             ino = self._cache.name(parent, name)
             if ino is None:
                 self.hits += 1
                 return None
-            inode = None if isinstance(ino, Unknown) else self.known(ino)
+            if isinstance(ino, Unknown):
+                ino = self._listener.claimed(parent, name)
+            inode = None if isinstance(ino, Unknown) else self.known(ino) or self._cache.shared.rights_of(ino)
             if inode is not None:
                 self.hits += 1
                 return inode
@@ -215,6 +221,7 @@ class MetadataCache:
             found = (await self.read_in_session(m.LOOKUP, request)).body
             if is_list(parent) and found.inode is not None and self._views.is_reused(found.inode):
                 self.drop_everything()
+            self._cache.shared.note(parent, is_shared=found.is_shared)
             if found.name_leased:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
@@ -364,9 +371,15 @@ class MetadataCache:
         file."""
         return ino in self._cache.writes
 
-    async def request_write_lease(self, ino: InodeId) -> None:
+    async def request_write_lease(
+        self,
+        ino: InodeId,
+        wanted: Callable[[], m.WantedRange | None] = lambda: None,
+        on_range: Callable[[m.WriteLeased], None] = lambda answer: None,
+    ) -> None:
         """Request the write lease of a file that is open here, unless it was contended a moment ago.
-        :meth:`has_write_lease` says whether it was granted. Raises ShoalError."""
+        :meth:`has_write_lease` says whether it was granted. ``on_range`` is called if only the range is, which
+        ``wanted`` returns when the request is sent. Raises ShoalError."""
         while (asked := self._asking_to_write.get(ino)) is not None:
             await asked.wait()  # another write has requested it; concurrent requests would disturb each other
         if self.has_write_lease(ino) or self._clock() < self._through_until.get(ino, 0.0):
@@ -374,12 +387,15 @@ class MetadataCache:
         self._asking_to_write[ino] = answered = trio.Event()
         try:
             with self._cache.asking() as asking:
-                answer = (await self.read_in_session(m.LEASE_WRITE, m.LeaseWrite(self.session, ino))).body
+                answer = (await self.read_in_session(m.LEASE_WRITE, m.LeaseWrite(self.session, ino, wanted()))).body
+                self._cache.shared.note(ino, is_shared=answer.is_shared)
                 self._cache.has_quotas = answer.has_quotas
                 if self._handles.holders(ino):
                     self._handles.registered.add(ino)
                 if answer.granted:
                     self._cache.learn_write(asking, ino)
+                elif answer.end_bytes and asking.may_learn_write(ino):
+                    on_range(answer)
                 elif answer.through_ms:
                     self._through_until[ino] = self._clock() + answer.through_ms / 1000
         finally:

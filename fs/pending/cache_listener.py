@@ -8,6 +8,7 @@ from shoalfs.base.errors import ShoalError, StaleReceipt
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
+from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
@@ -27,14 +28,14 @@ class CacheListener:
     def __init__(
         self,
         core: Core,
-        steps: StepList,
-        view: LeasedView,
-        native: NativeCreates,
-        commits: Commits,
+        below: tuple[StepList, LeasedView, NativeCreates, Commits],
         directories: DirectoryLeases | None,
         creates: LocalCreates,
         names: LocalNames,
+        claims: ClaimedNames,
     ) -> None:
+        steps, view, native, commits = below
+        self.claimed = claims.name
         self.view = native.view
         self.peek = view.with_own_changes  # as ``view``, without taking over the native extension's files
         self.revoke = native.revoke
@@ -50,6 +51,7 @@ class CacheListener:
         self._directories = directories
         self._creates = creates
         self._names = names
+        self._claims = claims
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
         with self._names.at_leader(request):
@@ -90,6 +92,7 @@ class CacheListener:
         with self._view.changing(names):
             for name in names:
                 self._native.may_exist(*name)
+                self._claims.changing()
             try:
                 yield
             finally:

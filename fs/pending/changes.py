@@ -11,6 +11,8 @@ bottom up:
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the list
+`claimed_names`     puts new files there in shared directories
+`range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
 `write_recalls`     commits when the leader recalls a write lease
 `cache_listener`    is how the metadata cache calls all of these
@@ -29,6 +31,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Creates
 from shoalfs.fs.pending.cache_listener import CacheListener
+from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
@@ -38,6 +41,7 @@ from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.step_list import Hooks, StepList
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
@@ -97,7 +101,7 @@ class PendingChanges:
             view,
             prepare=lambda: self._commits.prepare(),
             make_steps=lambda requests: self._names.make_closed(requests),
-            make_pending=lambda directory, request, made_ns: self._creates.add(directory, request, made_ns),
+            make_pending=lambda *file: self._creates.add(*file),
         )
         self.make_room = self._native.make_room
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
@@ -109,9 +113,11 @@ class PendingChanges:
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now = self._names.remove_now
-        self._recalls = WriteRecalls(core, steps, self._native, self._commits)
+        self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
+        self.ranges = RangeLeases(core, is_enabled=creates_locally)
+        self._recalls = WriteRecalls(*below, self._directories, self.ranges)
         directories = self._directories if creates_locally else None
-        self.listener = CacheListener(*below, directories, self._creates, self._names)
+        self.listener = CacheListener(core, below[1:], directories, self._creates, self._names, self.claims)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
@@ -139,7 +145,9 @@ class PendingChanges:
     # --- names and attributes ----------------------------------------------------------------------------------------
 
     async def create(self, request: m.Create) -> m.Inode | None:
-        return await self._creates.make(request) if self._creates_locally else None
+        if not self._creates_locally:
+            return None
+        return await self._creates.make(request) or await self.claims.create(request)
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has got or lost the name."""
@@ -147,18 +155,18 @@ class PendingChanges:
             return await self._names.remove(request)
         return await (self._names.link(request) if isinstance(request, m.Link) else self._names.make(request))
 
-    async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | bool:
-        """True: a pending file will be created under the new name. False: the leader has to rename. ``sync_source``
-        makes durable what was written to the source; it is called unless that is a pending file that gets a free
-        name."""
-        if self._creates.rename(request):
-            return True
+    async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | InodeId | None:
+        """A number: that pending file will be created under the new name. None: the leader has to rename.
+        ``sync_source`` makes durable what was written to the source; it is called unless that is a pending file that
+        gets a free name."""
+        if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
+            return pending
         if self._core.cache.name(request.parent, request.name) in self._steps.files:
             renamed = await self._names.rename(request, is_synced=False)
             if renamed is not None:
                 return renamed
         await sync_source()
-        return await self._names.rename(request, is_synced=True) or False
+        return await self._names.rename(request, is_synced=True)
 
     async def set_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For an inode that the leader knows, or a directory."""
@@ -195,7 +203,7 @@ class PendingChanges:
         """close(2) of a writer: commit what was written. If no other client can see the file before that, the commit
         follows in a batch (`fs/pending/deferred_close.py`)."""
         new, writes = self._steps.files.get(file.ino), self._core.cache.writes
-        is_hidden = new is not None and new.request.parent in writes and file.ino in writes
+        is_hidden = new is not None and (new.request.parent in writes or new.is_claimed) and file.ino in writes
         try:
             if is_hidden and not self._durable_close and not file.is_refused and self._closes.takes(file):
                 await self._closes.add(file)

@@ -117,10 +117,11 @@ class Commits:
         """Commit every step that has changed the inode before this call, and every file that was created in it. Returns
         whether that succeeded."""
         try:
+            made = self._steps.made_in(ino)
             if ino in self._steps:
                 await self.commit_steps()
-            await self._closes.settle(self._steps.made_in(ino))
-            await self.commit_these(self._steps.made_in(ino))
+            await self._closes.settle(made)
+            await self.commit_these(made)
         except ShoalError as error:
             log.warning("cannot commit pending changes of inode %d: %s", ino, error)
             return False
@@ -171,6 +172,10 @@ class Commits:
     def has_new_number(self, ino: InodeId) -> bool:
         """Whether the number is of the newest range, which the leader takes for a step that is made now."""
         return 0 < self._session.inode_range - ino <= INODE_RANGE_MAX
+
+    def is_usable(self, ino: InodeId) -> bool:
+        """Whether a file may still be created with a number that was taken earlier."""
+        return self.has_new_number(ino) and not self._reserving.locked()
 
     def number(self) -> InodeId:
         """A number for a new inode. Call :meth:`prepare` first, and do not wait in between."""

@@ -143,14 +143,17 @@ class DeferredCloses:
     @property
     def can_wait(self) -> bool:
         """Whether the waiting files are too few to be worth a batch before their time is over. One that fits into its
-        inode does not wait, or later files that are steps would overtake it, and be listed before it."""
+        inode does not wait, or later files that are steps would overtake it, and be listed before it. A shared
+        directory has no such files."""
         if (
             not self._steps.is_ordered
             or len(self._waiting) >= _ENOUGH_FILES
             or self._waiting_bytes > PUT_MANY_BYTES_MAX
         ):
             return False
-        return not any(_fits_inode(closed.file or closed.content) for closed in self._waiting.values())
+        files = self._steps.files
+        unclaimed = (closed for ino, closed in self._waiting.items() if ino not in files or not files[ino].has_claim)
+        return not any(_fits_inode(closed.file or closed.content) for closed in unclaimed)
 
     def hurry(self) -> None:
         """Commit the waiting files now."""

@@ -35,6 +35,7 @@ _WITHIN_S: Final = 1.0
 _SHORTEST_S: Final = 1e-6  # a clock may not have moved
 _NEW_MAX: Final = 65_536  # directories remembered as created locally: rsync makes many before it fills them
 _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was too large
+_BUSY_S: Final = 0.1
 _IDLE_S: Final = 2.0
 _LOOK_S: Final = 0.25
 _LISTED_MAX: Final = 20_000  # entries: in a larger directory the lease is requested only if all names are known
@@ -126,6 +127,11 @@ class DirectoryLeases:
     def owns(self, directory: InodeId) -> bool:
         """Whether the lease of the directory is requested, or will be released, here."""
         return directory in self._own or directory in self._asking
+
+    def is_busy(self, directory: InodeId) -> bool:
+        """Whether programs are changing names there so fast that the lease is worth more than other clients' caches."""
+        is_recent = directory in self._own and trio.current_time() - self._own[directory] < _BUSY_S
+        return is_recent and self.changes_per_s() * _BUSY_S >= _MADE
 
     def keep(self, directory: InodeId) -> None:
         """Names in the directory will be changed soon, so its lease is not idle."""

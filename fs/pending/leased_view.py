@@ -49,13 +49,13 @@ class LeasedView:
         return names
 
     def with_own_changes(self, directory: m.Inode) -> m.Inode:
-        """The attributes with the effects of steps, and of the pending files in it."""
+        """The attributes with the effects of steps, and of the pending files in it. The leader counts claimed ones."""
         shown = self._steps.shown(directory)
-        if not (files := self._steps.files_in(shown.ino)):
+        if not (pending := len(self._steps.files_in(shown.ino)) - self._steps.claimed.get(shown.ino, 0)):
             return shown
         # Without the lease, other clients may add unknown names. ``shown`` may have files that are being committed.
         count = self._cache.count_in(shown.ino) if shown.ino in self._cache.writes else None
-        return self._steps.with_files(shown, shown.size_bytes + len(files) if count is None else count)
+        return self._steps.with_files(shown, shown.size_bytes + pending if count is None else count)
 
     def is_changing(self, name: Name) -> bool:
         return name in self._changing

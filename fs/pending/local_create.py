@@ -98,19 +98,19 @@ class LocalCreates:
             file.written()
         self._kept_times_ns.pop(ino, None)
 
-    def rename(self, request: m.Rename) -> bool:
-        """Rename a pending file within its directory, if no other client can observe the difference. False: the leader
-        has to rename it."""
+    def rename(self, request: m.Rename) -> InodeId | None:
+        """Rename a pending file within its directory, if no other client can observe the difference. Returns the file;
+        None: the leader has to rename it."""
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if request.parent != request.new_parent or request.flags & ~m.RenameFlags.NOREPLACE:
-            return False
+            return None
         if self._view.may_make_in(request.parent) is None or self._view.is_changing(old) or self._view.is_changing(new):
-            return False
+            return None
         ino = self._cache.name(*old)
         if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
-            return False
+            return None
         if not self._steps.rename_file(InodeId(ino), request.new_name, time.time_ns()):
-            return False
+            return None
         asking = self._cache.ask()
         self._cache.moved_name(asking, *old, None)
         self._cache.moved_name(asking, *new, InodeId(ino))
@@ -118,7 +118,7 @@ class LocalCreates:
         self._native.changed(request.parent)
         self._native.may_exist(*new)
         self._directories.made(request.parent)
-        return True
+        return InodeId(ino)
 
     def with_kept_time(self, request: m.CommitInline | m.CommitExtents) -> m.CommitInline | m.CommitExtents:
         """Add the mtime that the file has to keep to its commit."""
@@ -138,12 +138,13 @@ class LocalCreates:
     def session_lost(self) -> None:
         self._kept_times_ns.clear()
 
-    def add(self, directory: m.Inode, request: m.Create, made_ns: int) -> m.Inode:
+    def add(self, directory: m.Inode, request: m.Create, made_ns: int, has_claim: bool = False) -> m.Inode:
         """Add a pending file. ``request`` has its number."""
         ino = request.ino
         inode = empty_file(directory, request, made_ns)
-        self._steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
+        self._steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9, has_claim=has_claim)
         self._cache.own_name(request.parent, request.name, ino)
         self._cache.born(inode)
-        self._directories.made(request.parent)
+        if not has_claim:
+            self._directories.made(request.parent)
         return inode

@@ -12,6 +12,7 @@ as it knows what they concern. For recalls, a new leader and a new session `fs/p
 """
 
 import logging
+import math
 import os
 import stat
 import sys
@@ -42,6 +43,7 @@ log = logging.getLogger("shoal.fs.native_creates")
 _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
+_SHARED_IDLE_S: Final = 2.0
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
@@ -75,7 +77,7 @@ class NativeCreates:
         view: LeasedView,
         prepare: Callable[[], Awaitable[None]],
         make_steps: Callable[[list[m.Create]], list[m.Inode]],
-        make_pending: Callable[[m.Inode, m.Create, int], m.Inode],
+        make_pending: Callable[[m.Inode, m.Create, int, bool], m.Inode],
     ) -> None:
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
@@ -92,6 +94,7 @@ class NativeCreates:
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
+        self._shared: dict[int, float] = {}  # those of them that are shared, with the time of the last claim
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
         self._work = trio.Event()
@@ -106,6 +109,7 @@ class NativeCreates:
             while self._granted:
                 await trio.sleep(_TICK_S)
                 await self._give_numbers()
+                self._revoke_shared(trio.current_time() - _SHARED_IDLE_S)
                 if self._closes.is_failing:
                     self.revoke(None)  # a close has to return the error
                 else:
@@ -157,6 +161,34 @@ class NativeCreates:
             self.describe(inode)
             self._work.set()
 
+    def share(self, directory: m.Inode) -> None:
+        """This mount has got a claim in the directory, which came with these attributes. Let the native extension check
+        permissions there, and create files under :meth:`claimed` names."""
+        node = self._handles.node_of(directory.ino)
+        if self._is_enabled and node not in self._granted and len(self._granted) < _GRANTS_MAX:
+            may_make = not self._closes.is_failing and can_be_made(directory, 0, self._session.map)
+            if not may_make or not self._native.make_in(node, (), *_inherited(directory), directory.acl):
+                return
+            self._native.share_in(node, wire.attributes(directory))
+            self._granted[node] = directory
+            self._work.set()
+        elif node not in self._shared:
+            return
+        self._shared[node] = trio.current_time()
+
+    def is_creating(self, directory: InodeId, thread: int) -> bool:
+        """As :meth:`Creates.is_creating`."""
+        node = self._handles.node_of(directory)
+        return node in self._shared and self._native.is_creating(node, thread)
+
+    def claimed(self, name: m.ClaimedName) -> None:
+        if (node := self._handles.node_of(name.parent)) in self._shared:
+            self._native.claimed(node, name.name, name.ino)
+
+    def _revoke_shared(self, before_s: float) -> None:
+        for node in [node for node, claimed_s in self._shared.items() if claimed_s < before_s]:
+            self.revoke(self._granted[node].ino)
+
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
         the directory may have been granted since."""
@@ -174,6 +206,7 @@ class NativeCreates:
                 self._take_node(node)
                 self._native.make_no_more(node)
                 del self._granted[node]
+                self._shared.pop(node, None)
         if not self._granted:
             self._native.give_numbers(0, 0)
             self._range = 0
@@ -189,6 +222,8 @@ class NativeCreates:
         except ShoalError as error:
             log.debug("there are no inode numbers for new files: %s", error)
             return
+        if self._range not in (0, session.inode_range):
+            self._revoke_shared(math.inf)  # with the numbers of their unused claims
         if self._granted:
             self._native.give_numbers(*session.take_inode_numbers(_NUMBERS))
             self._range = session.inode_range
@@ -254,7 +289,7 @@ class NativeCreates:
 
         def may_be_step(made: Made) -> bool:
             fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
-            return fits_inode and made.is_closed and made.ino != in_use
+            return fits_inode and made.is_closed and made.ino != in_use and made.parent_node not in self._shared
 
         for may_be_steps, group in groupby(map(Made._make, files), may_be_step):
             some = list(group)
@@ -279,14 +314,14 @@ class NativeCreates:
         return len(inodes)
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
-        parent, data = directory.ino, made.data
+        parent, data, has_claim = directory.ino, made.data, made.parent_node in self._shared
         if is_done and 0 < len(data) <= directory.chunk_bytes and not self._closes.is_failing:
-            inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns)
+            inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, has_claim)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
             self._closes.add_plain(inode, data)
         else:
-            self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns))
+            self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns, has_claim))
 
     def _adopt_pending(self, made: Made, inode: m.Inode) -> None:
         """Go on as if the file had been created, written and perhaps closed in Python."""

@@ -42,11 +42,18 @@ class Attempt:
 class NewFile:
     request: m.Create  # with its inode number, without content
     due_s: float  # from then on it may be sent without content
+    has_claim: bool = False  # it was created under one (`fs/pending/claimed_names.py`)
+    is_recalled: bool = False  # that claim
     number: int = 0  # in the list
     has_place: bool = False  # later steps wait for it
     attempt: Attempt | None = None
     was_sent: bool = False  # the leader may know it
     content_sent: bool = False
+
+    @property
+    def is_claimed(self) -> bool:
+        """Whether the leader certainly has a claim on its name."""
+        return self.has_claim and not self.was_sent and not self.is_recalled
 
     @property
     def can_fill(self) -> bool:

@@ -12,11 +12,12 @@ or a task waits.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
 * While the list has only a few pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
+  Not so for claimed files: such a CREATE could share a request with a mutation that waits for another mount's claim.
 * With a step or file that the leader refuses, all later steps are lost, as if the mount had died there.
 
 **Invariant**: for each inode that a step here changes, and each directory of a pending file, the leader counts this
-session as the holder of the write lease, or will with the step that makes the inode; unless a recall has timed out, or
-the session is lost.
+session as the holder of the write lease, or will with the step that makes the inode, or the file's name is claimed;
+unless a recall has timed out, or the session is lost.
 """
 
 import errno
@@ -117,6 +118,7 @@ class StepList:
         self._in: dict[InodeId, dict[InodeId, NewFile]] = {}
         self.directories: Collection[InodeId] = self._in.keys()
         self.named: dict[tuple[InodeId, bytes], InodeId] = {}
+        self.claimed: dict[InodeId, int] = {}  # how many of them are there under claims; no zero entries
         self._dated_ns: dict[InodeId, int] = {}  # when they last changed such a directory, unless a step has since
         self.places = 0  # how many of them have their places
         self.steps = 0  # how many of the entries are complete steps
@@ -210,6 +212,8 @@ class StepList:
             request = entry.request
             self.places -= entry.has_place
             del self.files[request.ino], self._in[request.parent][request.ino]
+            if entry.has_claim and (left := self.claimed.pop(request.parent) - 1):
+                self.claimed[request.parent] = left
             if self.named.get((request.parent, request.name)) == request.ino:
                 del self.named[request.parent, request.name]
             if not self._in[request.parent]:
@@ -248,9 +252,11 @@ class StepList:
         mtime_ns, ctime_ns = max(directory.mtime_ns, dated_ns), max(directory.ctime_ns, dated_ns)
         return msgspec.structs.replace(directory, size_bytes=size_bytes, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
 
-    def add_file(self, request: m.Create, made_ns: int, age_s: float) -> None:
+    def add_file(self, request: m.Create, made_ns: int, age_s: float, *, has_claim: bool = False) -> None:
         """Append a pending file. ``request`` has its inode number."""
-        file = self.files[request.ino] = NewFile(request, trio.current_time() + _OPEN_S - age_s)
+        file = self.files[request.ino] = NewFile(request, trio.current_time() + _OPEN_S - age_s, has_claim)
+        if has_claim:
+            self.claimed[request.parent] = self.claimed.get(request.parent, 0) + 1
         self._append(file)
         self._name(file, made_ns)
 
@@ -364,7 +370,7 @@ class StepList:
                         await self._hurry.wait()
                     self._hurry = trio.Event()
                     are_many = self.places >= _PLACES_MANY and self._sender.takes_files_as_steps
-                    await (self._send_steps() if self.steps or are_many else self._send_files())
+                    await (self._send_steps() if self.steps or self.claimed or are_many else self._send_files())
                 self._work, self._hurry = trio.Event(), trio.Event()
         finally:
             self._has_ended = True

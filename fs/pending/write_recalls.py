@@ -11,8 +11,12 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import WRITE_BACK_TTLS
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import UNKNOWN, Unknown
 from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
@@ -22,13 +26,25 @@ log = logging.getLogger("shoal.fs.write_recalls")
 class WriteRecalls:
     """:meth:`run` must be running."""
 
-    def __init__(self, core: Core, steps: StepList, native: NativeCreates, commits: Commits) -> None:
+    def __init__(
+        self,
+        core: Core,
+        steps: StepList,
+        view: LeasedView,
+        native: NativeCreates,
+        commits: Commits,
+        directories: DirectoryLeases,
+        ranges: RangeLeases,
+    ) -> None:
+        self._view = view
+        self._directories = directories
         self._session = core.session
         self._cache = core.cache
         self._files = core.files
         self._steps = steps
         self._native = native
         self._commits = commits
+        self._ranges = ranges
         # Files whose write lease was recalled while they had uncommitted bytes. The leader grants the lease to no other
         # client before this mount has replied, so a new leader must know of these files as well.
         self._owed: set[InodeId] = set()
@@ -61,9 +77,16 @@ class WriteRecalls:
         if request.session != session.session:
             return m.WrittenBack(done=True)
         ino = request.ino
+        if request.look is not None:
+            return await self._look(ino, request.look.name)
         if ino in self._cache.writes:
             self._owed.add(ino)
         self._cache.drop_write(ino)
+        self._ranges.recalled(ino)
+        if ino not in self._owed and self._ranges.owes_nothing(ino):
+            return m.WrittenBack(done=True)  # a write without a lease may be waiting for the client that recalls
+        for file in self._steps.files_in(ino).values():
+            file.is_recalled = True
         if self._cache.has_quotas and ino != m.ALL_WRITES:
             self._drop_born_below(ino)
         await self._running.wait()
@@ -89,6 +112,7 @@ class WriteRecalls:
                 self._nursery.start_soon(write_back)
                 await ended.wait()
         self._owed.discard(ino)  # whatever the reply is, the leader grants the lease to others
+        self._ranges.committed(ino)
         return m.WrittenBack(done and ended.is_set())
 
     async def _commit_everything(self) -> bool:
@@ -103,6 +127,17 @@ class WriteRecalls:
         for failure in errors[:1]:
             log.warning("cannot commit all changes for a snapshot: %s", failure)
         return not errors
+
+    async def _look(self, ino: InodeId, name: bytes | None) -> m.WrittenBack:
+        """Another client reads the directory. Without the directory in the reply, a recall follows."""
+        self._native.take(ino)
+        directory = self._view.under_lease(ino)
+        if directory is None or not self._directories.is_busy(ino):
+            return m.WrittenBack(done=False)
+        shown, child = self._view.with_own_changes(directory), self._cache.name(ino, name) if name else UNKNOWN
+        if name is not None:
+            return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0))
+        return m.WrittenBack(await self._commits.commit_all_in(ino), shown)
 
     def _drop_born_below(self, directory: InodeId) -> None:
         """The recall may be for a quota. The leader cannot recall directories that waiting steps make, and in each of
@@ -123,16 +158,20 @@ class WriteRecalls:
         self._native.revoke(None)
         dirty = (ino for ino in self._cache.writes | self._owed if self._files.is_dirty(ino))
         # This includes leases that are being released: no other client may read the directory before the commits.
-        return (*dirty, *self._steps.directories)
+        steps = self._steps
+        return (*dirty, *(ino for ino in steps.directories if len(steps.files_in(ino)) > steps.claimed.get(ino, 0)))
 
     def closed(self, ino: InodeId) -> None:
         """The last handle on the file is closed."""
         self._owed.discard(ino)
+        self._ranges.closed(ino)
 
     def session_lost(self) -> None:
+        self._ranges.session_lost()
         self._owed.clear()
 
     def meet_new_leader(self) -> None:
         """Keep only the leases that are re-asserted in the report to the new leader."""
+        self._ranges.meet_new_leader()
         self._cache.writes = {*self._unwritten(), *self._cache.writes.intersection(self._steps.inodes)}
         self._owed.clear()

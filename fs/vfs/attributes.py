@@ -85,6 +85,7 @@ class Attributes:
         file = self._file_table.find(request.ino)
         if request.size_bytes is not None:
             self._handles.invalidator.opens(request.ino)  # from now on reads must return the new content
+            await self._pending.ranges.give_up(request.ino)
         if file is None:
             return await self.change(m.Op.SETATTR, request)
         return await file.setattr(request)

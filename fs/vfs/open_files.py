@@ -105,6 +105,7 @@ class OpenFiles:
             file.refresh(inode, inline)
             self._changing.opened(inode)
             if flags & os.O_TRUNC:
+                await self._pending.ranges.give_up(ino)
                 await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True))
                 keep = False
                 self._changing.before_attributes(ino)
@@ -295,18 +296,19 @@ class OpenFiles:
         return await file.append(data, durable=handle.sync)
 
     async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
-        """Request the write lease if it is missing. Commit the write without it, or with O_SYNC."""
-        file, ino = handle.file, handle.file.ino
-        needs_leader = handle.sync or not self._metadata.has_write_lease(ino)
+        """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""
+        file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
+        end_bytes = offset_bytes + len(data)
+        needs_leader = handle.sync or not leases.covers(ino, offset_bytes, end_bytes)
         with self._handles.waiting_write(ino) if needs_leader else nullcontext():
-            if needs_leader and not handle.sync:
-                await self._metadata.request_write_lease(ino)
+            if needs_leader:
+                await leases.before_write(file, offset_bytes, end_bytes, wants_lease=not handle.sync)
             count = await file.write(offset_bytes, data)
         # While that waited for memory, a program may have got older times, or the lease may have been recalled.
         self._pending.written(ino)
         if not handle.is_direct:
             await self._changing.written(ino, offset_bytes, offset_bytes + count)
-        if handle.sync or not self._metadata.has_write_lease(ino):
+        if handle.sync or not leases.covers(ino, offset_bytes, end_bytes):
             with self._handles.waiting_write(ino):
                 await file.flush(durable=handle.sync)
         return count

@@ -70,8 +70,10 @@ class Vfs:
             raise PosixError(errno.ENOENT)
         return inode
 
-    async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
-        """As :meth:`lookup`, but None if there is no such name."""
+    async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes, thread: int = 0) -> m.Inode | None:
+        """As :meth:`lookup`, but None if there is no such name. ``thread``: that of the kernel's request."""
+        if thread and parent in self._cache.shared and await self._pending.claims.ahead(who, parent, name, thread):
+            return None
         inode = await self._metadata.lookup(who, parent, name)
         if inode is None and await self._pending.make_room(parent):
             inode = await self._metadata.lookup(who, parent, name)
@@ -131,19 +133,16 @@ class Vfs:
         new_parent: InodeId,
         new_name: bytes,
         flags: int,
-    ) -> InodeId | None:
+    ) -> InodeId:
         """As renameat2(2). What this mount has written to the source is made durable first: after any crash the new
         name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name: its
-        new name is on disk when the file or the directory is synced, like its creation. Returns what has moved, if
-        that is known."""
+        new name is on disk when the file or the directory is synced, like its creation. Returns what has moved."""
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
         renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
-        if renamed is True:
-            if isinstance(moved := self._cache.name(new_parent, new_name), int):
-                self.changed(InodeId(moved))
-                return InodeId(moved)
-            return None
-        if renamed is False:
+        if isinstance(renamed, int):
+            self.changed(renamed)
+            return renamed
+        if renamed is None:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
         if not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):

@@ -57,7 +57,7 @@ class Xattrs:
         which the kernel requests before it checks permissions."""
         if name in m.ACL_NAMES:
             try:
-                return (await self._metadata.getattr(ino)).access_lists[name]
+                return (self._pending.claims.rights_of(ino) or await self._metadata.getattr(ino)).access_lists[name]
             except KeyError:
                 self._metadata.offer_bare(ino)
                 raise PosixError(errno.ENODATA) from None

@@ -47,6 +47,7 @@ from shoalfs.mds.messages import (
     MUTATE,
     RENEW,
     WRITE_BACK,
+    ClaimedName,
     ClusterMap,
     EndSession,
     GetMap,
@@ -54,6 +55,7 @@ from shoalfs.mds.messages import (
     InodesReserved,
     Invalidate,
     Invalidated,
+    LeasedRange,
     Mutate,
     Op,
     OpenSession,
@@ -113,12 +115,19 @@ class SessionOwner:
 
     opens: Callable[[], Iterable[InodeId]] = tuple  # for a new leader: the open inodes
     writes: Callable[[], Iterable[InodeId]] = tuple  # those of them with written bytes kept under a write lease
+    claims: Callable[[], Iterable[ClaimedName]] = tuple  # and its parts of shared directories and files
+    ranges: Callable[[], Iterable[LeasedRange]] = tuple
     take_used: Callable[[], tuple[InodeId, ...]] = tuple  # the leased inodes that were used since the last call
     on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
     on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
     read_bytes: Callable[[], int] = int  # see Renew
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
+
+    def report(self) -> Renew:
+        """What a new leader has to know, without the session."""
+        opens, writes = tuple(self.opens()), tuple(self.writes())
+        return Renew(SessionId(0), opens, writes, claims=tuple(self.claims()), ranges=tuple(self.ranges()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +196,7 @@ class MdsClient:
         self.takes_steps = False  # whether the leader knows STEPS
         self.takes_links = False  # whether a step may be a LINK
         self.takes_whole_files = False
+        self.takes_shared_writes = False
         self.voters = 0  # as in Renewed
         self._map = opened.map
         self._slots = _Slots(self._ledger.opened(opened.session))
@@ -343,21 +353,28 @@ class MdsClient:
     async def renew_forever(self) -> None:
         """Renew the session until cancelled. For a new leader, invalidate what is cached under the leases of the old
         one, then report the open inodes."""
-        opens: tuple[InodeId, ...] | None = None
-        writes: tuple[InodeId, ...] = ()
+        report = nothing = Renew(SessionId(0))
         term = 0
         await self._ledger.wait_restored()
         while True:
             session, sent = self.session, boot_time()
             try:
                 used, read_bytes = self._owner.take_used(), self._owner.read_bytes()
-                renew = Renew(session, opens, writes, term, used, self._map.epoch, read_bytes, self._owner.slow())
+                renew = msgspec.structs.replace(
+                    report,
+                    session=session,
+                    reported_term=term,
+                    used=used,
+                    map_epoch=self._map.epoch,
+                    read_bytes=read_bytes,
+                    slow=self._owner.slow(),
+                )
                 reply = await self._leader.call(RENEW, renew, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
                 term = reply.body.term
                 await self.locks.leader_is(reply.body.term)
             except SessionGone:
                 await self._reopen(session)
-                opens, writes = None, ()
+                report = nothing
                 continue
             except ShoalError as error:
                 log.warning("cannot renew the session: %s", error)
@@ -367,11 +384,12 @@ class MdsClient:
                 continue
             if reply.body.want_opens:
                 await self._owner.on_new_leader()
-                opens, writes = tuple(self._owner.opens()), tuple(self._owner.writes())
+                report = self._owner.report()
                 continue
-            opens, writes = None, ()
+            report = nothing
             self.ttl_ms, self.takes_steps, self.voters = reply.body.ttl_ms, reply.body.takes_steps, reply.body.voters
             self.takes_links, self.takes_whole_files = reply.body.takes_links, reply.body.takes_whole_files
+            self.takes_shared_writes = reply.body.takes_shared_writes
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.body.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.body.map_update)

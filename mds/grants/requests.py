@@ -137,13 +137,23 @@ def _lease_free(reach: Reach, request: m.LeaseFree) -> Any:
     return replace(request, wanted=tuple(filter(reach.may_write, request.wanted)))
 
 
+def _claim(reach: Reach, request: m.Claim) -> Any:
+    """As for a directory's lease."""
+    if reach.restricted.maps_ids or not reach.may_write(request.claimed.parent):
+        return Answered(m.Claimed(None, is_shared=False))
+    return request
+
+
 def _renew(reach: Reach, request: m.Renew) -> m.Renew:
     """What a session reports to a new leader."""
     if request.opens is None:
         return request
     opens = (ino for ino in request.opens if reach.covering(reach.find(ino)) or reach.is_unborn(request.session, ino))
     writes = (ino for ino in request.writes if reach.may_write(ino) or reach.is_unborn(request.session, ino))
-    return replace(request, opens=tuple(opens), writes=tuple(writes))
+    claims = () if reach.restricted.maps_ids else (one for one in request.claims if reach.may_write(one.parent))
+    files = set(filter(reach.may_write, {one.ino for one in request.ranges}))
+    ranges = (one for one in request.ranges if one.ino in files)
+    return replace(request, opens=tuple(opens), writes=tuple(writes), claims=tuple(claims), ranges=tuple(ranges))
 
 
 def _may_lock(reach: Reach, request: m.SetLock | m.GetLock | m.ReclaimLocks, lock: m.Lock) -> bool:
@@ -203,6 +213,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.GET_EXTENTS: _get_extents,
     m.LEASE_WRITE: _lease_write,
     m.LEASE_FREE: _lease_free,
+    m.CLAIM: _claim,
     m.RENEW: _renew,
     m.SET_LOCK: _lock,
     m.GET_LOCK: _lock,

@@ -30,16 +30,17 @@ from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
-from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
+from shoalfs.mds.leader.quota_leases import QuotaLeases
 from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.leader.tier_service import TierService
+from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
+from shoalfs.mds.leases.sharing import ATTRIBUTES
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import history, reads, scans, trash
 from shoalfs.mds.query.stored_replies import (
@@ -62,32 +63,36 @@ A = TypeVar("A", bound=msgspec.Struct)
 LATE_READS_PER_TURN: Final = 8
 
 # Sets of classes, because isinstance() asks the metaclass of each message in a union, at every request.
-_OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree}
+_OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree, m.Claim}
 """Requests of a session that must be alive."""
 _SETTLING = {m.GetAttr, m.Open, m.ReadDir}
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
 in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel requests them again before it shows
 them."""
+_LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
 _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
 
-def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[InodeId]]:
-    """The session, and the inodes whose changes by other sessions must be committed first."""
+def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[tuple[InodeId, bytes | None]]]:
+    """The session, and what other sessions must have committed first: inodes, each with a name in it as for
+    :meth:`Coherence.settle`. A listing need not show files that were created after its first page."""
     if type(request) is m.Lookup:
-        return request.session, (request.parent,)
+        return request.session, ((request.parent, request.name),)
     if type(request) is m.LookupMany and request.session:
-        return request.session, {parent for parent, _ in request.items}
+        return request.session, request.items
     if type(request) is m.ResolvePath:
-        return SessionId(0), _directories_of(store, request.path)
-    return (request.session, (request.ino,)) if type(request) in _SETTLING else (SessionId(0), ())
+        return SessionId(0), _names_of(store, request.path)
+    if type(request) not in _SETTLING:
+        return SessionId(0), ()
+    return request.session, ((request.ino, None if type(request) is m.ReadDir and not request.cookie else ATTRIBUTES),)
 
 
-def _directories_of(store: Readable, path: bytes) -> Iterator[InodeId]:
-    """Each is looked up only after the caller has settled the one before. Raises PosixError."""
+def _names_of(store: Readable, path: bytes) -> Iterator[tuple[InodeId, bytes]]:
+    """Each is looked up only after the caller has settled it. Raises PosixError."""
     ino = ROOT_INODE
     for name in reads.names_of(path):
-        yield ino
+        yield ino, name
         with store.read() as txn:
             ino = reads.lookup(txn, m.Lookup(m.ROOT_CREDENTIALS, ino, name)).inode.ino
 
@@ -100,7 +105,7 @@ def _find(store: Readable, ino: InodeId) -> m.Inode | None:
 
 def _readdir_many(coherence: Coherence, counters: Counter[str], txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
     counters["questions"] += 1
-    found = reads.readdir_many(txn, request, partial(coherence.must_settle, request.session))
+    found = reads.readdir_many(txn, request, partial(coherence.must_settle, request.session, name=None))
     return StoredListings(tuple([listing and coherence.listed(one, listing) for one, listing in found]))
 
 
@@ -126,6 +131,7 @@ class MdsService:
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
+        self._writes = WriteLeases(store.read, state, self._quotas, self._lead, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self.counters: Counter[str] = Counter()
@@ -161,6 +167,7 @@ class MdsService:
             (m.RENEW, self._renew),
             (m.RELEASE, self._release),
             (m.LEASE_FREE, self._lease_free),
+            (m.CLAIM, self._writes.claim),
             (m.HEARTBEAT, self._heartbeats.heartbeat),
             (m.REPORT_REPLICAS, self._heartbeats.report_replicas),
         ]
@@ -171,7 +178,7 @@ class MdsService:
         locks.install(service)
         InsightService(self._state, locks.holdups, self._lead).install(service)
         TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
-        service.add(m.LEASE_WRITE, self._lease_write)
+        service.add(m.LEASE_WRITE, self._writes.lease_write)
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)
 
@@ -188,15 +195,35 @@ class MdsService:
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
             await self._lead_with_room(request)
+            if (reply := await self._look(function, call, request)) is not None:
+                return reply
             session, concerned = _settled_before(self._shown, request)
-            for ino in concerned:
-                if self._coherence.must_settle(session, ino):
+            for ino, name in concerned:
+                if self._coherence.must_settle(session, ino, name):
                     self._hear_asking(call, request)
-                    await self._coherence.settle(session, ino)
+                    await self._coherence.settle(session, ino, name)
                     await self._lead_with_room(request)
             return self._read(function, call, request)
 
         return handle
+
+    async def _look(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any) -> Any:
+        """The reply to a read of a directory whose holder keeps its write lease; else None."""
+        if type(request) not in _LOOKING or not request.session:
+            return None
+        coherence, ino = self._coherence, request.parent if type(request) is m.Lookup else request.ino
+        if not coherence.may_look(request.session, ino) or not getattr(_find(self._store, ino), "is_dir", False):
+            return None
+        self._hear_asking(call, request)
+
+        def read() -> Any:
+            return self._read(function, call, request) if self.leads() and not coherence.is_over else None
+
+        reply = await coherence.looks.answer(request, ino, read)
+        if reply is None or not self.leads():
+            await self._lead_with_room(request)
+            return None
+        return reply
 
     def _prompt_reader(self, function: Callable[[BulkTxn, Q], Any]) -> Prompt[Q, Any]:
         """As :meth:`_reader`, but without waiting, while the lease holds."""
@@ -209,8 +236,8 @@ class MdsService:
             if self._must_make_room(request):
                 return False
             session, concerned = _settled_before(self._shown, request)
-            for ino in concerned:
-                if self._coherence.must_settle(session, ino):
+            for ino, name in concerned:
+                if self._coherence.must_settle(session, ino, name):
                     return False
             reply = self._read(function, call, request)
             # The lease is checked again after reading, because the process may have been stopped in between.
@@ -307,7 +334,10 @@ class MdsService:
     def _getattr(self, txn: ReadTxn, request: m.GetAttr) -> m.Entry:
         self.counters["questions"] += 1
         inode = reads.getattr_(txn, request).inode
-        return m.Entry(inode, self._coherence.lease(request.session, inode))
+        coherence = self._coherence
+        if coherence.sharing.used(request.session, inode.ino):
+            return m.Entry(coherence.sharing.shown(txn, inode))
+        return m.Entry(inode, coherence.lease(request.session, inode))
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         self.counters["questions"] += 1
@@ -343,7 +373,7 @@ class MdsService:
         want_opens = self._state.sessions.renew(request.session, opens, self._now_ms(), request.read_bytes)
         self._state.sessions.note_slow(request.session, request.slow)
         if reports:
-            self._coherence.restore_writes(request.session, request.writes)
+            self._writes.restore(txn, request)
         self._coherence.table.used(request.session, request.used)
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
@@ -356,12 +386,14 @@ class MdsService:
             voters=self._state.setting(txn, reads.inline_voters),
             takes_links=self._state.setting(txn, reads.takes_links),
             takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
+            takes_shared_writes=self._state.setting(txn, takes_shared_writes),
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )
 
     def _release(self, txn: ReadTxn, request: m.Release) -> Nothing:
         self._state.sessions.release(request.session, request.inos)
+        self._coherence.sharing.closed(request.session, request.inos)
         for ino in request.inos:
             self._coherence.table.closed(request.session, ino)
         return Nothing()
@@ -370,28 +402,6 @@ class MdsService:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
             raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
         return self._quotas.lease_free(txn, request)
-
-    async def _lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
-        """A file that the session has open, even if it has not reported that before; a directory counts as open from
-        now on."""
-        await self._lead()
-        self._hear(call, request.session)
-        if not self._state.sessions.hold(request.session, request.ino):
-            raise PosixError(errno.ENFILE, "the session has too many files open")
-        coherence = self._coherence
-        with self._store.read() as txn:
-            inode = inodes.load(self._state.shown(txn), request.ino)
-            directory = inode.is_dir
-            if inode.is_file and self._quotas.is_full(txn, inode):
-                return m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
-            if directory and self._quotas.refused(txn, request.session, (request.ino,)):
-                return m.WriteLeased(granted=False, has_quotas=True)
-        answer = await coherence.lease_write(request.session, request.ino, directory=directory)
-        await self._lead()
-        if coherence.is_over:
-            raise NotLeader  # the leadership that granted the lease has ended
-        with self._store.read() as txn:
-            return msgspec.structs.replace(answer, has_quotas=has_quotas(txn))
 
     async def _note_reads(self, call: Call, request: m.NoteReads, payload: memoryview) -> Nothing:
         """Returns when the access times are set. Several mounts read the same files, so known times are not

@@ -12,7 +12,7 @@ The steps of a mutation, from its arrival (docs/internals/leases.md says why the
 5. **end**: grant the session that sent the mutation leases on what the reply has, remove the marks, send the reply.
 
 A read of a file, or of a name in a directory, on which another session has a write lease waits only until that session
-has committed.
+has committed. `mds/leases/sharing.py` has the rules for inodes that several sessions write to.
 
 Steps 2 to 5 belong to one leadership. If the next one begins before a mutation is proposed, it is refused with
 NotLeader, which makes the client repeat it: it was admitted against leases that do not count any more.
@@ -22,9 +22,7 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
-import math
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
 from typing import Final
 
 import msgspec
@@ -35,25 +33,23 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.lease_table import Change, LeaseTable
+from shoalfs.mds.leases.claims import Claims
+from shoalfs.mds.leases.grace import Grace
+from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
+from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Sharing, View
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
 from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
-from shoalfs.mds.store.txn import ReadTxn
 
 GRACE_QUESTION_TTLS: Final = 0.25  # of the TTL: in the grace period, a read waits this long for sessions' reports
 
 log = logging.getLogger("shoal.mds.coherence")
-
-View = Callable[[], AbstractContextManager[ReadTxn]]
-
-_GRACE_LOOK_S = 0.02
-GRACE_LOOKERS_MAX: Final = 32  # requests that look whether the grace period is over; others wait behind them
 
 
 class _Made(Message, frozen=True):
@@ -108,11 +104,12 @@ class Coherence:
         self.recalls = Recalls(nursery, sessions, is_current)
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
+        self.sharing = Sharing(nursery, self, now_ms)
+        self.looks = Looks(self, self.sharing, now_ms)
         self._sessions = sessions
         self._is_current = is_current
         self._ended = trio.lowlevel.ParkingLot()  # tasks that wait for a change to end
-        self._before_last_report = trio.Semaphore(GRACE_LOOKERS_MAX)
-        self._for_last_report = trio.Semaphore(GRACE_LOOKERS_MAX)
+        self._grace = Grace(sessions, is_current)
         # Inodes whose write lease is being recalled. Invariant: its holder was asked, and gets no new one meanwhile.
         self._writing_back: dict[InodeId, trio.Event] = {}
 
@@ -130,7 +127,7 @@ class Coherence:
         )
         leased = inode is not None and self.lease(session, inode)
         self._relieve(session)
-        return m.LookedUp(inode, leased, name_leased)
+        return m.LookedUp(inode, leased, name_leased, self.sharing.used(session, request.parent))
 
     def found_many(self, request: m.LookupMany, answer: StoredFoundMany) -> StoredFoundMany:
         session, now_ms, items = request.session, self._now_ms(), []
@@ -169,6 +166,7 @@ class Coherence:
         if not session:
             return listing
         grace = self._sessions.in_grace(session)
+        self.sharing.used(session, request.ino)
         inos = [_inode_prefix.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
         if request.is_uncached and not grace:
             return msgspec.structs.replace(
@@ -263,43 +261,31 @@ class Coherence:
 
     # --- written bytes -----------------------------------------------------------------------------------------------
 
-    def must_settle(self, session: SessionId, ino: InodeId) -> bool:
-        """Whether the stored state of ``ino`` may lack what another session has written: see :meth:`settle`."""
-        return self.table.writer(ino) not in (None, session) or self._sessions.in_grace(session)
+    def must_settle(self, session: SessionId, ino: InodeId, name: bytes | None = ATTRIBUTES) -> bool:
+        """Whether the stored state of ``ino``, or of a name in it (None: of any), may lack what another session has
+        written: see :meth:`settle`."""
+        if self.table.writer(ino) not in (None, session) or self._sessions.in_grace(session):
+            return True
+        return ino in self.sharing.inodes and bool(self.sharing.others(session, ino, name))
 
-    async def settle(self, session: SessionId, ino: InodeId) -> None:
-        """Return when all that other sessions wrote to ``ino`` before this call is committed, as far as it can be. In a
+    async def settle(self, session: SessionId, ino: InodeId, name: bytes | None = ATTRIBUTES) -> None:
+        """Return when all that other sessions wrote there before this call is committed, as far as it can be. In a
         grace period the writers are not known: this waits for their reports, for at most GRACE_QUESTION_TTLS."""
         if self._sessions.in_grace(session):
             give_up = trio.current_time() + self._sessions.ttl_ms * GRACE_QUESTION_TTLS / 1000
-            await self._wait_for_reports(session, give_up)
+            await self._grace.wait_for_reports(session, give_up)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             with self.holdups.waiting(session, writer, "write", ino):
                 await self.recall_write(writer, ino).wait()
+        if holders := self.sharing.others(session, ino, name):
+            await self.sharing.wait_for(session, self.sharing.inodes[ino], holders)
 
-    async def _wait_for_reports(self, session: SessionId, give_up: float = math.inf) -> None:
-        """Wait for the reports of all other sessions, or for the end of this leadership. All mounts may be waiting,
-        while the thread is needed for their reports: so only a few tasks poll, and a few resume in each iteration of
-        the event loop. The last session to report does not wait for itself, so it must not get behind those that do."""
-        await self._wait_while(lambda: self._sessions.unreported > 1, self._before_last_report, give_up)
-        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report, give_up)
-
-    async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore, give_up: float) -> None:
-        if not lasts():
-            return
-        if queue.value:
-            queue.acquire_nowait()
-        else:
-            with trio.move_on_at(give_up) as timeout:
-                await queue.acquire()
-            if timeout.cancelled_caught:
-                return
-        try:
-            while lasts() and not self.is_over and trio.current_time() < give_up:  # noqa: ASYNC110 - a pure table
-                await trio.sleep(_GRACE_LOOK_S)
-        finally:
-            queue.release()
+    def may_look(self, session: SessionId, ino: InodeId) -> bool:
+        """Whether all that the store may lack of ``ino`` is with a holder of its write lease that is not being
+        recalled: see :class:`Looks`."""
+        is_written = self.table.writer(ino) not in (None, session) and ino not in self._writing_back
+        return is_written and not self._sessions.in_grace(session)
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
@@ -335,6 +321,10 @@ class Coherence:
         """Grant the write lease, once no other session holds any lease on the inode or, for a directory, on its names;
         then the session gets one on these, too. Raises NotLeader. Cancelled: nothing is left behind."""
         through_ms = self.table.written_by_many(ino, self._now_ms())
+        if through_ms and directory:
+            self.sharing.share(ino, Claims)
+        if ino in self.sharing.inodes:
+            return m.WriteLeased(granted=False, through_ms=0 if directory else CONTENDED_MS, is_shared=directory)
         if through_ms or self._sessions.in_grace(session):
             return m.WriteLeased(granted=False, through_ms=through_ms)
         if ino in self._writing_back:
@@ -343,7 +333,7 @@ class Coherence:
         wanted = WriteSet(inodes={ino}, directories={ino} if directory else set())
         change = self.table.begin(session, wanted, self._now_ms())
         try:
-            await self._wait_settled(change)
+            await self.wait_settled(change)
             self._check_current()
             granted = ino not in self._writing_back and self.table.lease_write(session, ino)
         finally:
@@ -387,10 +377,10 @@ class Coherence:
             return Admission(self, None, commands)
         if self._sessions.in_grace(session) or self.table.blocked(touched):
             return None
-        if self.table.written_directory(session, touched) is not None:
+        if self.table.written_directory(session, touched) is not None or self.sharing.claimed(session, touched):
             return None
         change = self.table.begin(session, touched, self._now_ms())
-        if change.recalls or change.writers:
+        if change.recalls or change.writers or self.sharing.begin(change, commands, view):
             self.end(change)
             return None
         return Admission(self, change, commands)
@@ -404,29 +394,37 @@ class Coherence:
             if not touched:
                 return Admission(self, None, commands)
             if self._sessions.in_grace(session):
-                await self._wait_for_reports(session)
+                await self._grace.wait_for_reports(session)
             elif (directory := self.table.written_directory(session, touched)) is not None:
                 await self.settle(session, directory)
+            elif (claimed := self.sharing.claimed(session, touched)) is not None:
+                await self.settle(session, *claimed)
             elif self.table.blocked(touched):
                 await self._ended.park()
             else:
                 break
             self._check_current()
         change = self.table.begin(session, touched, self._now_ms())
-        if change.recalls or change.writers:
-            try:
-                await self._wait_settled(change)
+        try:
+            holders = self.sharing.begin(change, commands, view)
+            for directory in change.contended:
+                self.sharing.share(directory, Claims)
+            if change.recalls or change.writers or holders:
+                await self.wait_settled(change)
+                for shared, sessions in holders:
+                    await self.sharing.wait_for(session, shared, sessions)
                 self._check_current()
-            except BaseException:
-                self.end(change)
-                raise
+        except BaseException:
+            self.end(change)
+            raise
         return Admission(self, change, commands)
 
     def end(self, change: Change) -> None:
+        self.sharing.end(change)
         self.table.end(change)
         self._ended.unpark_all()
 
-    async def _wait_settled(self, change: Change) -> None:
+    async def wait_settled(self, change: Change) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
         pending = [(writer, ino, self.recall_write(writer, ino)) for ino, writer in change.writers.items()]
         if change.recalls:
@@ -469,6 +467,7 @@ class Coherence:
     def ended(self, session: SessionId) -> None:
         """The session has ended, and its client does not rely on any lease any more."""
         self.table.forget(session)
+        self.sharing.ended(session)
         self.recalls.ended(session)
 
     def evict(self, session: SessionId, dropped: Callable[[], None]) -> None:

@@ -17,6 +17,7 @@ async def commit_all(coherence: Coherence, sessions: SessionTable, waiting: set[
     while sessions.unreported and not coherence.is_over:  # noqa: ASYNC110 - a pure table; their leases are not known yet
         await trio.sleep(_PAUSE_S)
     waiting.update(filter(coherence.table.written, coherence.table.sessions()), coherence.recalls.behind)
+    waiting.update(*(shared.parts.holders() for shared in coherence.sharing.inodes.values()))
 
     async def ask(session: SessionId) -> None:
         while not await coherence.recalls.write_back_all(session):  # noqa: ASYNC110 - each round is a request

@@ -49,12 +49,10 @@ T = TypeVar("T")
 
 CONTENDED_NAMES: Final = 16
 CONTENDED_MS: Final = 1_000
-"""A **contended** directory is not leased: two sessions that create files in it would each drop a name for every file
-of the other, a round trip each. A directory becomes contended when one session had to drop CONTENDED_NAMES names in it
-within CONTENDED_MS. This ends when at most one session has changed anything in it for as long."""
-_CONTENDED_MAX: Final = 65_536  # directories remembered as contended
+"""A directory is **contended** when one session had to drop CONTENDED_NAMES names in it within CONTENDED_MS, a round
+trip each. It is then shared (`mds/leases/sharing.py`)."""
+_CONTENDED_MAX: Final = 65_536  # inodes whose recalls are remembered
 _UNHELD: Final[frozenset[SessionId]] = frozenset()
-_NO_SESSION: Final = SessionId(0)
 CONTENDED_WRITES: Final = 8
 """A file whose write lease was recalled so often within CONTENDED_MS is contended for as long: no session gets the
 lease, and clients commit each write."""
@@ -77,12 +75,13 @@ class _Held:
 class Change:
     """A mutation between its admission and its end. ``recalls``: what each session has to drop before it may be
     applied, until the session acknowledges. ``writers``: which session has to commit its written bytes of which
-    inode."""
+    inode. ``contended``: directories in which it has found contention."""
 
     session: SessionId  # whose leases stay; 0: of no session
     touched: WriteSet
     recalls: dict[SessionId, WriteSet] = field(default_factory=dict)
     writers: dict[InodeId, SessionId] = field(default_factory=dict)
+    contended: frozenset[InodeId] = frozenset()
     ended: bool = False
 
 
@@ -105,9 +104,7 @@ class LeaseTable:
         self._changing_inodes: dict[InodeId, int] = {}
         self._changing_by: dict[tuple[InodeId, SessionId], int] = {}  # the same, by the session of the change
         self._changing_directories: dict[InodeId, int] = {}
-        # Contended directories: until when they are, and which session changed each last.
-        self._contended: dict[InodeId, tuple[int, SessionId]] = {}
-        # How often the write lease on each was recalled, and since when; bounded as the contended directories are.
+        # How often the write lease on each was recalled, and since when.
         self._called_back: dict[InodeId, tuple[int, int]] = {}
 
     # --- leases ------------------------------------------------------------------------------------------------------
@@ -169,7 +166,7 @@ class LeaseTable:
 
     def hold_names(self, session: SessionId, directory: InodeId, now_ms: int) -> bool:
         """As :meth:`lease_names`, if nothing was found yet. False: the session has no lease."""
-        if directory in self._changing_directories or self._is_contended(directory, now_ms):
+        if directory in self._changing_directories:
             return False
         if self._writers.get(directory, session) != session or is_list(directory):
             return False
@@ -350,15 +347,11 @@ class LeaseTable:
                 if holder != session:
                     _of(change, holder).directories.add(directory)
         for name in touched.names:
-            directory = name[0]
-            if directory in self._contended and self._contended[directory][1] != session:
-                self._contended[directory] = (now_ms + CONTENDED_MS, session)
-            for holder in self._names_holders.get(directory, ()):
+            for holder in self._names_holders.get(name[0], ()):
                 if holder != session:
-                    recall = _of(change, holder)
-                    self._recall_name(recall, holder, name, session, now_ms)
-                    if directory in recall.directories:
-                        touched.directories.add(directory)
+                    _of(change, holder).names.add(name)
+                    if self._count_recall(holder, name[0], now_ms) > CONTENDED_NAMES:
+                        change.contended |= {name[0]}
         self._mark(change)
         return change
 
@@ -406,28 +399,13 @@ class LeaseTable:
             return 0
         return len(held.inodes) + len(held.names) + len(held.writes) + self._compact.blocks(session)
 
-    def _recall_name(self, recall: WriteSet, holder: SessionId, name: Name, changer: SessionId, now_ms: int) -> None:
-        directory = name[0]
+    def _count_recall(self, holder: SessionId, directory: InodeId, now_ms: int) -> int:
+        """Returns how many names there the holder has had to drop within CONTENDED_MS."""
         changes, since_ms = self._held[holder].names[directory]
         if now_ms - since_ms > CONTENDED_MS:
             changes, since_ms = 0, now_ms
         self._held[holder].names[directory] = (changes + 1, since_ms)
-        if changes < CONTENDED_NAMES:
-            recall.names.add(name)
-            return
-        recall.directories.add(directory)
-        self._contended[directory] = (now_ms + CONTENDED_MS, changer)
-        if len(self._contended) > _CONTENDED_MAX:
-            del self._contended[next(iter(self._contended))]
-
-    def _is_contended(self, directory: InodeId, now_ms: int) -> bool:
-        until_ms, _ = self._contended.get(directory, (0, _NO_SESSION))
-        if not until_ms:
-            return False
-        if now_ms < until_ms:
-            return True
-        del self._contended[directory]
-        return False
+        return changes + 1
 
     def _mark(self, change: Change) -> None:
         """Set its marks or, once it has ended, remove them."""

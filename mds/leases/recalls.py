@@ -23,7 +23,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.messages import ALL_WRITES, INVALIDATE, WRITE_BACK, Invalidate, WriteBack
+from shoalfs.mds.messages import ALL_WRITES, INVALIDATE, WRITE_BACK, Invalidate, Look, WriteBack, WrittenBack
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.transport.rpc.server import Connection
 
@@ -32,6 +32,7 @@ RECALL_ATTEMPT_MS: Final = 2_000  # an invalidation that is not acknowledged in 
 
 log = logging.getLogger("shoal.mds.recalls")
 
+_LOOK_MS: Final = 500
 _PAUSE_S = 0.05  # between attempts, when there is no connection to the session
 
 
@@ -140,6 +141,17 @@ class Recalls:
             if was_behind and not is_done:
                 self.behind.add(session)
         return is_done
+
+    async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
+        """Ask the holder of a directory's write lease once. None: it has not replied, and only a recall can tell."""
+        if (link := self._links.get(session)) is None:
+            return None
+        self.sent += 1
+        try:
+            return (await link.call(WRITE_BACK, WriteBack(session, directory, look), timeout_ms=_LOOK_MS)).body
+        except ShoalError as error:
+            log.debug("session %d did not report on directory %d: %s", session, directory, error)
+            return None
 
     async def _call(self, session: SessionId, method: Method[Q, A], request: Q, attempt_ms: int) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended."""

@@ -75,6 +75,8 @@ from shoalfs.mds.messages.reads import (
 )
 from shoalfs.mds.messages.sessions import (
     CancelLock,
+    Claim,
+    Claimed,
     EvictSession,
     FreeLeased,
     GetLock,
@@ -129,6 +131,7 @@ EVICT: Final = Method(121, "mds.evict", EvictSession, Nothing, roles=OPERATORS)
 FETCH_FILES: Final = Method(140, "mds.fetch_files", FetchFiles, FetchedMany, 0, _BULK, CLIENTS)
 LEASE_WRITE: Final = Method(123, "mds.lease_write", LeaseWrite, WriteLeased, roles=CLIENTS)
 LEASE_FREE: Final = Method(125, "mds.lease_free", LeaseFree, FreeLeased, roles=CLIENTS)
+CLAIM: Final = Method(372, "mds.claim", Claim, Claimed, roles=CLIENTS)
 NOTE_READS: Final = Method(150, "mds.note_reads", NoteReads, Nothing, roles=CLIENTS)
 WRITE_BACK: Final = Method(124, "client.write_back", WriteBack, WrittenBack, roles=frozenset({MDS}))
 READ_CHANGES: Final = Method(170, "mds.read_changes", FeedCursor, Changes, roles=CLIENTS)

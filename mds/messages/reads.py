@@ -18,11 +18,13 @@ class Lookup(Message, frozen=True):
 
 class LookedUp(Message, frozen=True):
     """``inode`` None: the name does not exist. ``leased``: the session may cache the inode; ``name_leased``: that the
-    name leads to it, or does not exist."""
+    name leads to it, or does not exist. ``is_shared``: the directory is leased to no session, and names in it may be
+    claimed."""
 
     inode: Inode | None
     leased: bool = False
     name_leased: bool = False
+    is_shared: bool = False
 
 
 class LookupMany(Message, frozen=True):

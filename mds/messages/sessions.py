@@ -6,6 +6,24 @@ from typing import Final
 from shoalfs.base.ids import InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
+from shoalfs.mds.messages.records import Credentials, Inode
+
+
+class ClaimedName(Message, frozen=True):
+    """The name of a file that a session has created in a shared directory, and has not committed."""
+
+    parent: InodeId
+    name: bytes
+    ino: InodeId
+
+
+class LeasedRange(Message, frozen=True):
+    """Bytes of a shared file whose write lease a session has."""
+
+    ino: InodeId
+    start_bytes: int
+    end_bytes: int
+
 
 SLOW_REPORTED_MAX: Final = 16
 
@@ -32,6 +50,8 @@ class Renew(Message, frozen=True):
     map_epoch: int = 0  # of the map that the sender has
     read_bytes: int = 0  # of chunks, since its start; no server sees what it reads from its own machine's disks
     slow: tuple[SlowTarget, ...] = ()  # at most SLOW_REPORTED_MAX
+    claims: tuple[ClaimedName, ...] = ()  # reported like ``writes``
+    ranges: tuple[LeasedRange, ...] = ()  # likewise
 
 
 class Renewed(Message, frozen=True):
@@ -45,6 +65,7 @@ class Renewed(Message, frozen=True):
     map_update: MapUpdate | None = None  # to ``map_epoch``, if that is short; otherwise the mount sends GET_MAP
     pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
     takes_whole_files: bool = False  # the cluster knows PUT_FILE
+    takes_shared_writes: bool = False  # the cluster knows CLAIM, and write leases on byte ranges
 
 
 LOCK_END: Final = (1 << 63) - 1
@@ -151,22 +172,60 @@ class Invalidated(Message, frozen=True):
     opens: tuple[InodeId, ...] = ()
 
 
+class WantedRange(Message, frozen=True):
+    """A write is about to change [start, end), and the next ones probably the ``ahead_bytes`` behind. ``is_first``: the
+    session has committed all that it wrote under earlier ranges, which end. ``serial`` rises with each request,
+    so that one which arrives late ends none."""
+
+    start_bytes: int
+    end_bytes: int
+    ahead_bytes: int = 0
+    is_first: bool = False
+    serial: int = 0
+
+
 class LeaseWrite(Message, frozen=True):
     """Request a write lease on an open file, to keep written bytes before they are committed. One session at a time has
     it, and no other may cache the inode meanwhile. It ends with the RELEASE of the inode, or when the leader recalls
-    it. A CREATE that created the inode grants one whenever its reply is leased."""
+    it. A CREATE that created the inode grants one whenever its reply is leased. ``wanted``: if other sessions write to
+    the file as well, a lease on these bytes will do. It ends in the same ways."""
 
     session: SessionId
     ino: InodeId
+    wanted: WantedRange | None = None
 
 
 class WriteLeased(Message, frozen=True):
     """``granted`` False: commit each write before write(2) returns. ``through_ms``: do so for that many milliseconds,
-    without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts."""
+    without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts.
+    ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there;
+    then ``inode`` is the file, which may not be cached."""
 
     granted: bool
     through_ms: int = 0
     has_quotas: bool = False
+    is_shared: bool = False
+    end_bytes: int = 0
+    inode: Inode | None = None
+
+
+class Claim(Message, frozen=True):
+    """Request the right to a name that does not exist in a shared directory, for a file that the session creates
+    locally or, with ``is_rename``, has created under another claim there. The leader never waits for this. The claim
+    ends when the file is committed, or with a WRITE_BACK of the directory."""
+
+    who: Credentials
+    session: SessionId
+    claimed: ClaimedName
+    is_rename: bool = False
+
+
+class Claimed(Message, frozen=True):
+    """``directory`` None: refused; the mutation has to be sent, and gets the error if there is one. Otherwise its
+    owner, mode and access control lists stay as they are until such a WRITE_BACK. ``is_shared``: as in LookedUp."""
+
+    directory: Inode | None
+    is_shared: bool = True
 
 
 LEASED_TOGETHER_MAX: Final = 2_048
@@ -189,20 +248,31 @@ class FreeLeased(Message, frozen=True):
 ALL_WRITES: Final = InodeId(0)
 
 
+class Look(Message, frozen=True):
+    """Another client reads a directory: this ``name``, its attributes (empty), or all names (None)."""
+
+    name: bytes | None
+
+
 class WriteBack(Message, frozen=True):
-    """The leader recalls a write lease: commit the written bytes of this inode, and keep no more of them without a new
-    lease. For ALL_WRITES, from cluster version 10 on: commit all that was changed under any lease, and keep the leases.
-    """
+    """The leader recalls a write lease: commit the written bytes of this inode, or the files that were created in it,
+    and keep no more of them without a new lease or claim. With ``look`` a busy holder may keep the lease: it then
+    reports what its programs see, and commits only for a listing. For ALL_WRITES, from cluster version 10 on: commit
+    all that was changed under any lease or claim, and keep the leases."""
 
     session: SessionId
     ino: InodeId
+    look: Look | None = None
 
 
 class WrittenBack(Message, frozen=True):
     """``done``: all earlier writes are committed. False: they could not be, in time or at all, and the client goes on
-    trying."""
+    trying. ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads
+    to ``child``, which is 0 if it does not exist, and None if that is unknown."""
 
     done: bool
+    directory: Inode | None = None
+    child: InodeId | None = None
 
 
 class EvictSession(Message, frozen=True):

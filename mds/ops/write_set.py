@@ -50,7 +50,7 @@ class WriteSet:
         self.directories |= other.directories
 
 
-def _child(txn: ReadTxn, parent: InodeId, name: bytes) -> InodeId | None:
+def child_of(txn: ReadTxn, parent: InodeId, name: bytes) -> InodeId | None:
     """The inode to which the name leads now; None also for an invalid name."""
     if not 0 < parent <= keys.U64_MAX or not 0 < len(name) <= NAME_BYTES_MAX:
         return None
@@ -61,7 +61,7 @@ def _child(txn: ReadTxn, parent: InodeId, name: bytes) -> InodeId | None:
 def create(txn: ReadTxn, request: m.Create, found: WriteSet) -> None:
     """An open with O_CREAT of an existing file changes nothing, but the name must not change before it is applied."""
     found.names.add((request.parent, request.name))
-    child = _child(txn, request.parent, request.name)
+    child = child_of(txn, request.parent, request.name)
     if child is None:
         found.inodes.add(request.parent)
     elif child == request.ino:
@@ -74,7 +74,7 @@ def by_footprint(txn: ReadTxn, request: Message, found: WriteSet) -> None:
     for name in m.names_of(request):
         found.names.add(name)
         if footprint.effect is m.Effect.REMOVES_NAMES:
-            _add(found, _child(txn, *name))
+            _add(found, child_of(txn, *name))
 
 
 def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
@@ -111,7 +111,7 @@ def apply_repair(txn: ReadTxn, request: m.ApplyRepair, found: WriteSet) -> None:
         if key[:1] in b"DEILXCAO" and len(key) >= 9:
             found.inodes.add(InodeId(keys.first_field(key)))
     if request.nameless:
-        lost = _child(txn, ROOT_INODE, LOST_FOUND)
+        lost = child_of(txn, ROOT_INODE, LOST_FOUND)
         found.names.add((ROOT_INODE, LOST_FOUND))
         found.inodes |= {ROOT_INODE, *request.nameless}
         if lost is not None:
@@ -124,7 +124,7 @@ def mark_realm(txn: ReadTxn, request: MarkRealm, found: WriteSet) -> None:
     found.names.update(request.names)
     found.inodes.add(request.root)
     for parent, name in request.names:
-        _add(found, _child(txn, parent, name))
+        _add(found, child_of(txn, parent, name))
 
 
 def set_scratch(_: ReadTxn, request: m.SetScratch, found: WriteSet) -> None:

@@ -43,6 +43,14 @@ def test_long_races(cluster, mnt, surroundings):
     race(cluster, mnt, 3.5, *SURROUNDINGS[surroundings])
 
 
+@pytest.mark.parametrize(
+    "surroundings", [pytest.param("eight receivers", marks=pytest.mark.essential), "PID namespace", "expiring names"]
+)
+def test_races_of_writers_on_both_mounts(cluster, mnt, surroundings):
+    options, own_pids, words = SURROUNDINGS[surroundings]
+    race(cluster, mnt, 2.5, options, own_pids, [*words, "Ranks", "Stripes"])
+
+
 @pytest.mark.parametrize("size", [100, 3000, 300_000])
 def test_sendfile_from_an_open_file_follows_its_size(mnt, there, size):
     """It requests no attributes."""

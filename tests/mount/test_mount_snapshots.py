@@ -107,6 +107,17 @@ def test_snapshot_has_writes_that_other_mounts_keep(mnt: Path, there: Path, take
     assert [(old / f"a/b/{number}").read_bytes() for number in range(50)] == [b"%d" % number for number in range(50)]
 
 
+def test_snapshot_has_writes_to_shared_directories_and_files(mnt: Path, there: Path, take):
+    (mnt / "one").write_bytes(bytes(50_000))
+    with open(mnt / "one", "r+b", 0) as here, open(there / "one", "r+b", 0) as other:
+        for number in range(100):
+            ((mnt, there)[number % 2] / str(number)).write_bytes(b"%d" % number)
+            os.pwrite((here, other)[number % 2].fileno(), bytes([number]), number)
+        old = mnt / ".snapshots" / take()
+    assert (old / "one").read_bytes()[:100] == bytes(range(100))
+    assert [(old / str(number)).read_bytes() for number in range(100)] == [b"%d" % number for number in range(100)]
+
+
 def test_snapshot_refuses_changes_and_leaves_scratch_out(cluster: Cluster, mnt: Path, take):
     fill(mnt)
     cluster.run("scratch", "set", mnt / "sub")

@@ -69,7 +69,9 @@ static bool hand_over(struct makes *makes, PyObject *list, struct made_file *fil
         return false;
     if (grant)
         grant->small_files = file->closed ? grant->small_files + 1 : 0;
-    if (file->entry)
+    if (file->entry && grant && grant->is_shared)
+        granted_forget(grant, file->entry);
+    else if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
     made_files_remove(&makes->files, file);
     return true;

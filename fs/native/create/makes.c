@@ -25,11 +25,25 @@ bool deny_here(struct session *session, struct request *request)
     const struct grant *grant = grant_of(session, request);
     size_t length;
 
-    if (!grant || session->makes.files.bytes >= CROWDED_BYTES || !granted_parse(request->body, request->size, &length))
+    if (!grant || grant->is_shared || session->makes.files.bytes >= CROWDED_BYTES)
+        return false;
+    if (!granted_parse(request->body, request->size, &length))
         return false;
     if (length == strlen(SNAPSHOTS_NAME) && !memcmp(request->body, SNAPSHOTS_NAME, length))
         return false; /* no listing has it */
     return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
+}
+
+bool describe_here(struct session *session, struct request *request)
+{
+    const struct grant *grant = grant_of(session, request);
+
+    if (!grant || !grant->is_shared)
+        return describe_made(session, request);
+    if (!caller_checks_rights(session->makes.callers, request->header.pid, grant->node))
+        return false;
+    request->reply.attr = (struct fuse_attr_out){.attr = grant->rights};
+    return reply_with(request, &request->reply.attr, sizeof request->reply.attr);
 }
 
 /* The kernel forgets a directory's list with its attributes, so after each create. */
@@ -72,16 +86,29 @@ static void show_in_directory(struct session *session, const struct made_file *f
     notify_attributes(&session->device, file->parent);
 }
 
-static bool reply_created(struct session *session, struct request *request, const struct made_file *file)
+static bool reply_created(struct session *session, struct request *request, const struct made_file *file,
+                          bool is_name_leased)
 {
     struct reply *reply = &request->reply;
     struct fuse_attr attr = {0};
 
     made_file_describe(file, &attr);
     reply_entry(request, &session->leases, &attr);
+    if (!is_name_leased)
+        reply->entry.entry_valid = reply->entry.entry_valid_nsec = 0;
     reply->open.fh = file->handle;
     reply->open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
+}
+
+/* The number of a new file with this name; 0: Python has to decide. */
+static uint64_t number_for(const struct makes *makes, const struct grant *grant, const char *bytes, size_t length)
+{
+    const struct made_name *name = granted_name(grant, bytes, length);
+
+    if (grant->is_shared)
+        return name ? name->claimed : 0;
+    return !name && makes->next < makes->end ? makes->next : 0;
 }
 
 bool make_here(struct session *session, struct request *request)
@@ -94,20 +121,20 @@ bool make_here(struct session *session, struct request *request)
     struct made_name *name;
     const char *bytes;
     size_t length;
+    uint64_t node;
 
     if (!grant || !request_argument(request, &asked, sizeof asked) || !is_plain(&asked))
         return false;
     bytes = request->body + sizeof asked;
-    if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
-        return false;
-    if (!serve_is_able(&session->serving) || makes->next >= makes->end ||
-        !made_files_has_room(&makes->files, makes->next))
+    node = granted_parse(bytes, request->size - sizeof asked, &length) ? number_for(makes, grant, bytes, length) : 0;
+    if (!node || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
         return false;
     name = granted_note(session, grant, bytes, length);
-    file = name ? made_files_add(&makes->files, makes->next, bytes, length) : NULL;
+    file = name ? made_files_add(&makes->files, node, bytes, length) : NULL;
     if (!file)
         return false; /* the name stays without a file, and Python answers for it */
     name->file = file;
+    name->claimed = 0;
     file->entry = name;
     file->parent = header->nodeid;
     file->handle = MADE_HERE | ++makes->handles;
@@ -119,9 +146,9 @@ bool make_here(struct session *session, struct request *request)
     file->first_mode = file->mode & (grant->permitted < 0 ? ~asked.umask : (uint32_t)grant->permitted | S_ISVTX);
     file->first_gid = grant->gid < 0 ? header->gid : (uint32_t)grant->gid;
     file->made_ns = present_ns();
-    makes->next++;
+    makes->next += !grant->is_shared;
     show_in_directory(session, file);
-    return reply_created(session, request, file);
+    return reply_created(session, request, file, !grant->is_shared);
 }
 
 void makes_init(struct makes *makes)
@@ -188,6 +215,55 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
+static PyObject *share_in(PyObject *module, PyObject *args)
+{
+    unsigned long long node;
+    const char *attributes;
+    Py_ssize_t size;
+    struct grant *grant;
+
+    if (!PyArg_ParseTuple(args, "Ky#", &node, &attributes, &size))
+        return NULL;
+    if (size != sizeof grant->rights)
+        return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
+    grant = granted_find(&session_of(module)->makes.grants, node);
+    if (!grant)
+        Py_RETURN_NONE;
+    grant->is_shared = true;
+    memcpy(&grant->rights, attributes, sizeof grant->rights);
+    if (!callers_are_visible())
+        grant->over = true;
+    Py_RETURN_NONE;
+}
+
+static PyObject *is_creating(PyObject *module, PyObject *args)
+{
+    unsigned long long node;
+    unsigned int thread;
+
+    if (!PyArg_ParseTuple(args, "KI", &node, &thread))
+        return NULL;
+    return PyBool_FromLong(caller_creates(session_of(module)->makes.callers, thread, node));
+}
+
+static PyObject *claimed(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    unsigned long long node, number;
+    const char *bytes;
+    Py_ssize_t length;
+    struct grant *grant;
+    struct made_name *name;
+
+    if (!PyArg_ParseTuple(args, "Ky#K", &node, &bytes, &length, &number))
+        return NULL;
+    grant = granted_find(&session->makes.grants, node);
+    name = grant && grant->is_shared ? granted_note(session, grant, bytes, (size_t)length) : NULL;
+    if (name && !name->file)
+        name->claimed = number;
+    Py_RETURN_NONE;
+}
+
 static PyObject *may_exist(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -199,7 +275,9 @@ static PyObject *may_exist(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
     grant = granted_find(&session->makes.grants, node);
-    if (grant)
+    if (grant && grant->is_shared)
+        granted_end_claim(grant, bytes, (size_t)length);
+    else if (grant)
         granted_note(session, grant, bytes, (size_t)length); /* a full table ends the grant */
     Py_RETURN_NONE;
 }
@@ -266,6 +344,9 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 
 PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
+    {"share_in", share_in, METH_VARARGS, NULL},
+    {"is_creating", is_creating, METH_VARARGS, NULL},
+    {"claimed", claimed, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},

@@ -7,6 +7,9 @@
  * (made_handover.h): shortly after the close, when the file stays open for long, and before any other request that
  * concerns it. From then on Python handles the file as if it had created it.
  *
+ * In a shared directory (fs/pending/claimed_names.py) Python provides each name with its number, at the LOOKUP before
+ * the CREATE. The kernel may cache no name there.
+ *
  * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and
  * Python takes them over before it sees the request.
  */
@@ -15,12 +18,14 @@
 #include <Python.h>
 
 #include "core/request.h"
+#include "create/callers.h"
 #include "create/granted.h"
 
 /* Only for Python's thread, so there is no lock. */
 struct makes {
     struct node_table grants;
     struct made_files files;
+    struct caller callers[CALLERS_MAX];
     uint64_t next, end; /* reserved inode numbers */
     uint64_t handles; /* also the number of files created */
     PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
@@ -28,6 +33,7 @@ struct makes {
 
 handler deny_here; /* LOOKUP of a name that does not exist */
 handler make_here; /* CREATE */
+handler describe_here; /* GETATTR of a new file, or for a permission check in a shared directory */
 handler answer_attribute_here; /* GETXATTR of such a directory, or of a file in it */
 
 void makes_init(struct makes *makes);

@@ -43,6 +43,9 @@ def with_one_more(directory: bytes, made_ns: int) -> bytes:
     return _ATTRIBUTES.pack(*fields)
 
 
+CREATING_THREAD = 7
+
+
 @dataclass
 class Grant:
     """A directory in which files are made."""
@@ -50,6 +53,7 @@ class Grant:
     names: set[bytes]
     attributes: bytes | None = None
     is_over: bool = False
+    claims: dict[bytes, int] | None = None  # in a shared directory
 
 
 @dataclass
@@ -336,9 +340,19 @@ class CompiledPart:
         self.granted[node] = Grant(set(names))
         return True
 
+    def share_in(self, node: int, attributes: bytes, /) -> None:
+        self.granted[node].claims = {}
+
+    def is_creating(self, node: int, thread: int, /) -> bool:
+        return thread == CREATING_THREAD
+
+    def claimed(self, node: int, name: bytes, ino: int, /) -> None:
+        self.granted[node].claims[name] = ino
+
     def may_exist(self, node: int, name: bytes, /) -> None:
         if node in self.granted:
             self.granted[node].names.add(name)
+            (self.granted[node].claims or {}).pop(name, None)
 
     def make_no_more(self, node: int, /) -> None:
         self.granted.pop(node, None)
@@ -370,17 +384,17 @@ class CompiledPart:
     def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "MadeFile | None":
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
-        if grant is None or grant.is_over or name in grant.names or not self.believes():
-            self.give_name(parent, name, appears=True)
-            return None
-        if not self.inodes or len(self.made) >= MADE_FILES_MAX:
+        numbers = [] if grant is None or name in grant.names else self.inodes
+        if grant is not None and grant.claims is not None:
+            numbers = [grant.claims.pop(name)] if name in grant.claims else []
+        if not numbers or grant.is_over or not self.believes() or len(self.made) >= MADE_FILES_MAX:
             self.give_name(parent, name, appears=True)
             return None
         grant.names.add(name)
         self.names.pop((parent, name), None)
         self.number += 1
         handle, now_ns = self.number - OPENED_NATIVELY | MADE_NATIVELY, time.time_ns()
-        node = self.inodes.pop(0)
+        node = numbers.pop(0)
         made = MadeFile(parent, name, node, handle, 0o644, 0o22, flags | os.O_CREAT, uid, uid, False, now_ns, 0, b"")
         self.made[node] = made
         self.made_count += 1
@@ -407,7 +421,7 @@ class CompiledPart:
     def denies(self, parent: int, name: bytes) -> bool:
         """There is no such name. False: Python has to be asked."""
         grant = self.granted.get(parent)
-        if grant is None or grant.is_over or name in grant.names or not self.believes():
+        if grant is None or grant.is_over or grant.claims is not None or name in grant.names or not self.believes():
             self.give_name(parent, name)
             return False
         return True
@@ -427,6 +441,8 @@ class CompiledPart:
         for made in list(self.made.values()):
             if (made.parent, made.name) == (parent, name):
                 self.give(made.node)
+        if grant is not None and grant.claims:
+            grant.claims.pop(name, None)
         if grant is not None and appears:
             grant.names.add(name)
 
@@ -442,6 +458,9 @@ class Programs:
 
     async def create(self, parent: InodeId, name: bytes, flags: int) -> tuple[InodeId, int]:
         """The inode and the handle. Raises ShoalError, as all do."""
+        if parent in self._vfs._cache.shared:
+            self._compiled.give_name(parent, name)
+            await self._vfs.lookup_or_none(ROOT_CREDENTIALS, parent, name, CREATING_THREAD)
         made = self._compiled.create(parent, name, flags=flags)
         if made is not None:
             self._nodes[made.handle] = InodeId(made.node)

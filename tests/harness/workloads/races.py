@@ -179,15 +179,69 @@ class SharedNames(Names):
         return top.parent / str(state)
 
 
+class Ranks:
+    """The writer creates files on both mounts in turn, some under another name first."""
+
+    is_local = False
+    stat_readers = range(READERS)
+
+    def change(self, top, state):
+        path = self.sides[state % 2] / str(state)
+        first = path.with_suffix(".new") if state % 3 == 0 else path
+        with first.open("xb") as file:
+            file.write(record(state))
+        first.rename(path)
+
+    def observe(self, top, confirmed, reader):
+        top = self.sides[reader % 2]
+        if reader < 4:
+            time.sleep(0.002)
+            return top.stat().st_size - 1
+        time.sleep(0.05)  # these make the writers commit
+        assert (top / str(confirmed)).read_bytes() == record(confirmed)
+        return sum(name.isdigit() for name in os.listdir(top)) - 1 if confirmed % 4 == 0 else confirmed
+
+
+class Stripes:
+    """The writer adds records to one file on both mounts in turn, and overwrites the first one."""
+
+    is_local = False
+    start_bytes = 50_000
+
+    def change(self, top, state):
+        fd = held(self.sides[state % 2] / "f", os.O_CREAT | os.O_WRONLY)
+        os.pwrite(fd, record(state), self.start_bytes + state * RECORD_BYTES)
+        if state % 5 == 0:
+            os.pwrite(fd, record(state), 0)
+
+    def observe(self, top, confirmed, reader):
+        time.sleep(0.03)  # each read recalls the ranges
+        fd = held(self.sides[reader % 2] / "f")
+        assert int(os.pread(fd, RECORD_BYTES, 0)) >= confirmed - confirmed % 5
+        return int(os.pread(fd, RECORD_BYTES, self.start_bytes + confirmed * RECORD_BYTES))
+
+
 RACES = {
     race.__name__: race
-    for race in (Log, LocalLog, ReopenedLog, Overwrite, Checkpoint, Replace, Directory, Names, SharedNames)
+    for race in (
+        Log,
+        LocalLog,
+        ReopenedLog,
+        Overwrite,
+        Checkpoint,
+        Replace,
+        Directory,
+        Names,
+        SharedNames,
+        Ranks,
+        Stripes,
+    )
 }
 
 
 def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool:
     """Returns whether all was right."""
-    forks = multiprocessing.get_context("fork")
+    forks, race.sides = multiprocessing.get_context("fork"), (here, there)
     announced, confirmed, ended = (forks.RawValue("q", -1) for _ in range(3))
     together = forks.Barrier(READERS + 1, timeout=HANG_S)
     step = together.wait if hasattr(race, "in_lockstep") else lambda: time.sleep(0)
@@ -243,7 +297,8 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
 
 def main(here: str, there: str, seconds: str, *words: str) -> bool:
     results = []
-    for name in [word for word in words if word != "starved"] or [name for name in RACES if name != "SharedNames"]:
+    usual = [name for name in RACES if name not in ("SharedNames", "Ranks", "Stripes")]
+    for name in [word for word in words if word != "starved"] or usual:
         top = Path(tempfile.mkdtemp(dir=here))
         results.append(run(RACES[name](), top, Path(there, top.name), float(seconds), starved="starved" in words))
     return all(results)

@@ -36,6 +36,7 @@ OF_SESSION = {
     m.RELEASE: lambda session: m.Release(session, (ROOT_INODE,)),
     m.LEASE_WRITE: lambda session: m.LeaseWrite(session, ROOT_INODE),
     m.LEASE_FREE: lambda session: m.LeaseFree(session, (ROOT_INODE,)),
+    m.CLAIM: lambda session: m.Claim(ROOT, session, m.ClaimedName(ROOT_INODE, b"x", 5)),
     m.READDIR_MANY: lambda session: m.ReadDirMany(m.ROOT_CREDENTIALS, (ROOT_INODE,), session),
     m.SET_LOCK: lambda session: m.SetLock(session, 1, LOCK),
     m.GET_LOCK: lambda session: m.GetLock(session, 1, LOCK),

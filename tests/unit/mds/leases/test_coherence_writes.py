@@ -4,7 +4,8 @@ import trio
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.coherence import GRACE_LOOKERS_MAX, Coherence
+from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.leases.grace import GRACE_LOOKERS_MAX
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.answers import InodePrefix

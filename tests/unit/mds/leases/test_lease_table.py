@@ -5,7 +5,7 @@ import pytest
 from harness.in_process.metadata import ALICE, ROOT, Metadata, command
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.lease_table import CONTENDED_MS, CONTENDED_NAMES, LeaseTable
+from shoalfs.mds.leases.lease_table import CONTENDED_NAMES, LeaseTable
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 
@@ -102,28 +102,16 @@ def fill(table, began_ms, gap_ms, number=CONTENDED_NAMES):
     for count in range(number):
         change = table.begin(A, WriteSet({(DIR, b"%d" % count)}), began_ms + count * gap_ms)
         assert change.recalls[B].names
+        assert not change.contended
         drop(table, change)
         table.end(change)
     return began_ms + number * gap_ms
 
 
-def test_directory_is_not_leased_while_two_sessions_fill_it(table):
+def test_a_directory_is_contended_after_many_recalls_of_names(table):
     table.lease_names(B, DIR, b"x", 0)
     now_ms = fill(table, 0, 10)
-    whole = table.begin(A, WriteSet({(DIR, b"last")}), now_ms)
-    assert whole.recalls[B].directories == {DIR}
-    assert not table.lease_names(C, DIR, b"y", now_ms), "it is being called back"
-    drop(table, whole)
-    table.end(whole)
-    assert not table.lease_names(B, DIR, b"y", now_ms)
-    more = table.begin(A, WriteSet({(DIR, b"more")}), now_ms + 500)
-    assert not more.recalls, "from now on it costs nothing"
-    table.end(more)
-    table.end(table.begin(C, WriteSet({(DIR, b"another")}), now_ms + 600))
-    for later_ms in (700, 800):
-        table.end(table.begin(C, WriteSet({(DIR, b"and another")}), now_ms + later_ms))
-    assert not table.lease_names(B, DIR, b"y", now_ms + 600 + CONTENDED_MS - 1)
-    assert table.lease_names(B, DIR, b"y", now_ms + 600 + CONTENDED_MS)
+    assert table.begin(A, WriteSet({(DIR, b"last")}), now_ms).contended == {DIR}
 
 
 def test_a_directory_that_changes_now_and_then_stays_leased(table):

@@ -1,0 +1,127 @@
+"""RangeLeases: the write leases of this mount on byte ranges of files that other clients write to as well.
+
+A write that lies in such a range stays in memory, as under the lease of the whole file. One that does not, requests its
+range first. A sequential writer requests twice as much each time, so it soon needs few requests.
+
+**No commit under a lease may wait for another mount**, or two recalls could wait for each other. A write without a
+lease, and a truncation, wait for the other holders. So the mount first commits what it has under its ranges.
+"""
+
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import RANGE_AHEAD_BYTES_MAX, RANGES_PER_SESSION_MAX
+from shoalfs.base.range_map import RangeMap
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.core import Core
+from shoalfs.mds import messages as m
+
+_END: Final = 1 << 63
+
+
+@dataclass(slots=True)
+class _Held:
+    """``last``: the newest range, and how far it was meant to reach beyond its write."""
+
+    ranges: RangeMap[bool] = field(default_factory=RangeMap)
+    last: tuple[int, int, int] = (0, -1, 0)
+
+
+class RangeLeases:
+    """``is_enabled`` False: only whole files are leased. Methods that wait raise ShoalError."""
+
+    def __init__(self, core: Core, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
+        self._session = core.session
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._files = core.files
+        self._serials = count(1)
+        self._held: dict[InodeId, _Held] = {}
+        self._owed: dict[
+            InodeId, list[tuple[int, int]]
+        ] = {}  # ranges that are over here, until their bytes are committed
+        self._unleased: set[InodeId] = set()  # open files in which all uncommitted bytes were written without a lease
+
+    def covers(self, ino: InodeId, start: int, end: int) -> bool:
+        """Whether a write to these bytes need not be committed at once."""
+        if ino in self._cache.writes:
+            return True
+        held = self._held.get(ino)
+        return held is not None and not held.ranges.gaps(start, end)
+
+    async def before_write(self, file: FileData, start: int, end: int, *, wants_lease: bool) -> None:
+        """Request a lease for the write, if it has none. :meth:`covers` says whether it has one then."""
+        ino = file.ino
+        if wants_lease and start < end and not self.covers(ino, start, end):
+            if sum(len(held.ranges) for held in self._held.values()) >= RANGES_PER_SESSION_MAX:
+                await self.give_up(max(self._held, key=lambda one: len(self._held[one].ranges)))
+            await self._request(file, start, end)
+        if not self.covers(ino, start, end):
+            await self.give_up(ino)
+            if not file.is_dirty and ino not in self._held:
+                self._unleased.add(ino)
+
+    async def _request(self, file: FileData, start: int, end: int) -> None:
+        ino = file.ino
+        low, high, ahead_bytes = self._held[ino].last if ino in self._held else _Held().last
+        ahead_bytes = min(2 * max(ahead_bytes, end - start), RANGE_AHEAD_BYTES_MAX) if low <= start <= high else 0
+
+        def wanted() -> m.WantedRange | None:
+            if not self._is_enabled or not self._session.takes_shared_writes:
+                return None
+            is_first = ino not in self._held and ino not in self._owed
+            return m.WantedRange(start, end, ahead_bytes, is_first, next(self._serials))
+
+        def granted(answer: m.WriteLeased) -> None:
+            if answer.inode is not None and file.committed_inode.storage is not m.Storage.EXTENTS:
+                file.refresh(answer.inode)
+            held = self._held.setdefault(ino, _Held())
+            held.ranges.set(start, answer.end_bytes, True)
+            held.last = start, answer.end_bytes, ahead_bytes
+            self._unleased.discard(ino)
+
+        await self._metadata.request_write_lease(ino, wanted, granted)
+
+    async def give_up(self, ino: InodeId) -> None:
+        """Stop using the ranges of the file, and commit what was written under them."""
+        self.recalled(ino)
+        if owed := self._owed.get(ino):
+            before = owed.copy()
+            if (file := self._files.find(ino)) is not None:
+                await file.flush(durable=False)
+            if self._owed.get(ino) == before:
+                self.committed(ino)
+
+    def recalled(self, ino: InodeId) -> None:
+        if (held := self._held.pop(ino, None)) is not None:
+            self._owed.setdefault(ino, []).extend((start, end) for start, end, _ in held.ranges.pieces(0, _END))
+
+    def committed(self, ino: InodeId) -> None:
+        """What was written under ranges that are over is committed, or the leader does not wait for it any longer."""
+        self._owed.pop(ino, None)
+
+    def owes_nothing(self, ino: InodeId) -> bool:
+        """Whether the uncommitted bytes of the file are all of calls that have not returned."""
+        return ino in self._unleased and ino not in self._held and ino not in self._owed
+
+    def closed(self, ino: InodeId) -> None:
+        self._held.pop(ino, None)
+        self._owed.pop(ino, None)
+        self._unleased.discard(ino)
+
+    def session_lost(self) -> None:
+        self._held.clear()
+        self._owed.clear()
+
+    def meet_new_leader(self) -> None:
+        """Keep only the ranges that are reported."""
+        self._held = {ino: held for ino, held in self._held.items() if self._files.is_dirty(ino)}
+
+    def reported(self) -> list[m.LeasedRange]:
+        """For a new leader."""
+        held = [(ino, start, end) for ino, one in self._held.items() for start, end, _ in one.ranges.pieces(0, _END)]
+        owed = [(ino, *one) for ino, ranges in self._owed.items() if self._files.is_dirty(ino) for one in ranges]
+        return [m.LeasedRange(*one) for one in (*held, *owed)]

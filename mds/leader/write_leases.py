@@ -1,0 +1,181 @@
+"""WriteLeases: answers the requests for the right to keep changes uncommitted: LEASE_WRITE and CLAIM."""
+
+import errno
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoalfs.base.errors import BadMessage, NotLeader, PosixError
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, NEW_FILES_MAX, RANGE_AHEAD_BYTES_MAX, RANGES_PER_SESSION_MAX
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
+from shoalfs.base.versions import SHARED_WRITES
+from shoalfs.mds import messages as m
+from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leases.byte_ranges import ByteRanges
+from shoalfs.mds.leases.claims import Claims
+from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.leases.sharing import Shared
+from shoalfs.mds.model import dentry
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.usage import has_quotas
+from shoalfs.mds.ops.write_set import WriteSet, child_of
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
+from shoalfs.transport.rpc.service import Call
+
+_RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and the write is committed at once
+
+
+def takes_shared_writes(txn: ReadTxn) -> bool:
+    """Not before all metadata nodes know them: an older one would not restore them when it becomes the leader."""
+    return SHARED_WRITES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+class WriteLeases:
+    """``lead`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`."""
+
+    def __init__(
+        self,
+        view: Callable[[], AbstractContextManager[BulkTxn]],
+        state: LeaderState,
+        quotas: QuotaLeases,
+        lead: Callable[[], Awaitable[None]],
+        hear: Callable[[Call, SessionId], None],
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._view = view
+        self._state = state
+        self._quotas = quotas
+        self._lead = lead
+        self._hear = hear
+        self._now_ms = now_ms
+
+    @property
+    def _coherence(self) -> Coherence:
+        assert self._state.coherence is not None
+        return self._state.coherence
+
+    def claim(self, txn: ReadTxn, request: m.Claim) -> m.Claimed:
+        session, wanted = request.session, request.claimed
+        shared = self._coherence.sharing.inodes.get(wanted.parent)
+        if shared is None or not isinstance(claims := shared.parts, Claims):
+            return m.Claimed(None, is_shared=False)
+        shared.used(session, self._now_ms(), changes=True)
+        may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
+        if not may_grant or self._coherence.table.blocked(WriteSet({(wanted.parent, wanted.name)})):
+            return m.Claimed(None)
+        if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
+            return m.Claimed(None)
+        directory = _with_room_for(txn, request.who, wanted)
+        times = self._now_ms(), time.time_ns()
+        if directory is None or not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
+            return m.Claimed(None)
+        return m.Claimed(directory)
+
+    async def lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
+        """A file that the session has open, even if it has not reported that before; a directory counts as open from
+        now on."""
+        await self._lead()
+        self._hear(call, request.session)
+        session, ino, wanted, coherence = request.session, request.ino, request.wanted, self._coherence
+        if wanted is not None and not (0 <= wanted.start_bytes < wanted.end_bytes and wanted.ahead_bytes >= 0):
+            raise BadMessage("a range to lease has at least one byte")
+        if not self._state.sessions.hold(session, ino):
+            raise PosixError(errno.ENFILE, "the session has too many files open")
+        with self._view() as txn:
+            inode = inodes.load(self._state.shown(txn), ino)
+            if inode.is_file and self._quotas.is_full(txn, inode):
+                return m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
+            if inode.is_dir and self._quotas.refused(txn, session, (ino,)):
+                return m.WriteLeased(granted=False, has_quotas=True)
+            if not inode.is_file or is_shown(ino) or not self._state.setting(txn, takes_shared_writes):
+                wanted = None
+        shared = None if wanted is None else await self._shared_file(coherence, session, ino)
+        if shared is None or wanted is None:
+            answer = await coherence.lease_write(session, ino, directory=inode.is_dir)
+        else:
+            answer = await self._lease_range(coherence, shared, session, wanted)
+        await self._lead()
+        if coherence.is_over:
+            raise NotLeader  # the leadership that granted the lease has ended
+        with self._view() as txn:
+            return replace(answer, has_quotas=has_quotas(txn))
+
+    async def _shared_file(self, coherence: Coherence, session: SessionId, ino: InodeId) -> Shared | None:
+        """A file is shared from its second writer on, once its bytes have left the inode."""
+        if self._state.sessions.in_grace(session):
+            return None
+        if ino not in coherence.sharing.inodes:
+            is_written = coherence.table.writer(ino) not in (None, session)
+            if not is_written and not coherence.table.written_by_many(ino, self._now_ms()):
+                return None
+            await coherence.settle(session, ino)
+            if coherence.is_over or self._with_extents(ino) is None:
+                return None
+        return coherence.sharing.share(ino, ByteRanges)
+
+    async def _lease_range(
+        self, coherence: Coherence, shared: Shared, session: SessionId, wanted: m.WantedRange
+    ) -> m.WriteLeased:
+        ranges, start, end = shared.parts, wanted.start_bytes, wanted.end_bytes
+        assert isinstance(ranges, ByteRanges)
+        shared.used(session, self._now_ms(), changes=True)
+        if wanted.is_first:
+            ranges.begin_again(session, wanted.serial)
+        await shared.ready.wait()
+        for _ in range(_RECALLS_MAX):
+            holders = ranges.holders_in([(start, end)]) - {session} | shared.recalling.keys() & {session}
+            if not holders or coherence.is_over:
+                break
+            await coherence.sharing.wait_for(session, shared, holders)
+        inode = self._with_extents(shared.ino)
+        if inode is None or ranges.is_full or not shared.may_grant(session) or not self._state.sessions.knows(session):
+            return m.WriteLeased(granted=False)
+        end = min(end + min(wanted.ahead_bytes, RANGE_AHEAD_BYTES_MAX), FILE_SIZE_BYTES_MAX)
+        end_bytes = ranges.add(session, start, end, wanted.serial)
+        return m.WriteLeased(granted=False, end_bytes=end_bytes if end_bytes > start else 0, inode=inode)
+
+    def _with_extents(self, ino: InodeId) -> m.Inode | None:
+        """A commit to inline bytes concerns all of them."""
+        with self._view() as txn:
+            inode = inodes.load(txn, ino)
+        return inode if inode.storage is m.Storage.EXTENTS else None
+
+    def restore(self, txn: ReadTxn, report: m.Renew) -> None:
+        """A session that an earlier leader knew reports what it has not committed."""
+        session, sharing = report.session, self._coherence.sharing
+        self._coherence.restore_writes(session, report.writes)
+        for one in report.claims[:NEW_FILES_MAX]:
+            if _is_kind(txn, one.parent, is_dir=True) and child_of(txn, one.parent, one.name) is None:
+                shared = sharing.share(one.parent, Claims, is_needed=True)
+                if shared is not None and isinstance(shared.parts, Claims):
+                    shared.parts.add(session, one.ino, one.name, self._now_ms(), time.time_ns(), is_rename=False)
+        for leased in report.ranges[: 2 * RANGES_PER_SESSION_MAX]:
+            if leased.ino in sharing.inodes or _is_kind(txn, leased.ino, is_dir=False):
+                shared = sharing.share(leased.ino, ByteRanges, is_needed=True)
+                if shared is not None and isinstance(shared.parts, ByteRanges):
+                    shared.parts.add(session, leased.start_bytes, leased.end_bytes)
+
+
+def _with_room_for(txn: ReadTxn, who: m.Credentials, wanted: m.ClaimedName) -> m.Inode | None:
+    """The directory, if a CREATE of the name would succeed."""
+    with suppress(PosixError):
+        inodes.check_credentials(who)
+        directory = dentry.search(txn, who, wanted.parent)
+        dentry.check_name(wanted.name)
+        dentry.check_insert(who, directory, subdirectory=False)
+        if wanted.name not in (*dentry.DOTS, SNAPSHOTS_NAME) and dentry.find(txn, directory, wanted.name) is None:
+            return directory
+    return None
+
+
+def _is_kind(txn: ReadTxn, ino: InodeId, *, is_dir: bool) -> bool:
+    with suppress(PosixError):
+        inode = inodes.load(txn, ino)
+        return not is_shown(ino) and (inode.is_dir if is_dir else inode.is_file)
+    return False

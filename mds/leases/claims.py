@@ -1,0 +1,103 @@
+"""The claims in one shared directory. Pure.
+
+A **claim** is one session's right to a name that does not exist. The session has created a file of that name, and has
+not committed it yet. A rename adds the new name to the file's claim and keeps the old one, because the leader cannot
+know under which of them the file will come.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import NEW_FILES_MAX
+from shoalfs.mds.messages import Inode
+
+CLAIMS_PER_SESSION_MAX: Final = 2 * NEW_FILES_MAX  # in one directory; some may be of calls that have failed
+NAMES_PER_CLAIM_MAX: Final = 4
+
+
+@dataclass(slots=True, eq=False)
+class _Claim:
+    session: SessionId
+    ino: InodeId
+    names: list[bytes]
+    at_ms: int
+
+
+class Claims:
+    """``committing``: names that mutations are changing, so that the store may have them before their claims end.
+    ``members``: the sessions that have had a claim since their last recall, and cache the directory's permissions."""
+
+    def __init__(self) -> None:
+        self.members: set[SessionId] = set()
+        self.committing: set[bytes] = set()
+        self.version_seen = 0  # of the directory, when ``committing`` was last compared with the store
+        self._by_name: dict[bytes, _Claim] = {}
+        self._by_session: dict[SessionId, dict[InodeId, _Claim]] = {}  # the oldest first; none is empty
+        self._count = 0
+        self._dated_ns = 0
+
+    def holders(self, name: bytes | None = None) -> Collection[SessionId]:
+        """The sessions that have a claim on the name (None: on any)."""
+        if name is None:
+            return self._by_session.keys()
+        claim = self._by_name.get(name)
+        return () if claim is None else (claim.session,)
+
+    def idle_holders(self, before_ms: int) -> list[SessionId]:
+        """Those with a claim from before that time."""
+        return [session for session, own in self._by_session.items() if next(iter(own.values())).at_ms < before_ms]
+
+    def add(self, session: SessionId, ino: InodeId, name: bytes, now_ms: int, now_ns: int, *, is_rename: bool) -> bool:
+        """Claim a name that the store does not have. False: another session has it, a bound is reached, or the file to
+        rename has no claim any more."""
+        own = self._by_session.get(session, {})
+        claim, earlier = own.get(ino), self._by_name.get(name)
+        if (earlier is not None and earlier.session != session) or (is_rename and claim is None):
+            return False
+        if len(own) >= CLAIMS_PER_SESSION_MAX or (claim is not None and len(claim.names) >= NAMES_PER_CLAIM_MAX):
+            return False
+        if claim is None:
+            claim = self._by_session.setdefault(session, own)[ino] = _Claim(session, ino, [], now_ms)
+            self._count += 1
+        if earlier is not claim:
+            if earlier is not None:
+                self._free(earlier, name)
+            claim.names.append(name)
+            self._by_name[name] = claim
+        self._dated_ns = max(self._dated_ns, now_ns)
+        self.members.add(session)
+        return True
+
+    def end_stored(self, names: Collection[bytes], find: Callable[[bytes], InodeId | None]) -> None:
+        """End the claims on those of the names that the store has. ``find``: the inode to which a name leads there."""
+        for name in names:
+            if (claim := self._by_name.get(name)) is not None and (ino := find(name)) is not None:
+                for one in tuple(claim.names) if ino == claim.ino else (name,):
+                    self._free(claim, one)
+
+    def drop(self, session: SessionId) -> None:
+        self.members.discard(session)
+        for claim in tuple(self._by_session.get(session, {}).values()):
+            for name in tuple(claim.names):
+                self._free(claim, name)
+
+    def shown(self, directory: Inode) -> Inode:
+        """The stored directory with the files that are claimed in it."""
+        if not self._count:
+            return directory
+        mtime_ns, ctime_ns = max(directory.mtime_ns, self._dated_ns), max(directory.ctime_ns, self._dated_ns)
+        return replace(directory, size_bytes=directory.size_bytes + self._count, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
+
+    def _free(self, claim: _Claim, name: bytes) -> None:
+        del self._by_name[name]
+        claim.names.remove(name)
+        if not claim.names:
+            self._count -= 1
+            own = self._by_session[claim.session]
+            del own[claim.ino]
+            if not own:
+                del self._by_session[claim.session]

@@ -1,0 +1,72 @@
+"""Looks: lets other sessions read a directory in which one session is busy creating files, without ending its lease.
+
+The leader asks the holder what its programs see. If the store has the same, or differs only in the directory's size and
+times, the reader gets its reply without any commit. Otherwise, and for a listing, the holder commits and keeps the
+lease. A holder that has paused gives the lease up instead, so that readers may cache.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases.claims import Claims
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases, Sharing
+
+LOOKS_PER_S_MAX: Final = 1_000  # into one directory; more would keep its holder busy, so it is shared instead
+
+
+def _rights(inode: m.Inode) -> tuple[object, ...]:
+    return inode.mode, inode.uid, inode.gid, inode.acl, inode.default_acl, inode.atime_ns, inode.parent
+
+
+class Looks:
+    def __init__(self, leases: Leases, sharing: Sharing, now_ms: Callable[[], int]) -> None:
+        self._leases = leases
+        self._sharing = sharing
+        self._now_ms = now_ms
+        self._second = 0
+        self._counts: Counter[InodeId] = Counter()  # in that second
+
+    async def answer(
+        self, request: m.Lookup | m.GetAttr | m.ReadDir, directory: InodeId, read: Callable[[], Any]
+    ) -> Any:
+        """The reply to a request for a directory whose write lease another session has. ``read`` makes it from the
+        store, if this node may still answer, else it returns None. None: the lease has to be recalled."""
+        session = request.session
+        if isinstance(request, m.ReadDir):
+            return read() if request.cookie or await self._look(session, directory, None) else None
+        name = request.name if isinstance(request, m.Lookup) else ATTRIBUTES
+        seen = await self._look(session, directory, name)
+        if seen is None or seen.directory is None or (stored := read()) is None:
+            return None
+        if isinstance(stored, m.LookedUp):
+            if seen.child == (0 if stored.inode is None else stored.inode.ino):
+                return stored
+        elif stored.leased or _rights(stored.inode) == _rights(shown := seen.directory):
+            return stored if stored.leased else m.Entry(_with_entries(stored.inode, shown))
+        return read() if await self._look(session, directory, None) else None
+
+    async def _look(self, session: SessionId, directory: InodeId, name: bytes | None) -> m.WrittenBack | None:
+        """None: the holder has not kept the lease, or is not asked."""
+        holder = self._leases.table.writer(directory)
+        if holder is None or holder == session:
+            return None
+        if (second := self._now_ms() // 1000) != self._second:
+            self._second, self._counts = second, Counter()
+        self._counts[directory] += 1
+        if self._counts[directory] > LOOKS_PER_S_MAX:
+            self._sharing.share(directory, Claims)
+            return None
+        with self._leases.holdups.waiting(session, holder, "write", directory):
+            seen = await self._leases.recalls.look(holder, directory, m.Look(name))
+        return seen if seen is not None and seen.directory is not None and seen.done else None
+
+
+def _with_entries(stored: m.Inode, shown: m.Inode) -> m.Inode:
+    return replace(
+        stored, size_bytes=shown.size_bytes, nlink=shown.nlink, mtime_ns=shown.mtime_ns, ctime_ns=shown.ctime_ns
+    )

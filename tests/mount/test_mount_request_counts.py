@@ -1,0 +1,97 @@
+"""What a new file costs the leader under each condition, so that no cliff appears unseen."""
+
+import os
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster
+from harness.users import run_as
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
+
+FILES = 200
+TEAM = 77
+BATCHED = 0.4  # log entries for each file; how many share one depends on the machine's speed
+
+
+def create(directories: list[Path], numbers: range, *, renames: bool = False) -> None:
+    """As a member of the team, on these mounts in turn."""
+
+    def work() -> None:
+        for number in numbers:
+            path = directories[number % len(directories)] / str(number)
+            first = path.with_suffix(".new") if renames else path
+            first.write_bytes(b"%d" % number * 500)
+            if renames:
+                first.rename(path)
+
+    run_as(work, uid=1000, gid=1000, groups=[TEAM])
+
+
+def cost(cluster: Cluster, directories: list[Path], **how) -> tuple[float, float]:
+    """Requests that read, and log entries, for each file."""
+    before = cluster.counters()
+    create(directories, range(2 * FILES), **how)
+    after = cluster.counters()
+    assert (directories[0] / str(FILES)).read_bytes() == b"%d" % FILES * 500
+    return tuple((after[what] - before[what]) / (2 * FILES) for what in ("reads", "entries"))
+
+
+def for_the_team(mnt: Path) -> Path:
+    mnt.chmod(0o755)
+    (directory := mnt / "team").mkdir()
+    os.chown(directory, 0, TEAM)
+    directory.chmod(0o775)
+    return directory
+
+
+@pytest.mark.parametrize("condition", ["plain", "set-group-id", "default ACL", "quota", "scratch", "cache"])
+def test_one_mount_creates_in_batches(cluster: Cluster, mnt: Path, condition: str):
+    directory = for_the_team(mnt)
+    with ExitStack() as stack:
+        if condition == "set-group-id":
+            directory.chmod(0o2775)
+        elif condition == "default ACL":
+            subprocess.run(["setfacl", "-m", "u:5:r-x", "-m", f"d:g:{TEAM}:rwx", directory], check=True)
+        elif condition == "quota":
+            cluster.run("quota", "set", directory, "--size", "1TiB", "--state", cluster.state)
+            stack.callback(cluster.run, "quota", "remove", directory, "--state", cluster.state)
+        elif condition != "plain":
+            cluster.run("scratch", "set", directory, *["--evict-above", "1TiB"] * (condition == "cache"))
+        reads, entries = cost(cluster, [directory])
+    assert max(reads, entries) < BATCHED
+
+
+@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder", 2)])
+def test_mounts_that_promise_more_commit_each_file(cluster: Cluster, mnt: Path, options: str, entries_max: int):
+    for_the_team(mnt)
+    try:
+        reads, entries = cost(cluster, [cluster.mount("counted", options) / mnt.name / "team"])
+    finally:
+        cluster.umount("counted")
+    assert reads < 1
+    assert 1 <= entries < entries_max + BATCHED
+
+
+@pytest.mark.parametrize(("renames", "claims"), [(False, 1), (True, 2)])
+def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, mnt: Path, there: Path, renames: bool, claims: int):
+    """Without the caller's system call it would be four."""
+    for_the_team(mnt).chmod(0o2775)
+    reads, entries = cost(cluster, [mnt / "team", there / "team"], renames=renames)
+    assert reads < 2.5 * claims
+    assert entries < 2 * BATCHED * claims
+    assert (there / "team").stat().st_size == len(os.listdir(mnt / "team")) == 2 * FILES
+    assert {path.stat().st_gid for path in (there / "team").iterdir()} == {TEAM}
+
+
+def test_an_open_that_creates_nothing_leaves_the_size_of_a_shared_directory(mnt: Path, there: Path):
+    directory = for_the_team(mnt)
+    create([directory, there / "team"], range(100))
+    with pytest.raises(FileNotFoundError):
+        (directory / "missing" / "file").touch()
+    with pytest.raises(PermissionError):
+        run_as((directory / "denied").touch)
+    assert (there / "team").stat().st_size == 100

@@ -1,0 +1,246 @@
+"""Mistakes that can be planted into the rules for shared directories and files, each with a history that finds it."""
+
+import trio
+
+from shoalfs.fs.meta.lease_table import Asking
+from shoalfs.fs.pending.claimed_names import ClaimedNames
+from shoalfs.fs.pending.range_leases import RangeLeases
+from shoalfs.fs.pending.write_recalls import WriteRecalls
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases.byte_ranges import ByteRanges
+from shoalfs.mds.leases.claims import Claims
+from shoalfs.mds.leases.sharing import Sharing
+from sim.leases.file_mount import PLACES
+from sim.shared.shared_worlds import RangeProgram, SharedFileWorld, SharedNameWorld, SharingProgram
+
+MISTAKES = {}
+"""By name: the world, the history, and what plants the mistake."""
+
+
+def mistake(world, history):
+    def note(plant):
+        MISTAKES[plant.__name__] = world, history, plant
+        return plant
+
+    return note
+
+
+# --- claims ----------------------------------------------------------------------------------------------------------
+
+
+async def _claimed(world):
+    """Two programs on different mounts. The first has a claim on "a"."""
+    one, two = (SharingProgram(mount, world) for mount in world.mounts[:2])
+    for _ in range(200):
+        for program in (one, two):
+            await program._make_fresh()
+        if one.mount.steps.claimed and two.mount.steps.claimed:
+            break
+    await one.make("a", may_close=False)
+    one.mount.compiled.give()
+    assert one.mount.new_files[one.mount.steps.named[world.directory, b"a"]].is_claimed
+    await trio.sleep(0.001)  # or the next call would count as beside the create
+    return one, two
+
+
+async def _look(world):
+    await (await _claimed(world))[1].see("a")
+
+
+async def _create_again(world):
+    await (await _claimed(world))[1].make("a", may_close=False)
+
+
+async def _create_without_a_claim(world):
+    """As a mount of 0.3.0 does."""
+    _, two = await _claimed(world)
+    two.mount.cache.shared.clear()
+    await two.make("a", may_close=False)
+
+
+async def _stat(world):
+    await (await _claimed(world))[1].count()
+
+
+async def _list(world):
+    await (await _claimed(world))[1].count(by_listing=True)
+
+
+async def _look_after_a_failover(world):
+    _, two = await _claimed(world)
+    await world.replace_leader()
+    await two.see("a")
+
+
+async def _stat_after_a_commit(world):
+    one, two = await _claimed(world)
+    await one.mount.programs.fsyncdir(world.directory)
+    await two.count()
+
+
+async def _recall_overtakes_a_claim(world):
+    """The reply to a claim is processed only after its recall."""
+    one, two = await _claimed(world)
+    read, recalled = one.mount.metadata.read_in_session, trio.Event()
+
+    async def late(method, request):
+        reply = await read(method, request)
+        if method is m.CLAIM:
+            one.mount.metadata.read_in_session = read
+            await two.make("b", may_close=False)
+            recalled.set()
+        return reply
+
+    one.mount.metadata.read_in_session = late
+    await one.make("b", may_close=False)
+    assert recalled.is_set()
+
+
+@mistake(SharedNameWorld, _look)
+def a_lookup_does_not_wait_for_a_claim(patch):
+    patch.setattr(Sharing, "others", lambda self, session, ino, name: [])
+
+
+@mistake(SharedNameWorld, _list)
+def a_listing_does_not_wait_for_claims(patch):
+    real = Sharing.others
+    patch.setattr(Sharing, "others", lambda self, session, ino, name: real(self, session, ino, name or b""))
+
+
+@mistake(SharedNameWorld, _create_without_a_claim)
+def a_mutation_does_not_wait_for_a_claim(patch):
+    patch.setattr(Sharing, "claimed", lambda self, session, touched: None)
+
+
+@mistake(SharedNameWorld, _create_again)
+def a_name_is_claimed_twice(patch):
+    real = Claims.add
+
+    def add(self, session, ino, name, *rest, **more):
+        self.end_stored([name], lambda name: ino)
+        return real(self, session, ino, name, *rest, **more)
+
+    patch.setattr(Claims, "add", add)
+
+
+@mistake(SharedNameWorld, _stat)
+def claimed_files_are_not_counted(patch):
+    patch.setattr(Claims, "shown", lambda self, directory: directory)
+
+
+@mistake(SharedNameWorld, _stat_after_a_commit)
+def committed_files_are_counted_twice(patch):
+    patch.setattr(Claims, "end_stored", lambda self, names, find: None)
+
+
+@mistake(SharedNameWorld, _look_after_a_failover)
+def claims_are_not_reported_to_a_new_leader(patch):
+    patch.setattr(ClaimedNames, "reported", lambda self: [])
+
+
+@mistake(SharedNameWorld, _recall_overtakes_a_claim)
+def a_recalled_claim_is_used(patch):
+    patch.setattr(Asking, "may_learn_write", lambda self, ino: True)
+
+
+# --- looks -----------------------------------------------------------------------------------------------------------
+
+
+async def _busy(world):
+    """A program on another mount, while the first mount has the lease and an uncommitted file "a"."""
+    one, two = (SharingProgram(mount, world) for mount in world.mounts[:2])
+    while not one.mount.directories.is_busy(world.directory) or not one.mount.metadata.has_write_lease(world.directory):
+        for _ in range(10):
+            await one.make(f"fresh{next(world.numbers)}", may_close=False)
+        await trio.sleep(0.011)
+    await one.make("a", may_close=False)
+    await trio.sleep(0.001)
+    return one, two
+
+
+async def _read_beside_the_holder(world):
+    one, two = await _busy(world)
+    await two.count()
+    await two.see("a")
+    assert one.mount.metadata.has_write_lease(world.directory)
+
+
+async def _list_beside_the_holder(world):
+    await (await _busy(world))[1].count(by_listing=True)
+
+
+@mistake(SharedNameWorld, _read_beside_the_holder)
+def the_holder_reports_only_what_is_committed(patch):
+    real = WriteRecalls._look
+
+    async def look(self, ino, name):
+        seen = await real(self, ino, name)
+        return m.WrittenBack(seen.done, self._cache.inode(ino), seen.child and 0)
+
+    patch.setattr(WriteRecalls, "_look", look)
+
+
+@mistake(SharedNameWorld, _list_beside_the_holder)
+def the_holder_does_not_commit_for_a_listing(patch):
+    real = WriteRecalls._look
+    patch.setattr(WriteRecalls, "_look", lambda self, ino, name: real(self, ino, name or b""))
+
+
+# --- byte ranges -----------------------------------------------------------------------------------------------------
+
+
+async def _ranges(world):
+    """Two programs on different mounts, each with an uncommitted write to its place."""
+    programs = [RangeProgram(mount) for mount in world.mounts[:2]]
+    for _ in range(3):
+        for program, place in zip(programs, PLACES["large"], strict=True):
+            await program._use("large", place, is_write=True)
+    assert all(program.mount.pending.ranges.reported() for program in programs)
+    await trio.sleep(0.001)
+    return programs
+
+
+async def _read(world):
+    await _ranges(world)
+    await RangeProgram(world.mounts[2])._use("large", 0, is_write=False)
+
+
+async def _overwrite(world):
+    one, two = await _ranges(world)
+    await two._use("large", 0, is_write=True)
+    for program in (two, one):
+        await program.mount.linux.close(program._opened.pop("large"))
+
+
+async def _read_after_a_failover(world):
+    await _ranges(world)
+    await world.replace_leader()
+    await RangeProgram(world.mounts[2])._use("large", 0, is_write=False)
+
+
+async def _write_after_a_recall(world):
+    one, two = await _ranges(world)
+    await two._use("large", 0, is_write=False)
+    await one._use("large", 0, is_write=True)
+    await trio.sleep(0.001)
+    await two._use("large", 0, is_write=False)
+
+
+@mistake(SharedFileWorld, _read)
+def a_read_does_not_wait_for_ranges(patch):
+    patch.setattr(Sharing, "others", lambda self, session, ino, name: [])
+
+
+@mistake(SharedFileWorld, _overwrite)
+def overlapping_ranges_are_not_recalled(patch):
+    patch.setattr(ByteRanges, "holders_in", lambda self, ranges: set())
+
+
+@mistake(SharedFileWorld, _read_after_a_failover)
+def ranges_are_not_reported_to_a_new_leader(patch):
+    patch.setattr(RangeLeases, "meet_new_leader", lambda self: self._held.clear())
+
+
+@mistake(SharedFileWorld, _write_after_a_recall)
+def a_recalled_range_is_used(patch):
+    patch.setattr(RangeLeases, "recalled", lambda self, ino: None)

@@ -1,0 +1,150 @@
+"""Shared directories over real services: creates wait for no commit, and no other mount can notice."""
+
+import errno
+import os
+from collections import Counter
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from harness.in_process.vfs_world import world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.pending import step_list
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases import sharing
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.pending.test_directory_leases import changes, listed
+from unit.fs.pending.test_write_leases import counted
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=4_000) as running:
+        yield running
+
+
+async def put(client, directory, name, data=b"data"):
+    """As the kernel does it."""
+    assert await client.vfs.lookup_or_none(ROOT, directory, name) is None
+    return await client.write_file(name, data, directory)
+
+
+async def share(directory, *clients):
+    """Create files in turns until each client gets claims."""
+    with trio.fail_after(20):
+        while True:
+            inos = [(one, await put(one, directory, os.urandom(8).hex().encode())) for one in clients]
+            if all(ino in one.new_files and one.new_files[ino].has_claim for one, ino in inos):
+                break
+    for one in clients:
+        await one.pending.commit_closed()
+
+
+@asynccontextmanager
+async def shared(cluster, monkeypatch):
+    """Two mounts and a directory that stays shared. Files that stay open are not committed for their age."""
+    monkeypatch.setattr(sharing, "CONTENDED_MS", 600_000)
+    monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)
+    monkeypatch.setattr(step_list, "_OPEN_S", 600.0)
+    async with cluster.client(ordered_names=True) as one, cluster.client(ordered_names=True) as two:
+        await leased(one, two)
+        directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o777)).ino
+        await share(directory, one, two)
+        yield one, two, directory
+
+
+async def test_creates_of_different_names_need_no_commit_and_no_recall(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        sent, before = [counted(one), counted(two)], await two.vfs.attributes.getattr(directory)
+        opened = [(who, await who.make(b"%d" % n, directory)) for n in range(20) for who in [(one, two)[n % 2]]]
+        for each in sent:
+            assert not changes(each)
+            assert Counter(each)["mds.claim"] == 10
+        for client in (one, two):
+            after = await client.vfs.attributes.getattr(directory)
+            assert after.size_bytes == before.size_bytes + 20
+            assert after.mtime_ns > before.mtime_ns
+        assert len(one.new_files) == len(two.new_files) == 10
+        for client, (_, number) in opened:
+            await client.vfs.files.write(number, 0, b"data")
+            await client.close(number)
+        assert len(await listed(two, directory)) == before.size_bytes + 20
+        assert all(len(changes(each)) < 5 for each in sent)
+        assert await two.read_file(b"0", directory) == b"data"
+        assert (await one.vfs.attributes.getattr(directory)).size_bytes == before.size_bytes + 20
+
+
+async def test_a_claimed_name_has_one_winner(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        calls = {
+            b"excl": lambda name: two.make(name, directory, os.O_RDWR | os.O_EXCL),
+            b"mkdir": lambda name: two.vfs.mkdir(ROOT, directory, name, 0o755),
+            b"rename": lambda name: two.vfs.rename(ROOT, directory, b"own", directory, name, m.RenameFlags.NOREPLACE),
+        }
+        await two.make(b"own", directory)
+        for name, call in calls.items():
+            ino, _ = await one.make(name, directory)
+            assert one.new_files[ino].is_claimed
+            with pytest.raises(PosixError) as refused:
+                await call(name)
+            assert refused.value.errno == errno.EEXIST
+            assert (await two.vfs.lookup(ROOT, directory, name)).ino == ino
+
+
+async def test_a_claimed_file_is_renamed_without_a_commit(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        sent, size = counted(one), (await two.vfs.attributes.getattr(directory)).size_bytes
+        inos = []
+        for name in (b"a", b"b"):
+            inos.append((await one.make(b"tmp", directory))[0])
+            assert (await one.vfs.lookup(ROOT, directory, b"tmp")).ino == inos[-1]
+            await one.vfs.rename(ROOT, directory, b"tmp", directory, name, 0)
+        assert not changes(sent)
+        assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 2
+        assert await two.vfs.lookup_or_none(ROOT, directory, b"tmp") is None
+        assert [(await two.vfs.lookup(ROOT, directory, name)).ino for name in (b"a", b"b")] == inos
+
+
+async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        for name in await listed(two, directory):
+            await two.vfs.unlink(ROOT, directory, name)
+        await one.make(b"first", directory)
+        with pytest.raises(PosixError) as refused:
+            await two.vfs.rmdir(ROOT, ROOT_INODE, b"d")
+        assert refused.value.errno == errno.ENOTEMPTY
+        ino, _ = await one.make(b"second", directory)
+        assert one.pending.claims.rights_of(directory).mode & 0o7777 == 0o777
+        await two.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2770, gid=7))
+        assert one.pending.claims.rights_of(directory) is None
+        assert (await two.vfs.attributes.getattr(ino)).gid == 0
+        ino, _ = await one.make(b"third", directory)
+        assert one.new_files[ino].is_claimed
+        assert (await one.vfs.attributes.getattr(ino)).gid == 7
+        with pytest.raises(PosixError) as refused:
+            await one.vfs.create(m.Credentials(1000, 1000, ()), directory, b"denied", 0o644, os.O_RDWR)
+        assert refused.value.errno == errno.EACCES
+
+
+async def test_claims_outlast_a_restart_of_the_leader(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        inos = [(await who.make(name, directory))[0] for who, name in ((one, b"one"), (two, b"two"))]
+        await cluster.stop_mds()
+        await cluster.start_mds()
+        with pytest.raises(PosixError) as refused:
+            await two.make(b"one", directory, os.O_RDWR | os.O_EXCL)
+        assert refused.value.errno == errno.EEXIST
+        assert (await one.vfs.lookup(ROOT, directory, b"two")).ino == inos[1]
+
+
+async def test_a_directory_is_leased_again_when_one_mount_is_left(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o777)).ino
+        await share(directory, one, two)
+        await one.own(directory)
+        await one.pending.commit_closed()
+        assert len(await listed(two, directory)) == (await two.vfs.attributes.getattr(directory)).size_bytes
