@@ -6,6 +6,8 @@ as any other. A file is unloaded in the step in which Python invalidates or uses
 The extension parses the replies. Python decodes only the files of which it knows something, and those with holes,
 fragments or times before 1970.
 
+Directories that are too small for this are loaded as a tree (`fs/vfs/tree_loader.py`).
+
 **Waste is bounded.** Each open that needs Python pays for _FILES_PER_MISS files of its directory, which cost a few
 times as much as that open. A directory that was loaded to its end is loaded again only after many more such opens, and
 less and less often if that adds little. When memory is short, directories that are in use stay: evicting the least
@@ -14,7 +16,7 @@ recently used would leave a shuffled epoch with no hits at all.
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Never
 
@@ -31,8 +33,9 @@ from shoalfs.fs.native.interface import Loading
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.fs.vfs.named_files import find_files
+from shoalfs.fs.vfs.named_files import NamedFile, find_files
 from shoalfs.fs.vfs.scan_prefetch import FileScans
+from shoalfs.fs.vfs.tree_loader import TreeLoader
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.directory_loader")
@@ -84,6 +87,7 @@ class DirectoryLoader(FileScans):
         self._directories: OrderedDict[InodeId, _Directory] = OrderedDict()  # the one that missed last at the end
         self._queued = trio.lowlevel.ParkingLot()
         self._queue: dict[InodeId, _Directory] = {}
+        self._trees = TreeLoader(core, self._load_named, lambda: self._make_room(bytes_max * 15 // 16))
 
     def brings_names(self, directory: InodeId) -> bool:
         found = self._directories.get(directory)
@@ -100,6 +104,8 @@ class DirectoryLoader(FileScans):
         directory.misses += 1
         directory.missed_s = trio.current_time()
         directory.lacks_data |= is_open and not inode.extents
+        if not directory.lacks_data and self._trees.missed(inode.parent) and directory.misses <= _FIRST_MISSES:
+            return  # the tree will probably bring the rest
         if not directory.is_queued and (directory.cookie or directory.misses >= directory.threshold):
             directory.is_queued = True
             self._queue[inode.parent] = directory
@@ -109,21 +115,24 @@ class DirectoryLoader(FileScans):
         def prefetch(parent: InodeId, name: bytes) -> bool:
             return self._native.prefetch_loaded(self._core.handles.node_of(parent), name)
 
-        metadata = self._core.metadata
-        files = await find_files(metadata, who, directory, paths, prefetch)
-        leased = [one for one in files if metadata.keeps_name(one.directory, one.name, one.ino)]
+        files = await find_files(self._core.metadata, who, directory, paths, prefetch)
+        await self._load_named(files)
+        for file in files:
+            prefetch(file.directory, file.name)
+
+    async def _load_named(self, files: Sequence[NamedFile]) -> None:
+        leased = [one for one in files if self._core.metadata.keeps_name(one.directory, one.name, one.ino)]
         node_of = self._core.handles.node_of
         names = msgspec.msgpack.encode([(node_of(one.directory), one.name, one.ino) for one in leased])
         directories = {node_of(one.directory): one.directory for one in leased}
         with self._core.cache.asking() as asking:
             await self._load(asking, directories, names, [one.ino for one in leased])
-        for file in files:
-            prefetch(file.directory, file.name)
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(_AT_ONCE):
                 nursery.start_soon(self._work)
+            nursery.start_soon(self._trees.run)
             while True:
                 await trio.sleep(_IDLE_S)
                 self._make_room(self._bytes_max)

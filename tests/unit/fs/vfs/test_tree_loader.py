@@ -1,0 +1,68 @@
+"""Trees of small directories are loaded in few requests, and only as far as misses pay for it."""
+
+import random
+
+import pytest
+import trio
+
+from harness.in_process.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.pending.test_write_leases import counted
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+        yield running
+
+
+async def tree(cluster, name, shape):
+    """Levels of directories, with two files in each of the last. Returns the path and number of each file."""
+    async with cluster.client(ordered_names=True) as writer:
+        await leased(writer)
+        level = [((name,), (await writer.vfs.mkdir(ROOT, ROOT_INODE, name, 0o755)).ino)]
+        for count in shape:
+            names = [b"%d" % number for number in range(count)]
+            level = [
+                ((*path, n), (await writer.vfs.mkdir(ROOT, ino, n, 0o755)).ino) for path, ino in level for n in names
+            ]
+        files = [((*path, n), await writer.write_file(n, b"", ino)) for path, ino in level for n in (b"a", b"b")]
+        await writer.pending.commit_closed()
+    return files
+
+
+async def read(client, files):
+    """Returns how many of the files were not loaded."""
+    await client.vfs.attributes.getattr(ROOT_INODE)
+    missed = 0
+    for path, ino in files:
+        if ino not in client.compiled.loaded:
+            missed, parent = missed + 1, ROOT_INODE
+            for name in path[:-1]:
+                parent = (await client.vfs.lookup(ROOT, parent, name)).ino
+            await client.read_file(path[-1], parent)
+            await trio.sleep(0.01)
+    return missed
+
+
+@pytest.mark.parametrize("shape", [(200,), (12, 4, 4)])
+async def test_a_shuffled_epoch_misses_few_files(cluster, shape):
+    files = await tree(cluster, b"set", shape)
+    random.Random(1).shuffle(files)
+    async with cluster.client() as reader:
+        await leased(reader)
+        sent = counted(reader)
+        assert await read(reader, files) < len(files) / 8
+        assert len(sent) < len(files) / 2
+
+
+async def test_a_few_opens_load_little_and_no_other_tree(cluster):
+    files, others = await tree(cluster, b"set", (8, 20)), await tree(cluster, b"other", (5,))
+    async with cluster.client() as reader:
+        await leased(reader)
+        await read(reader, files[:8:2])
+        await trio.sleep(0.1)
+        assert 0 < len(reader.compiled.loaded) <= 64
+        assert reader.compiled.loaded.keys().isdisjoint(ino for _, ino in others)
