@@ -101,8 +101,11 @@ class CommittedState:
         start, end = pieces[0].offset_bytes, pieces[-1].end_bytes
         return not self.extents.unknown(start, end) and self.extents.lookup(start, end - start) == list(pieces)
 
-    def committed_inline(self, reply: Committed, patches: Iterable[Patch]) -> None:
-        """A commit of this mount wrote ``patches`` (at their final offsets) into the inode."""
+    def committed_inline(self, reply: Committed, patches: Iterable[Patch], *, replaces: bool = False) -> None:
+        """A commit of this mount wrote ``patches`` (at their final offsets) into the inode. ``replaces``: into an empty
+        one."""
+        if replaces and self._follows(reply):
+            self.inline, self.is_own = b"", True
         if self._follows(reply) and self.inline is not None:
             data = bytearray(self.inline)
             for patch in patches:

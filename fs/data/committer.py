@@ -17,6 +17,9 @@ many files in one request (`fs/pending/deferred_close.py`). :meth:`Committer.who
 A small append, or a small synced write at the end of the file, skips steps 1 and 2: its commit has the bytes
 (`fs/data/merging/tail.py`).
 
+The truncation of a small file at its open travels with the commit of the new bytes, if these fit into the inode too,
+and else precedes step 1. *Remains before it: the old file.*
+
 A commit without a reply may have happened. The next flush repeats it: linking the same chunk to the same place again
 changes nothing, because later writes to the file are still behind it in the backlog.
 """
@@ -47,11 +50,13 @@ from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
     Committed,
+    Entry,
     Extent,
     Inode,
     Op,
     Patch,
     Receipt,
+    SetAttr,
 )
 
 if TYPE_CHECKING:
@@ -85,6 +90,7 @@ class Committer:
         self.undurable: dict[ChunkId, tuple[TargetId, ...]] = {}
         # Chunks of other files were linked since the last sync; their writers may not have synced them.
         self.cloned = False
+        self.truncation: SetAttr | None = None  # to no bytes; it precedes all written bytes, and is not committed
         self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
         self.is_landing = False  # the commit of an append is being sent
         self._metadata = metadata
@@ -242,6 +248,9 @@ class Committer:
                 await self._in_flight[unit].wait()
         self._backlog.drop([unit for unit in units if not unit.parts])
         units = tuple(unit for unit in units if unit.parts)
+        if self.truncation is not None and not (units and self._fits_inline(self._backlog.end_bytes)):
+            self._contents.reshaped((await self._metadata.mutate(Op.SETATTR, self.truncation, Entry)).inode)
+            self.truncation = None
         if not units:
             return
         if self._fits_inline(self._backlog.end_bytes):
@@ -268,9 +277,10 @@ class Committer:
     async def _commit_inline(self) -> None:
         units = self._backlog.units
         patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
-        request = CommitInline(self._contents.inode.ino, patches)
+        request = CommitInline(self._contents.inode.ino, patches, replaces=self.truncation is not None)
         reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed)
-        self._contents.committed_inline(reply, patches)
+        self._contents.committed_inline(reply, patches, replaces=request.replaces)
+        self.truncation = None
         self._backlog.drop(units)
 
     @contextmanager

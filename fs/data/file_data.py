@@ -45,7 +45,19 @@ from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Unit
 from shoalfs.fs.data.read_merge import gaps_in, join
 from shoalfs.fs.data.readahead import Readahead
-from shoalfs.mds.messages import NOW, Allocate, Cloned, CloneRange, Committed, Entry, Extent, Inode, Op, SetAttr
+from shoalfs.mds.messages import (
+    NOW,
+    ROOT_CREDENTIALS,
+    Allocate,
+    Cloned,
+    CloneRange,
+    Committed,
+    Entry,
+    Extent,
+    Inode,
+    Op,
+    SetAttr,
+)
 
 YOUNG_BYTES_MAX: Final = 1 << 20
 UNDURABLE_CHUNKS_MAX: Final = 65_536  # of one file; beyond, write-back syncs what it stores, to keep fsync short
@@ -158,7 +170,8 @@ class FileData:
 
     @property
     def size_bytes(self) -> int:
-        return max(self._contents.inode.size_bytes, self._uncommitted_end_bytes)
+        committed_bytes = 0 if self._committer.truncation else self._contents.inode.size_bytes
+        return max(committed_bytes, self._uncommitted_end_bytes)
 
     @property
     def _uncommitted_end_bytes(self) -> int:
@@ -167,12 +180,13 @@ class FileData:
     @property
     def _cost_bytes(self) -> int:
         """The memory that uncommitted bytes use."""
-        return self._dirty.cost_bytes + self._backlog.cost_bytes + self._appends.cost_bytes
+        written_bytes = self._dirty.cost_bytes + self._backlog.cost_bytes + self._appends.cost_bytes
+        return written_bytes + bool(self._committer.truncation)
 
     @property
     def is_dirty(self) -> bool:
-        """Whether there are uncommitted bytes here."""
-        return bool(self._dirty or self._backlog or self._appends)
+        """Whether there are uncommitted bytes here, or an uncommitted truncation."""
+        return bool(self._dirty or self._backlog or self._appends or self._committer.truncation)
 
     @property
     def has_backlog(self) -> bool:
@@ -276,6 +290,8 @@ class FileData:
         """The bytes at this offset: at most ``size_bytes``, fewer only at the end of the file. Raises PosixError(EIO)
         if no replica returns some of them."""
         self._raise_if_lost()
+        if self._committer.truncation:
+            await self.flush(durable=False)
         end = min(offset_bytes + size_bytes, self.size_bytes)
         if offset_bytes >= end:
             return b""
@@ -373,7 +389,7 @@ class FileData:
         appends = self._appends
         if self._dirty or self._backlog or self._lost or self._refused or not self._services.budget.has_room:
             return False
-        if self._appends_waiting or (not self._lock.value and not appends.is_committing):
+        if self._committer.truncation or self._appends_waiting or (not self._lock.value and not appends.is_committing):
             return False  # the end may be about to move
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             return False
@@ -518,10 +534,21 @@ class FileData:
         except Exception as error:
             self._note_failure(self._fault(error))
 
-    async def setattr(self, request: SetAttr) -> Inode:
+    async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:
         """Change attributes, including the size. Bytes beyond a smaller size are dropped, committed or not. Before any
         attribute but the size changes, written bytes are committed, because a commit sets the times and clears set-id
-        bits."""
+        bits. ``may_wait``: it is the truncation at an open, under the write lease, which may be committed like
+        a write."""
+        if may_wait and self._contents.is_inline and self._lock.value and not (self.is_dirty or self._lost):
+            self._written_ns = time.time_ns()
+            self._committer.truncation = msgspec.structs.replace(
+                request, who=ROOT_CREDENTIALS, mtime_ns=self._written_ns
+            )
+            self._recharge()
+            self._services.wrote(self)
+            return self.inode
+        if self._committer.truncation:
+            await self.flush(durable=False)
         others = (request.mode, request.uid, request.gid) != (None, None, None)
         if self.is_dirty and (request.size_bytes is None or others or request.mtime_ns not in (None, NOW)):
             try:
@@ -593,6 +620,7 @@ class FileData:
         self._drop_uncommitted()
 
     def _drop_uncommitted(self) -> None:
+        self._committer.truncation = None
         self._appends.clear()
         self._dirty.truncate(0)
         self._backlog.drop(self._backlog.units)
@@ -628,6 +656,7 @@ class FileData:
         self._lost = lost = self._fault(error)
         self._dirty = DirtyRanges(self._contents.inode.chunk_bytes)
         self._backlog.clear()
+        self._committer.truncation = None
         self._appends.clear()
         self._committer.forget_undurable()
         self._contents.forget()

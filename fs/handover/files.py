@@ -113,8 +113,9 @@ class KeptFile(FileData):
         await super().flush(durable=durable)
         self._kept.journal.remove(self.ino, before)
 
-    async def setattr(self, request: SetAttr) -> Inode:
-        """A successor must not commit bytes that the truncation has cut off, so they are committed before it."""
+    async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:
+        """A successor must not commit bytes that the truncation has cut off, so they are committed before it. It would
+        not know of a truncation that waits."""
         if request.size_bytes is not None and self.is_dirty and not self.is_refused:
             try:
                 await self.flush(durable=False)

@@ -102,5 +102,5 @@ class CacheListener:
 
 
 def _reshapes(request: m.Allocate | m.CloneRange | m.SetAttr) -> bool:
-    """Whether the request changes the content of a file by a command of its own."""
-    return not isinstance(request, m.SetAttr) or request.size_bytes is not None
+    """Whether the request changes the content of a file by a command of its own, and dates it."""
+    return not isinstance(request, m.SetAttr) or (request.size_bytes is not None and request.mtime_ns in (None, m.NOW))

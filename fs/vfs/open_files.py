@@ -48,6 +48,7 @@ class OpenFiles:
     def __init__(
         self, core: Core, pending: PendingChanges, attributes: Attributes, scans: FileScans, native: NativeOpens
     ) -> None:
+        self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
         self._file_table = core.files
@@ -105,8 +106,7 @@ class OpenFiles:
             file.refresh(inode, inline)
             self._changing.opened(inode)
             if flags & os.O_TRUNC:
-                await self._pending.ranges.give_up(ino)
-                await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True))
+                await self._truncate(who, file, flags)
                 keep = False
                 self._changing.before_attributes(ino)
             else:
@@ -127,6 +127,25 @@ class OpenFiles:
         if keep:
             self._fresh.add(ino)
         return self._add(file, flags), _caching(flags, keep=keep)
+
+    async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
+        """For O_TRUNC. A small file is then replaced by one command, when its new bytes are committed."""
+        ino, inode, session = file.ino, file.committed_inode, self._session
+        await self._pending.ranges.give_up(ino)
+        may_wait = session.takes_shared_writes and session.takes_steps and inode.storage is m.Storage.INLINE
+        may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
+        if may_wait and not self._metadata.has_write_lease(ino):
+            await self._metadata.request_write_lease(ino)
+        known = self._metadata.known(ino) if may_wait and self._metadata.has_write_lease(ino) else None
+        is_plain = known is not None and not (known.mode & _SET_ID or known.xattr_bytes or known.is_sealed)
+        may_wait = is_plain and self._handles.holders(ino) == 1 and not self._pending.has_changed(ino)
+        if known is not None and may_wait and ino not in self._pending:
+            file.refresh(known)
+            self._handles.invalidator.invalidate((ino,))
+            self._pending.written(ino)
+        else:
+            may_wait = False
+        await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
 
     def _open_here(self, ino: InodeId) -> m.Inode | None:
         """The inode, if everything that the leader would return is cached under a lease. The leader need not know of

@@ -131,7 +131,7 @@ class MdsService:
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
-        self._writes = WriteLeases(store.read, state, self._quotas, self._lead, self._hear, now_ms)
+        self._writes = WriteLeases(store.read, state, self._quotas, self._lead, self.leads, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self.counters: Counter[str] = Counter()
@@ -178,7 +178,7 @@ class MdsService:
         locks.install(service)
         InsightService(self._state, locks.holdups, self._lead).install(service)
         TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
-        service.add(m.LEASE_WRITE, self._writes.lease_write)
+        service.add(m.LEASE_WRITE, self._writes.lease_write, self._writes.lease_write_now)
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)
 

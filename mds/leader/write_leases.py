@@ -26,7 +26,7 @@ from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
-from shoalfs.transport.rpc.service import Call
+from shoalfs.transport.rpc.service import Call, Done
 
 _RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and the write is committed at once
 
@@ -37,7 +37,7 @@ def takes_shared_writes(txn: ReadTxn) -> bool:
 
 
 class WriteLeases:
-    """``lead`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`."""
+    """``lead``, ``leads`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`."""
 
     def __init__(
         self,
@@ -45,6 +45,7 @@ class WriteLeases:
         state: LeaderState,
         quotas: QuotaLeases,
         lead: Callable[[], Awaitable[None]],
+        leads: Callable[[], bool],
         hear: Callable[[Call, SessionId], None],
         now_ms: Callable[[], int],
     ) -> None:
@@ -52,6 +53,7 @@ class WriteLeases:
         self._state = state
         self._quotas = quotas
         self._lead = lead
+        self._leads = leads
         self._hear = hear
         self._now_ms = now_ms
 
@@ -77,37 +79,69 @@ class WriteLeases:
             return m.Claimed(None)
         return m.Claimed(directory)
 
+    def lease_write_now(
+        self, call: Call, request: m.LeaseWrite, payload: memoryview, done: Done[m.WriteLeased]
+    ) -> bool:
+        """As :meth:`lease_write`, for a file or range that no other session holds."""
+        if not self._leads():
+            return False
+        self._hear(call, request.session)
+        session, ino, coherence = request.session, request.ino, self._coherence
+        with self._view() as txn:
+            inode, wanted, answer = self._begin(txn, request)
+            shared = coherence.sharing.inodes.get(ino)
+            if answer is None and inode.is_file and shared is None and coherence.may_write_at_once(session, ino):
+                answer = m.WriteLeased(granted=True)
+            elif answer is None and shared is not None and wanted is not None and shared.may_grant(session):
+                is_free = not self._state.sessions.in_grace(session) and not _in_the_way(shared, session, wanted)
+                answer = self._add_range(shared, session, wanted, inode) if is_free else None
+            if answer is None or not self._leads():
+                return False
+            done(replace(answer, has_quotas=has_quotas(txn)))
+        return True
+
     async def lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
         """A file that the session has open, even if it has not reported that before; a directory counts as open from
         now on."""
         await self._lead()
         self._hear(call, request.session)
-        session, ino, wanted, coherence = request.session, request.ino, request.wanted, self._coherence
-        if wanted is not None and not (0 <= wanted.start_bytes < wanted.end_bytes and wanted.ahead_bytes >= 0):
-            raise BadMessage("a range to lease has at least one byte")
-        if not self._state.sessions.hold(session, ino):
-            raise PosixError(errno.ENFILE, "the session has too many files open")
+        session, ino, coherence = request.session, request.ino, self._coherence
         with self._view() as txn:
-            inode = inodes.load(self._state.shown(txn), ino)
-            if inode.is_file and self._quotas.is_full(txn, inode):
-                return m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
-            if inode.is_dir and self._quotas.refused(txn, session, (ino,)):
-                return m.WriteLeased(granted=False, has_quotas=True)
-            if not inode.is_file or is_shown(ino) or not self._state.setting(txn, takes_shared_writes):
-                wanted = None
+            inode, wanted, refusal = self._begin(txn, request)
+        if refusal is not None:
+            return refusal
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
             answer = await coherence.lease_write(session, ino, directory=inode.is_dir)
         else:
-            answer = await self._lease_range(coherence, shared, session, wanted)
+            await shared.ready.wait()
+            for _ in range(_RECALLS_MAX):
+                await coherence.sharing.wait_for(session, shared, _in_the_way(shared, session, wanted))
+            answer = self._add_range(shared, session, wanted, self._stored(ino))
         await self._lead()
         if coherence.is_over:
             raise NotLeader  # the leadership that granted the lease has ended
         with self._view() as txn:
             return replace(answer, has_quotas=has_quotas(txn))
 
+    def _begin(self, txn: BulkTxn, request: m.LeaseWrite) -> tuple[m.Inode, m.WantedRange | None, m.WriteLeased | None]:
+        """Count the inode as open. Returns it, the range if one may be granted, and the reply if a quota refuses."""
+        session, ino, wanted = request.session, request.ino, request.wanted
+        if wanted is not None and not (0 <= wanted.start_bytes < wanted.end_bytes and wanted.ahead_bytes >= 0):
+            raise BadMessage("a range to lease has at least one byte")
+        if not self._state.sessions.hold(session, ino):
+            raise PosixError(errno.ENFILE, "the session has too many files open")
+        inode = inodes.load(self._state.shown(txn), ino)
+        if inode.is_file and self._quotas.is_full(txn, inode):
+            return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
+        if inode.is_dir and self._quotas.refused(txn, session, (ino,)):
+            return inode, None, m.WriteLeased(granted=False, has_quotas=True)
+        has_ranges = inode.is_file and not is_shown(ino) and self._state.setting(txn, takes_shared_writes)
+        return inode, wanted if has_ranges else None, None
+
     async def _shared_file(self, coherence: Coherence, session: SessionId, ino: InodeId) -> Shared | None:
-        """A file is shared from its second writer on, once its bytes have left the inode."""
+        """A file is shared from its second writer on, once its bytes have left the inode for good: a commit to inline
+        bytes concerns all of them."""
         if self._state.sessions.in_grace(session):
             return None
         if ino not in coherence.sharing.inodes:
@@ -115,36 +149,25 @@ class WriteLeases:
             if not is_written and not coherence.table.written_by_many(ino, self._now_ms()):
                 return None
             await coherence.settle(session, ino)
-            if coherence.is_over or self._with_extents(ino) is None:
+            if coherence.is_over or self._stored(ino).storage is not m.Storage.EXTENTS:
                 return None
         return coherence.sharing.share(ino, ByteRanges)
 
-    async def _lease_range(
-        self, coherence: Coherence, shared: Shared, session: SessionId, wanted: m.WantedRange
-    ) -> m.WriteLeased:
-        ranges, start, end = shared.parts, wanted.start_bytes, wanted.end_bytes
+    def _add_range(self, shared: Shared, session: SessionId, wanted: m.WantedRange, inode: m.Inode) -> m.WriteLeased:
+        ranges, start = shared.parts, wanted.start_bytes
         assert isinstance(ranges, ByteRanges)
         shared.used(session, self._now_ms(), changes=True)
         if wanted.is_first:
             ranges.begin_again(session, wanted.serial)
-        await shared.ready.wait()
-        for _ in range(_RECALLS_MAX):
-            holders = ranges.holders_in([(start, end)]) - {session} | shared.recalling.keys() & {session}
-            if not holders or coherence.is_over:
-                break
-            await coherence.sharing.wait_for(session, shared, holders)
-        inode = self._with_extents(shared.ino)
-        if inode is None or ranges.is_full or not shared.may_grant(session) or not self._state.sessions.knows(session):
+        if ranges.is_full or not shared.may_grant(session) or not self._state.sessions.knows(session):
             return m.WriteLeased(granted=False)
-        end = min(end + min(wanted.ahead_bytes, RANGE_AHEAD_BYTES_MAX), FILE_SIZE_BYTES_MAX)
-        end_bytes = ranges.add(session, start, end, wanted.serial)
-        return m.WriteLeased(granted=False, end_bytes=end_bytes if end_bytes > start else 0, inode=inode)
+        end = min(wanted.end_bytes + min(wanted.ahead_bytes, RANGE_AHEAD_BYTES_MAX), FILE_SIZE_BYTES_MAX)
+        end = ranges.add(session, start, end, wanted.serial)
+        return m.WriteLeased(granted=False, end_bytes=end if end > start else 0, inode=inode)
 
-    def _with_extents(self, ino: InodeId) -> m.Inode | None:
-        """A commit to inline bytes concerns all of them."""
+    def _stored(self, ino: InodeId) -> m.Inode:
         with self._view() as txn:
-            inode = inodes.load(txn, ino)
-        return inode if inode.storage is m.Storage.EXTENTS else None
+            return inodes.load(txn, ino)
 
     def restore(self, txn: ReadTxn, report: m.Renew) -> None:
         """A session that an earlier leader knew reports what it has not committed."""
@@ -160,6 +183,13 @@ class WriteLeases:
                 shared = sharing.share(leased.ino, ByteRanges, is_needed=True)
                 if shared is not None and isinstance(shared.parts, ByteRanges):
                     shared.parts.add(session, leased.start_bytes, leased.end_bytes)
+
+
+def _in_the_way(shared: Shared, session: SessionId, wanted: m.WantedRange) -> set[SessionId]:
+    """The other holders of these bytes, and the session itself while its ranges are being recalled."""
+    assert isinstance(shared.parts, ByteRanges)
+    others = shared.parts.holders_in([(wanted.start_bytes, wanted.end_bytes)]) - {session}
+    return others | {session} if session in shared.recalling else others
 
 
 def _with_room_for(txn: ReadTxn, who: m.Credentials, wanted: m.ClaimedName) -> m.Inode | None:

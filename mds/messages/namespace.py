@@ -240,13 +240,15 @@ class CommitInline(Message, frozen=True):
 
     Patches are applied in order. ``append``: each goes to the end of the file as of then; its offset is ignored. Raises
     LayoutConflict, without any change, if the file has extents or would grow past its ``inline_bytes_max``.
-    ``written_ns``: when a program wrote this, for the file's mtime; None: the time of the commit.
+    ``written_ns``: when a program wrote this, for the file's mtime; None: the time of the commit. ``replaces``:
+    the file is truncated to no bytes first; from cluster version 10 on.
     """
 
     ino: InodeId
     patches: tuple[Patch, ...]
     append: bool = False
     written_ns: int | None = None
+    replaces: bool = False
 
 
 class CommitExtents(Message, frozen=True):

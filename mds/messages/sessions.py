@@ -65,7 +65,7 @@ class Renewed(Message, frozen=True):
     map_update: MapUpdate | None = None  # to ``map_epoch``, if that is short; otherwise the mount sends GET_MAP
     pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
     takes_whole_files: bool = False  # the cluster knows PUT_FILE
-    takes_shared_writes: bool = False  # the cluster knows CLAIM, and write leases on byte ranges
+    takes_shared_writes: bool = False  # the cluster knows CLAIM, byte ranges and ``CommitInline.replaces``
 
 
 LOCK_END: Final = (1 << 63) - 1

@@ -6,9 +6,12 @@ say which user wrote. A client that wants to set them after a write commits firs
 
 import errno
 
+from msgspec.structs import replace
+
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX
+from shoalfs.base.versions import SHARED_WRITES
 from shoalfs.mds.messages import CommitInline, Committed, Inode, Storage
 from shoalfs.mds.model import inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
@@ -21,7 +24,10 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
     if inode.storage is not Storage.INLINE:
         raise LayoutConflict("the file has moved to chunks")
     before = inline.load(txn, inode.ino)
-    after, size_bytes, first_bytes = _patched(request, inode, before)
+    if request.replaces and SHARED_WRITES.is_in(context.cluster_version):  # older nodes do not see the field
+        after, size_bytes, first_bytes = _patched(request, replace(inode, size_bytes=0), b"")
+    else:
+        after, size_bytes, first_bytes = _patched(request, inode, before)
     if len(after) > len(before):
         context.check_more_bytes(inode)
         inode = quota.check_bytes(txn, context, inode, len(after), lambda: len(before))
