@@ -201,7 +201,7 @@ def crowd(me, directory, sessions, uid):
         parent = (await client.stat(path)).ino
         for number in me.within(numbers()):
             name = b"%s-%d" % (prefix, number)
-            if parent not in client.shared.core.cache.shared:  # else a mount's claim takes the place of the lookup
+            if not client.shared.pending.claims.rights_of(parent):  # else a mount's claim takes the lookup's place
                 assert await vfs.lookup_or_none(who, parent, name) is None
             _, handle, _ = await vfs.create(who, parent, name, 0o644, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             await vfs.files.write(handle, 0, BLOB[:SMALL_BYTES])
