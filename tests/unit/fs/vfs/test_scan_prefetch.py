@@ -40,6 +40,8 @@ async def filled(client):
     await client.releases.send_all()  # until the leader knows that they are closed, nobody else is leased them
     for ino in made:
         await client.releases.settle(ino)
+    while client.directories.is_busy(ROOT_INODE):  # it would keep its lease
+        await trio.sleep(0.02)
     return made
 
 
