@@ -180,8 +180,7 @@ FETCH_BYTES_MAX: Final = 1 * MIB  # of one GET of readahead: a reader of one blo
 FLUSHES_IN_FLIGHT_MAX: Final = 16  # files that write-back flushes at one time; far below SLOTS_PER_SESSION
 EXTENTS_CACHED_MAX: Final = 1 << 18  # of one file, about 60 MB; a larger map is dropped and fetched by pages
 SCAN_CHUNK_BYTES_MAX: Final = READ_CACHE_BYTES_DEFAULT // 2  # likewise, but in chunks, which are in the read cache
-READAHEAD_BYTES_MIN: Final = 256 * KIB  # the first window; two FUSE readahead requests of 128 KiB
-COLD_FETCH_BYTES_MAX: Final = 4 * MIB  # of one GET of readahead from an object store, where requests cost most
+READAHEAD_BYTES_MIN: Final = 256 * KIB  # a smaller window is not worth having; two FUSE readahead requests of 128 KiB
 COLD_GET_TIMEOUT_MS: Final = 25_000  # longer than a chunkserver asks its object store, so that its reason arrives
 
 assert DISK_STALL_MS < TARGET_DOWN_MS

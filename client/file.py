@@ -20,15 +20,12 @@ from shoalfs.client.errors import os_errors
 from shoalfs.client.paths import Path
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import FileStatus
-from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import GET_BYTES_MAX
-from shoalfs.fs.data.file_data import FileData
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 
 if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
 
-_AHEAD_BYTES: Final = 2 * GET_BYTES_MAX  # of one stream
 _COPY_BYTES: Final = 8 * MIB
 _UNLOCK_S: Final = 10.0  # then the lock ends with the session
 _WRITE_BYTES: Final = 4 * MIB  # of one write: longer ones would take the memory for written bytes at once
@@ -85,7 +82,6 @@ class AsyncFile:
         """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
         :meth:`read_at`, which has to guess what follows: whole chunks are fetched ahead into the cache, and none beyond
         ``end``."""
-        asked = _piece_end(start, end)
         while start < end:
             await self.read_at(start, 0)  # checks the handle, and learns what others have changed
             file = self._shared.files.find(self.ino)
@@ -93,23 +89,15 @@ class AsyncFile:
             stop = _piece_end(start, min(end, file.size_bytes))
             if stop <= start:
                 return
-            while asked < min(end, stop + _AHEAD_BYTES):
-                first, asked = asked, _piece_end(asked, end)
-                self._shared.background.start_soon(self._fetch_ahead, file, first, asked)
             if file.is_dirty:
                 piece = await self.read_at(start, stop - start)
             else:
                 with os_errors(self.path):
+                    await file.read_ahead(start, stop, end)
                     piece = await file.committed.read(start, stop)
             if piece:
                 yield piece
                 start += len(piece)
-
-    async def _fetch_ahead(self, file: FileData, start: int, end: int) -> None:
-        try:
-            await file.committed.prefetch(start, end)
-        except Exception as error:
-            errno_of("readahead", f"inode {file.ino}", error)  # logs the fault, which must not end the client
 
     async def write_at(self, offset_bytes: int, data: Buffer) -> None:
         """Write all of ``data``, at the end of the file if it was opened with O_APPEND."""

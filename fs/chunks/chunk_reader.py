@@ -106,14 +106,14 @@ class ChunkReader:
         self.cache.were_read(extent.chunk, extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes)
         return views
 
-    async def fetch(self, extent: Extent) -> list[memoryview]:
-        """As :meth:`read`, for bytes that will be read later."""
+    async def fetch(self, extent: Extent, *, is_ahead: bool = False) -> list[memoryview]:
+        """As :meth:`read`, for bytes that will be read later. ``is_ahead``: other reads go first."""
         if extent.is_inline:
             return [memoryview(extent.data)]
         start, end = extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes
         if extent.fragments:
-            return await self._read_fragments(extent, start, end)
-        return await self._read(Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash), start, end)
+            return await self._read_fragments(extent, start, end, is_ahead)
+        return await self._read(Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash), start, end, is_ahead)
 
     async def fetch_many(self, extents: Iterable[Extent], came: Callable[[ChunkId, memoryview], None]) -> None:
         """Fetch small chunks into the cache, many with each request, and call ``came`` for each. This is a hint. It
@@ -222,7 +222,7 @@ class ChunkReader:
         self._counters["chunks_fetched_together"] += len(pieces)
         return chunks
 
-    async def _read_fragments(self, extent: Extent, start: int, end: int) -> list[memoryview]:
+    async def _read_fragments(self, extent: Extent, start: int, end: int, is_ahead: bool) -> list[memoryview]:
         """The bytes [start, end) of a chunk that is stored as fragments."""
         pool = self._current().pool_of(extent.chunk)
         if pool is None:
@@ -230,7 +230,10 @@ class ChunkReader:
         each_bytes = fragment(extent, 0, pool.data).piece_bytes
         parts = list(cut(start, end, each_bytes))
         results = await settle_all(
-            [partial(self._read, fragment(extent, place, pool.data), at, at + length) for place, at, length in parts]
+            [
+                partial(self._read, fragment(extent, place, pool.data), at, at + length, is_ahead)
+                for place, at, length in parts
+            ]
         )
         lost = [place for (place, _, _), found in zip(parts, results, strict=True) if isinstance(found, ShoalError)]
         rebuilt = await self._rebuilder.rebuild(extent, pool, lost) if lost else {}
@@ -241,13 +244,15 @@ class ChunkReader:
             pieces += [memoryview(rebuilt[place])[at : at + length]] if isinstance(found, ShoalError) else found
         return pieces
 
-    async def _read(self, piece: Piece, start: int, end: int) -> list[memoryview]:
+    async def _read(self, piece: Piece, start: int, end: int, is_ahead: bool) -> list[memoryview]:
         """The bytes [start, end) of a piece."""
         which = piece.id
         view = self.cache.span(which, start, end, keep=piece.place is None)  # see :meth:`cached` for the last use
         if view is not None:
             return [view]
-        if self._engine is not None and (read := (await self._engine.read([(piece, start, end)]))[0]):
+        if self._engine is not None and (
+            read := (await self._engine.read([(piece, start, end)], is_ahead=is_ahead))[0]
+        ):
             return read
         if self._engine is not None and (trouble := self._engine.trouble(piece))[1]:
             raise TargetDown(f"target {trouble[0]} is slow with a fragment of chunk {piece.chunk:#x}")

@@ -83,11 +83,11 @@ class ReadEngine:
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
-    async def read(self, spans: Sequence[Span]) -> list[list[memoryview] | None]:
+    async def read(self, spans: Sequence[Span], *, is_ahead: bool = False) -> list[list[memoryview] | None]:
         """The verified bytes of each span; None where Python has to read them. Cancelled: they reach the cache."""
         self.placement()
         ticket = next(self._tickets)
-        result = self.native.submit(ticket, b"".join([RANGE.pack(*self._range(*span)) for span in spans]))
+        result = self.native.submit(ticket, b"".join([RANGE.pack(*self._range(*span)) for span in spans]), is_ahead)
         if result is None:
             waiter = self._waiters[ticket] = _Waiter()
             try:
@@ -239,10 +239,16 @@ def _spans(extent: Extent, placement: Placement) -> Iterator[Span]:
             yield fragment(extent, place, pool.data), at, at + length
 
 
+def load_module() -> tuple[Module | None, str]:
+    """The extension, or why there is none. Raises UserError if it was built for another version."""
+    module, why = loading.load("shoalfs.fs.engine._read_engine", Module)
+    return cast("Module | None", module), why
+
+
 def make_engine(session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool) -> ReadEngine | None:
     """None: this installation has none. Raises UserError if it was built for another version."""
-    module, why = loading.load("shoalfs.fs.engine._read_engine", Module)
+    module, why = load_module()
     if module is None:
         log.info("no read engine: %s: Python reads all data, which is slower", why)
         return None
-    return ReadEngine(cast("Module", module), session, chunks, budget, has_page_cache=has_page_cache)
+    return ReadEngine(module, session, chunks, budget, has_page_cache=has_page_cache)

@@ -107,7 +107,7 @@ class CommittedReads:
         try:
             found = await self._fetcher.committed(start, min(end, self._contents.inode.size_bytes))
             spans = [] if isinstance(found, bytes) else found
-            await all_of([partial(self._reader.fetch, span) for span in extents_of(spans)])
+            await all_of([partial(self._reader.fetch, span, is_ahead=True) for span in extents_of(spans)])
         except ShoalError as error:
             self._counters["prefetches_failed"] += 1
             log.debug("readahead of inode %d failed: %s", self._contents.inode.ino, error)

@@ -44,7 +44,6 @@ from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Unit
 from shoalfs.fs.data.read_merge import gaps_in, join
-from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import (
     NOW,
     ROOT_CREDENTIALS,
@@ -70,8 +69,8 @@ _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that
 @dataclass(frozen=True, slots=True)
 class Services:
     """What the files of one mount share. Callbacks: ``wrote`` after each write; ``cleaned`` when a file has no dirty
-    bytes left; ``inline_kept`` with the change in bytes held of small files; ``prefetch`` with a range that will
-    probably be read, and whether it is cold; ``merge`` with a range that may have many small extents; ``watch_tail``
+    bytes left; ``inline_kept`` with the change in bytes held of small files; ``read_ahead`` as
+    :meth:`Readahead.note`; ``merge`` with a range that may have many small extents; ``watch_tail``
     before and after inline extents are committed, False if too many files have some."""
 
     metadata: Metadata
@@ -82,7 +81,7 @@ class Services:
     wrote: Callable[["FileData"], None]
     cleaned: Callable[["FileData"], None]
     inline_kept: Callable[[int], None]
-    prefetch: Callable[["FileData", int, int, bool], None]
+    read_ahead: Callable[["FileData", int, int, int, int], None]
     merge: Callable[["FileData", int, int], None]
     watch_tail: Callable[["FileData"], bool]
 
@@ -116,7 +115,6 @@ class FileData:
         self._written_ns = 0  # time of the last write here, by this machine's clock; 0: as in :attr:`committed_inode`
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
-        self._readahead = Readahead()
         self._lock = trio.Semaphore(1, max_value=1)  # a trio.Lock could not be released by another task
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
@@ -299,7 +297,7 @@ class FileData:
         if inline is not None and end <= len(inline) and self._contents.is_inline and not self.is_dirty:
             # A small file without changes here: most reads of most datasets. No task is started for it.
             return inline[offset_bytes:end]
-        await self._read_ahead(offset_bytes, end)
+        await self.read_ahead(offset_bytes, end)
         if not self.is_dirty and (extent := self._contents.extents.covering(offset_bytes, end)) is not None:
             cached = self._services.reader.cached(extent, offset_bytes, end)
             if cached is not None:
@@ -335,11 +333,11 @@ class FileData:
     def is_lost(self) -> bool:
         return self._lost is not None
 
-    async def _read_ahead(self, start: int, end: int) -> None:
+    async def read_ahead(self, start: int, end: int, certain_end: int = 0) -> None:
+        """These bytes are being read, and all up to ``certain_end`` will be."""
         cold_bytes = await self.committed.cold_window_bytes(start, end)
-        ahead = self._readahead.advance(start, end - start, cold_bytes)
-        if ahead is not None and ahead[0] < self._contents.inode.size_bytes and not self._contents.is_inline:
-            self._services.prefetch(self, *ahead, bool(cold_bytes))
+        if not self._contents.is_inline:
+            self._services.read_ahead(self, start, end, certain_end, cold_bytes)
 
     # --- writing --------------------------------------------------------------------------------------------
 

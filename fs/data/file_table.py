@@ -31,7 +31,7 @@ from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.compactor import Compactor
 from shoalfs.fs.data.plain_files import PlainFiles
-from shoalfs.fs.data.prefetch import Prefetcher
+from shoalfs.fs.data.readahead import Readahead
 from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Extent, Inode
@@ -69,7 +69,7 @@ class FileTable:
         self.counters: Counter[str] = Counter() if engine is None else engine.counters
         self._write_back = WriteBack(budget.dirty_bytes)
         self.pressed = self._write_back.pressed
-        self._prefetcher = Prefetcher(self.counters)
+        self._readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
@@ -93,7 +93,7 @@ class FileTable:
             wrote=self._wrote,
             cleaned=self._write_back.cleaned,
             inline_kept=self._inline_kept,
-            prefetch=self._prefetcher.ask,
+            read_ahead=self._readahead.note,
             merge=self._merger.ask,
             watch_tail=self._merger.watch_tail,
         )
@@ -194,7 +194,7 @@ class FileTable:
         the end."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_back.run)
-            nursery.start_soon(self._prefetcher.run)
+            nursery.start_soon(self._readahead.run)
             nursery.start_soon(self._merger.run)
             nursery.start_soon(self._bad_replicas.run)
             nursery.start_soon(self._forget_files)

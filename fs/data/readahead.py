@@ -1,105 +1,77 @@
-"""Readahead: predicts which part of a file will be read next. Pure.
+"""Readahead: fetches in the background what the engine's policy (fs/engine/readahead.h) advises for Python's reads.
 
-For a sequential reader the window doubles with each step, up to READAHEAD_BYTES_MAX; there is none for random reads.
-The kernel sends several reads at a time, and they may arrive in another order. So a read that begins a little before or
-after the expected offset still continues its stream. A file can have a few streams, for several handles or workers that
-read different parts of it.
-
-A program that loads a mapped model jumps from tensor to tensor, and reads each to its end. So where the last streams
-were all longer than the read that begins a new one, as much as the shortest of them is fetched at once, and no more
-until that is used up.
-
-In an object store a request is slow and a byte costs money. So there the window is a multiple of what the stream has
-read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does, and moves by several
-chunks at a time, because the chunkserver joins requests for neighbours that come together.
+Readahead is a hint, and is dropped when the queue is full: a reader that is faster than the network gains nothing from
+more requests. Ranges in an object store have a queue and workers of their own: they may take long.
 """
 
-from dataclasses import dataclass
-from typing import Final
+from collections import Counter
+from typing import Final, NoReturn, TypeAlias
 
-from shoalfs.base.limits import (
-    BLOCK_BYTES,
-    CHUNK_BYTES_DEFAULT,
-    COLD_FETCH_BYTES_MAX,
-    FUSE_IO_BYTES_MAX,
-    READAHEAD_BYTES_MAX,
-    READAHEAD_BYTES_MIN,
-)
+import trio
 
-STREAMS_MAX: Final = 8
-_LEARNT_FROM: Final = 3  # streams
-_COLD_GROWTH: Final = 16  # bytes of window for each byte read
-_COLD_STEP_BYTES: Final = 8 * COLD_FETCH_BYTES_MAX  # of a wide window, asked for at once
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.chunks.cold_reads import COLD_READAHEAD_BYTES_MAX
+from shoalfs.fs.chunks.read_engine import ReadEngine, load_module
+from shoalfs.fs.data.file_data import FileData
 
+PREFETCHES_QUEUED_MAX: Final = 64
+PREFETCHES_IN_FLIGHT_MAX: Final = 64  # with the engine, which lets other reads go first; fewer with a small cache
+_IN_FLIGHT_MIN: Final = 8
+_COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
 
-@dataclass(slots=True)
-class _Stream:
-    first: int  # offset of its first read
-    next: int  # offset at which the next read is expected
-    asked: int  # end of the readahead requested so far; Invariant: asked >= next once the window is open
-    window: int
-    expected: int = 0  # offset at which it will probably end
+_Range: TypeAlias = tuple[FileData, int, int]
 
 
 class Readahead:
-    def __init__(self) -> None:
-        self._streams: list[_Stream] = []  # least recently used first
+    def __init__(self, counters: Counter[str], cache_bytes: int, engine: ReadEngine | None) -> None:
+        module, _ = load_module()
+        self._streams = None if module is None else module.new_streams()
+        self._counters = counters
+        self._cache_bytes = cache_bytes
+        self._engine = engine
+        self._send, self._receive = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
+        self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
 
-    def advance(self, offset_bytes: int, size_bytes: int, cold_bytes: int = 0) -> tuple[int, int] | None:
-        """Record a read. Returns the range (start, end) to fetch ahead now, if any; it may lie beyond the end of the
-        file. ``cold_bytes``: the largest window, if the read is from an object store."""
-        end = offset_bytes + size_bytes
-        stream = self._find(offset_bytes)
-        if stream is None:
-            # A read at the start of a file counts as a scan; elsewhere a second read has to follow.
-            window = READAHEAD_BYTES_MIN if offset_bytes == 0 else 0
-            last = self._streams[-_LEARNT_FROM:]
-            self._streams = [*self._streams[-(STREAMS_MAX - 1) :], _Stream(offset_bytes, end, end, window)]
-            usual_bytes = min(one.next - one.first for one in last) if len(last) == _LEARNT_FROM else 0
-            if usual_bytes >= 2 * max(size_bytes, READAHEAD_BYTES_MIN):
-                return self._ask_usual(self._streams[-1], min(usual_bytes, READAHEAD_BYTES_MAX))
-            if cold_bytes:
-                is_scan = offset_bytes == 0 and size_bytes > BLOCK_BYTES
-                return self._ask_cold(self._streams[-1], size_bytes, cold_bytes) if is_scan else None
-            return self._ask(self._streams[-1])
-        self._streams.remove(stream)
-        self._streams.append(stream)
-        if end <= stream.next:
-            return None
-        stream.next = end
-        if end <= stream.expected and stream.window < READAHEAD_BYTES_MAX:
-            return None
-        if cold_bytes:
-            return self._ask_cold(stream, size_bytes, cold_bytes)
-        stream.window = min(max(2 * stream.window, READAHEAD_BYTES_MIN), READAHEAD_BYTES_MAX)
-        return self._ask(stream)
+    def note(self, file: FileData, offset: int, end: int, certain_end: int, cold_bytes: int) -> None:
+        """The bytes [offset, end) are being read, and all up to ``certain_end`` will be. ``cold_bytes``: the largest
+        window, if they are in an object store."""
+        limit = file.committed_inode.size_bytes
+        limit = min(limit, certain_end or limit)
+        if self._streams is None:
+            start, until, step = _next_chunk(offset, end, limit)
+        else:
+            shared_bytes = 0 if self._engine is None else self._engine.native.ahead_bytes()
+            start, until, step = self._streams.advise(
+                file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end)
+            )
+        try:
+            for at in range(start - start % step, until, step) if start < until else ():
+                (self._send_cold if cold_bytes else self._send).send_nowait(
+                    (file, max(start, at), min(until, at + step))
+                )
+        except trio.WouldBlock:
+            self._counters["prefetches_dropped"] += 1
 
-    def _ask(self, stream: _Stream) -> tuple[int, int] | None:
-        start, end = max(stream.next, stream.asked), stream.next + stream.window
-        if stream.window >= 2 * CHUNK_BYTES_DEFAULT:
-            end = max(start, end - end % CHUNK_BYTES_DEFAULT)  # whole chunks cost least
-        # Half a window at a time: few large requests instead of a small one per read.
-        if 2 * (end - start) < stream.window or end == start:
-            return None
-        stream.asked = end
-        return start, end
+    async def run(self) -> NoReturn:
+        """Fetch queued ranges until cancelled."""
+        fitting = 0 if self._engine is None else min(PREFETCHES_IN_FLIGHT_MAX, self._cache_bytes // CHUNK_BYTES_DEFAULT)
+        async with trio.open_nursery() as nursery:
+            for _ in range(max(_IN_FLIGHT_MIN, fitting)):
+                nursery.start_soon(self._work, self._receive)
+            for _ in range(_COLD_IN_FLIGHT):
+                nursery.start_soon(self._work, self._receive_cold)
+        raise AssertionError("the workers never end")
 
-    def _ask_usual(self, stream: _Stream, size_bytes: int) -> tuple[int, int]:
-        stream.window = READAHEAD_BYTES_MAX if size_bytes == READAHEAD_BYTES_MAX else 0  # a long one goes on at once
-        stream.asked = stream.expected = stream.first + size_bytes
-        return stream.next, stream.asked
+    async def _work(self, queue: "trio.MemoryReceiveChannel[_Range]") -> None:
+        async for file, start, end in queue:
+            try:
+                await file.committed.prefetch(start, end)
+            except Exception as error:
+                errno_of("readahead", f"inode {file.ino}", error)  # logs the error; other files are still read ahead
 
-    def _ask_cold(self, stream: _Stream, read_bytes: int, window_bytes_max: int) -> tuple[int, int] | None:
-        stream.window = min(stream.window + _COLD_GROWTH * read_bytes, window_bytes_max)
-        if stream.window < COLD_FETCH_BYTES_MAX:
-            return self._ask(stream)
-        start = max(stream.next, stream.asked)
-        end = (stream.next + stream.window) // COLD_FETCH_BYTES_MAX * COLD_FETCH_BYTES_MAX
-        if end - start < min(stream.window // 2, _COLD_STEP_BYTES):
-            return None
-        stream.asked = end
-        return start, end
 
-    def _find(self, offset_bytes: int) -> _Stream | None:
-        near = [s for s in self._streams if abs(offset_bytes - s.next) <= FUSE_IO_BYTES_MAX]
-        return min(near, key=lambda s: abs(offset_bytes - s.next), default=None)
+def _next_chunk(offset: int, end: int, limit: int) -> tuple[int, int, int]:
+    """For an installation without the extension: a read that reaches the end of a chunk fetches the next."""
+    start = end - end % CHUNK_BYTES_DEFAULT
+    return end, min(start + CHUNK_BYTES_DEFAULT, limit) if offset < start else end, CHUNK_BYTES_DEFAULT

@@ -8,6 +8,7 @@
 #include <stdint.h>
 #include <sys/uio.h>
 
+#include "fs/engine/readahead.h"
 #include "transport/native/checksum.h"
 
 #define ENGINE_CAPSULE "shoalfs.fs.engine"
@@ -38,6 +39,7 @@ struct engine_api {
                  void *context);
     /* Fetches into the cache, after all that programs wait for. This is a hint. */
     void (*prefetch)(struct engine_api *engine, const struct range *ranges, size_t count);
+    struct advice (*advise)(struct streams *streams, const struct reading *read); /* readahead_advise() */
     size_t cache_bytes;
     _Atomic size_t ahead_bytes; /* the readahead, of all streams together, that keeps the servers busy */
 };

@@ -132,7 +132,7 @@ bool worker_leave_disk(struct worker *worker, char *buffer, size_t size);
 bool range_is_valid(const struct range *range);
 /* NULL: there is no memory. A range that only Python can read has no parts, or not all. With ``pending`` 0 it is in no
  * list. */
-struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count);
+struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count, enum purpose purpose);
 /* Calls its ``answer``, without the lock meanwhile, and frees it. */
 void request_answer(struct engine *engine, struct request *request);
 void request_free(struct engine *engine, struct request *request);

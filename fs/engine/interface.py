@@ -26,8 +26,9 @@ Result: TypeAlias = list[list[memoryview]]
 class Engine(Protocol):
     """No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk."""
 
-    def submit(self, ticket: int, ranges: bytes, /) -> Result | None:
-        """Read ranges, packed as RANGE. None: the result comes from :meth:`finished`."""
+    def submit(self, ticket: int, ranges: bytes, is_ahead: bool = False, /) -> Result | None:
+        """Read ranges, packed as RANGE. None: the result comes from :meth:`finished`. ``is_ahead``: they are fetched
+        after those for which programs wait."""
 
     def finished(self) -> list[tuple[int, Result]]:
         """Call this first when the eventfd was signalled: only afterwards is it signalled again."""
@@ -107,6 +108,25 @@ class Engine(Protocol):
         """All reads fail from now on. Views stay valid."""
 
 
+class Streams(Protocol):
+    def advise(
+        self,
+        node: int,
+        offset: int,
+        end: int,
+        limit: int,
+        cache_bytes: int,
+        shared_bytes: int,
+        cold_bytes: int,
+        is_certain: bool,
+        /,
+    ) -> tuple[int, int, int]:
+        """Record a read (struct reading of readahead.h). Returns start and end of what to fetch ahead, which may be
+        nothing, and the step at whose multiples the requests should end."""
+
+
 class Module(Protocol):
+    def new_streams(self) -> Streams: ...
+
     def new_engine(self, cache_bytes: int, spent_bytes_max: int, threads: int, timeout_ms: int, wake: int, /) -> Engine:
         """``wake``: an eventfd, which is signalled when there is something for Python to do."""

@@ -386,11 +386,14 @@ static PyObject *method_new_engine(PyObject *Py_UNUSED(module), PyObject *args)
     return PyErr_NoMemory();
 }
 
-static PyMethodDef functions[] = {METHOD(new_engine, METH_VARARGS), {NULL, NULL, 0, NULL}};
+static PyMethodDef functions[] = {
+    METHOD(new_engine, METH_VARARGS), METHOD(new_streams, METH_NOARGS), {NULL, NULL, 0, NULL}};
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_read_engine", .m_size = -1,
                                         .m_methods = functions};
 
 PyMODINIT_FUNC PyInit__read_engine(void)
 {
-    return PyType_Ready(&view_type) || PyType_Ready(&engine_type) ? NULL : PyModule_Create(&definition);
+    if (PyType_Ready(&view_type) || PyType_Ready(&engine_type) || PyType_Ready(&streams_type))
+        return NULL;
+    return PyModule_Create(&definition);
 }

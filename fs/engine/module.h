@@ -45,3 +45,7 @@ PyObject *method_review(PyObject *self, PyObject *args);
 PyObject *method_trouble(PyObject *self, PyObject *args);
 PyObject *method_take_work(PyObject *self, PyObject *args);
 PyObject *method_ahead_bytes(PyObject *self, PyObject *args);
+
+/* streams.c */
+extern PyTypeObject streams_type;
+PyObject *method_new_streams(PyObject *module, PyObject *args);

@@ -44,14 +44,15 @@ static void add_parts(struct engine *engine, struct request *request, const stru
         if (run->state == PENDING) {
             SLIST_INSERT_HEAD(&run->waiters, part, in_run);
             request->pending++;
-            make_urgent(run);
+            if (request->purpose != AHEAD)
+                make_urgent(run);
         }
         if (!found)
             route(engine, run);
     }
 }
 
-struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count)
+struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count, enum purpose purpose)
 {
     size_t parts_max = 0;
     struct request *request;
@@ -60,7 +61,8 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
         parts_max += ranges[i].length / BLOCK_BYTES + 2;
     if (!(request = malloc(sizeof *request + parts_max * sizeof *request->parts)))
         return NULL;
-    *request = (struct request){.ranges = count, .pending = 1}; /* so that it does not end while parts are added */
+    *request = (struct request){.ranges = count, .purpose = purpose};
+    request->pending = 1; /* so that it does not end while parts are added */
     for (size_t i = 0; i < count; i++) {
         if (range_is_valid(&ranges[i]))
             add_parts(engine, request, &ranges[i], (uint32_t)i);
@@ -109,7 +111,7 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
     engine_lock(engine);
     for (size_t i = 0; is_taken && i < count; i++)
         is_taken = routes_reach(engine, &ranges[i]);
-    is_taken = is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count));
+    is_taken = is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count, FOR_KERNEL));
     if (is_taken) {
         request->answer = answer;
         request->context = context;

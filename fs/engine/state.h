@@ -89,7 +89,14 @@ struct part {
     uint32_t offset, length; /* in the run */
 };
 
+enum purpose {
+    AHEAD, /* no program waits for it yet */
+    FOR_PYTHON,
+    FOR_KERNEL
+};
+
 struct request {
+    enum purpose purpose;
     engine_answer answer; /* NULL: Python takes it from ``finished`` */
     void *context;
     STAILQ_ENTRY(request) in_list;

@@ -85,11 +85,13 @@ PyObject *method_submit(PyObject *self, PyObject *args)
     struct engine *engine;
     struct request *request;
     bool is_pending = false;
+    int is_ahead = false;
 
-    if (!PyArg_ParseTuple(args, "nS", &ticket, &ranges))
+    if (!PyArg_ParseTuple(args, "nS|p", &ticket, &ranges, &is_ahead))
         return NULL;
     engine = locked(self);
-    request = request_begin(engine, (void *)PyBytes_AS_STRING(ranges), PyBytes_GET_SIZE(ranges) / sizeof(struct range));
+    request = request_begin(engine, (void *)PyBytes_AS_STRING(ranges), PyBytes_GET_SIZE(ranges) / sizeof(struct range),
+                            is_ahead ? AHEAD : FOR_PYTHON);
     if (request) {
         request->context = (void *)ticket;
         is_pending = request->pending;

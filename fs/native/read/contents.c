@@ -1,11 +1,6 @@
 #include "read/contents.h"
 
 #include <assert.h>
-#include <string.h>
-
-#define WINDOW_SHARE 8 /* of the cache, so that several streams do not evict each other's bytes */
-#define STEP_BYTES (2u << 20) /* one request, and one huge page */
-#define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
 
 static uint64_t least(uint64_t one, uint64_t other)
 {
@@ -68,67 +63,18 @@ enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint
     return IN_CHUNKS;
 }
 
-/* The stream that the READ continues most closely, or a new one in place of the oldest. Receivers may decide READs out
- * of order: the stream that a late one begins must not capture the next. */
-static struct stream *stream_of(struct streams *streams, uint64_t node, uint64_t offset, uint64_t end)
+void contents_read_ahead(struct streams *streams, const struct engine_api *engine, uint64_t node,
+                         const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead)
 {
-    struct stream *bucket = streams->buckets[node % STREAM_BUCKETS],
-                  found = {node, offset, offset, offset, offset, streams->read_bytes, 0};
-    uint64_t slack = end - offset >= LARGE_BYTES ? 1u << 20 : 0;
-    size_t at = STREAMS;
+    struct reading read = {node, offset, end, file->size, engine->cache_bytes, engine->ahead_bytes, 0, false};
+    struct advice advice = engine->advise(streams, &read);
 
-    for (size_t i = 0; i < STREAMS; i++) {
-        bool continues = bucket[i].node == node && offset >= bucket[i].next && offset - bucket[i].next <= slack;
+    while (*advice.asked < advice.until && has_room(ahead)) {
+        uint64_t stop = least(advice.until, (*advice.asked / advice.step + 1) * advice.step);
 
-        if (continues && (at == STREAMS || bucket[i].next > bucket[at].next))
-            at = i;
-    }
-    if (at < STREAMS)
-        found = bucket[at];
-    memmove(bucket + 1, bucket, least(at, STREAMS - 1) * sizeof *bucket);
-    *bucket = found;
-    return bucket;
-}
-
-/* Streams divide the engine's window as they divide the bytes that are read, so each is as far ahead in time. */
-static uint64_t window_max(const struct streams *streams, struct stream *stream)
-{
-    uint64_t own = stream->next - stream->marked, all = streams->read_bytes - stream->marked_total;
-    uint64_t usual = least(READAHEAD_BYTES_MAX, streams->engine->cache_bytes / WINDOW_SHARE), due;
-
-    if (own >= 2 * STEP_BYTES) {
-        stream->share = own < all ? (double)own / (double)all : 1;
-        stream->marked = stream->next;
-        stream->marked_total = streams->read_bytes;
-    }
-    due = (uint64_t)(stream->share * (double)streams->engine->ahead_bytes);
-    return due > usual ? due : usual;
-}
-
-/* The window is twice what the stream has read before, which bounds the waste. It moves in steps that make large
- * requests. */
-void contents_read_ahead(struct streams *streams, uint64_t node, const struct contents *file, uint64_t offset,
-                         uint64_t end, struct ranges *ahead)
-{
-    struct stream *stream = stream_of(streams, node, offset, end);
-    uint64_t step = STEP_BYTES, window, until;
-
-    streams->read_bytes += end - offset;
-    stream->next = end;
-    window = least(2 * (offset - stream->first), window_max(streams, stream));
-    if (stream->asked < end)
-        stream->asked = end;
-    if (stream->first && offset - stream->first < 4 * LARGE_BYTES) /* it may be one small file of an image or archive */
-        return;
-    while (step > BLOCK_BYTES && step > window / 2)
-        step /= 2;
-    until = least((end + window) / step * step, file->size);
-    while (stream->asked < until && has_room(ahead)) {
-        uint64_t stop = least(until, (stream->asked / STEP_BYTES + 1) * STEP_BYTES);
-
-        if (contents_ranges(file, stream->asked, stop, ahead) == NOT_OFFERED)
+        if (contents_ranges(file, *advice.asked, stop, ahead) == NOT_OFFERED)
             return;
-        stream->asked = stop;
+        *advice.asked = stop;
     }
 }
 

@@ -1,5 +1,5 @@
 /*
- * Where the bytes of a file are, and readahead over that. The streams are under the records' lock.
+ * Where the bytes of a file are, also those to read ahead. The streams are under the records' lock.
  */
 #pragma once
 
@@ -24,19 +24,6 @@ struct ranges {
     struct range at[4 * RANGES_MAX];
 };
 
-#define STREAM_BUCKETS 64
-#define STREAMS 8 /* of the files in one bucket */
-
-struct streams {
-    const struct engine_api *engine; /* it says how far all together read ahead */
-    uint64_t read_bytes;
-    struct stream {
-        uint64_t node, first, next, asked;
-        uint64_t marked, marked_total; /* ``next`` and ``read_bytes`` when ``share`` was computed */
-        double share; /* of the recent bytes of all streams */
-    } buckets[STREAM_BUCKETS][STREAMS]; /* the most recent first */
-};
-
 enum coverage {
     IN_CHUNKS,
     ONLY_IN_PYTHON,
@@ -53,8 +40,8 @@ size_t contents_search(const struct contents *file, uint64_t offset);
 enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ranges);
 
 /* Records a READ of [offset, end). If it continues a stream, appends what to prefetch. */
-void contents_read_ahead(struct streams *streams, uint64_t node, const struct contents *file, uint64_t offset,
-                         uint64_t end, struct ranges *ahead);
+void contents_read_ahead(struct streams *streams, const struct engine_api *engine, uint64_t node,
+                         const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead);
 
 /* Has the engine, if there is one, fetch them into its cache. This is a hint. Not under the records' lock. */
 void ranges_prefetch(const struct ranges *ranges, struct engine_api *engine);

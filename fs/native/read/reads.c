@@ -20,7 +20,8 @@ static enum coverage choose_ranges(struct reads *reads, struct request *request,
     if (coverage != IN_CHUNKS)
         request->wanted.count = 0;
     else if (end < file->size)
-        contents_read_ahead(&reads->streams, request->header.nodeid, file, asked->offset, end, &request->ahead);
+        contents_read_ahead(&reads->streams, request->engine, request->header.nodeid, file, asked->offset, end,
+                            &request->ahead);
     return coverage;
 }
 
@@ -123,7 +124,6 @@ static PyObject *begin_reads(PyObject *module, PyObject *args)
     reads_end(session);
     reads->engine_object = Py_NewRef(object);
     reads->extents_max = extents;
-    reads->streams.engine = engine;
     reads->log = (struct read_log){.wake = seen};
     reads->in_flight.wake = returned;
     mutex_lock(&session->records.lock);

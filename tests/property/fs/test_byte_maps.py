@@ -8,14 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, READAHEAD_BYTES_MAX, UNITS_EXTENTS_MAX
+from shoalfs.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, UNITS_EXTENTS_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_map import ExtentMap, Hole
 from shoalfs.fs.data.pending_writes import Backlog, Unit
-from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import Extent
 
 SIZE = 200
@@ -221,29 +220,6 @@ def test_block_cache_is_right_and_bounded(steps) -> None:
         assert found is None or found == block_bytes(asked, block)
 
 
-def test_readahead_doubles_for_a_scan_and_stops_for_jumps() -> None:
-    readahead, asked, step = Readahead(), 0, 1 << 17
-    requests = 0
-    for at in range(0, 256 << 20, step):
-        ahead = readahead.advance(at, step)
-        if ahead is not None:
-            start, end = ahead
-            assert start == max(asked, at + step), "nothing is asked for twice or left out"
-            asked, requests = end, requests + 1
-        assert asked <= at + step + READAHEAD_BYTES_MAX
-    assert asked >= (256 << 20) + READAHEAD_BYTES_MAX // 4
-    assert requests < 60
-    assert [readahead.advance(at << 30, step) for at in (9, 3, 7, 5)] == [None] * 4
-
-
-@given(st.permutations(range(8)))
-def test_readahead_takes_reordered_reads_for_a_scan(order) -> None:
-    readahead = Readahead()
-    readahead.advance(0, 1 << 16)
-    found = [readahead.advance((1 + index) << 16, 1 << 16) for index in order]
-    assert any(found)
-
-
 def test_large_write_is_not_copied_until_part_of_it_is_rewritten() -> None:
     dirty, mine = DirtyRanges(1 << 20), bytes(100_000)
     dirty.write(0, mine)
@@ -259,15 +235,3 @@ def test_a_large_write_of_what_may_change_is_copied() -> None:
     dirty.write(0, theirs)
     theirs[0] = 1
     assert bytes(next(iter(dirty.read(0, 1)))[1]) == b"\0"
-
-
-def test_readahead_fetches_as_much_as_the_last_jumps_led_to() -> None:
-    readahead, step = Readahead(), 1 << 20
-    for piece in (9, 3, 7, 5, 20):
-        first = piece << 25
-        asked = [readahead.advance(first + at * step, step) for at in range(4)]
-    assert asked == [(first + step, first + 4 * step), None, None, None]
-    assert readahead.advance(first + 4 * step, step) is not None, "a longer one is a scan as any other"
-    for piece in (30, 31):
-        asked = readahead.advance(piece << 25, step)
-    assert asked is None, "one read that nothing followed ends it"

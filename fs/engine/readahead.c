@@ -1,0 +1,129 @@
+/*
+ * A stream's window is a multiple of what it has read, which bounds the waste: a look at a header or a random read
+ * fetches nothing more. In an object store requests are slow and cost money, so there it grows faster, ends where a
+ * chunk does, and moves by several chunks at a time, which the chunkserver joins.
+ *
+ * A program that loads a mapped model jumps from tensor to tensor, and reads each to its end. So where the last streams
+ * of a file were all much longer than the read that begins a new one, as much as the shortest of them is fetched at
+ * once, and no more until that is used up.
+ */
+#include "readahead.h"
+
+#include <string.h>
+
+#include "transport/native/constants.h"
+
+#define GROWTH 2
+#define COLD_GROWTH 16
+#define WINDOW_SHARE 8 /* of the cache, so that several streams do not evict each other's bytes */
+#define STEP_BYTES (2u << 20) /* one request, and one huge page */
+#define COLD_CHUNKS_AT_ONCE 8ull
+#define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
+#define LEARNT_FROM 3 /* streams */
+
+static uint64_t least(uint64_t one, uint64_t other)
+{
+    return one < other ? one : other;
+}
+
+static uint64_t most(uint64_t one, uint64_t other)
+{
+    return one > other ? one : other;
+}
+
+/* The length of the shortest of the file's last streams; 0 if it has too few. */
+static uint64_t usual_length(const struct stream_of_reads *bucket, uint64_t node)
+{
+    uint64_t length = UINT64_MAX;
+    unsigned found = 0;
+
+    for (size_t i = 0; i < STREAMS && found < LEARNT_FROM; i++) {
+        if (bucket[i].node == node) {
+            length = least(length, bucket[i].next - bucket[i].first);
+            found++;
+        }
+    }
+    return found == LEARNT_FROM ? length : 0;
+}
+
+/* The stream that the read continues most closely, or a new one in place of the oldest. Reads may come out of order:
+ * the stream that a late one begins must not capture the next. */
+static struct stream_of_reads *stream_of(struct streams *streams, const struct reading *read)
+{
+    struct stream_of_reads *bucket = streams->buckets[read->node % STREAM_BUCKETS];
+    struct stream_of_reads found = {.node = read->node, .marked_total = streams->read_bytes};
+    uint64_t offset = read->offset, size = read->end - offset, slack = size >= LARGE_BYTES ? FUSE_IO_BYTES_MAX : 0;
+    size_t at = STREAMS;
+
+    for (size_t i = 0; i < STREAMS; i++) {
+        bool continues = bucket[i].node == read->node && offset >= bucket[i].next && offset - bucket[i].next <= slack;
+
+        if (continues && (at == STREAMS || bucket[i].next > bucket[at].next))
+            at = i;
+    }
+    if (at < STREAMS) {
+        found = bucket[at];
+    } else {
+        uint64_t usual = usual_length(bucket, read->node);
+
+        found.first = found.marked = offset;
+        if (usual / 2 >= most(size, READAHEAD_BYTES_MIN))
+            found.expected = offset + least(usual, READAHEAD_BYTES_MAX);
+    }
+    memmove(bucket + 1, bucket, least(at, STREAMS - 1) * sizeof *bucket);
+    *bucket = found;
+    return bucket;
+}
+
+/* Streams divide the shared window as they divide the bytes that are read, so each is as far ahead in time. */
+static uint64_t window_max(const struct streams *streams, struct stream_of_reads *stream, const struct reading *read)
+{
+    uint64_t own = stream->next - stream->marked, all = streams->read_bytes - stream->marked_total;
+    /* A gateway has many certain streams, and their readers may be slow. */
+    uint64_t granted = least(READAHEAD_BYTES_MAX >> read->is_certain, read->cache_bytes / WINDOW_SHARE);
+
+    if (own >= 2 * STEP_BYTES) {
+        stream->share = own < all ? (double)own / (double)all : 1;
+        stream->marked = stream->next;
+        stream->marked_total = streams->read_bytes;
+    }
+    return read->cold_bytes ? read->cold_bytes : most(granted, (uint64_t)(stream->share * (double)read->shared_bytes));
+}
+
+static uint64_t earned(const struct stream_of_reads *stream, const struct reading *read)
+{
+    uint64_t before = read->offset - stream->first;
+
+    if (read->is_certain)
+        return read->cold_bytes ? UINT64_MAX : GROWTH * most(read->end - stream->first, CHUNK_BYTES_DEFAULT);
+    if (read->cold_bytes)
+        return before || (!read->offset && read->end > BLOCK_BYTES) ? COLD_GROWTH * (read->end - stream->first) : 0;
+    /* In mid-file it may be one small file of an image or archive. */
+    return stream->first && before < 4 * LARGE_BYTES ? 0 : GROWTH * before;
+}
+
+struct advice readahead_advise(struct streams *streams, const struct reading *read)
+{
+    struct stream_of_reads *stream = stream_of(streams, read);
+    struct advice advice = {&stream->asked, 0, read->cold_bytes || read->is_certain ? CHUNK_BYTES_DEFAULT : STEP_BYTES};
+    uint64_t unit = advice.step, window, bytes_max;
+
+    streams->read_bytes += read->end - read->offset;
+    stream->next = read->end;
+    stream->asked = most(stream->asked, read->end);
+    bytes_max = window_max(streams, stream, read);
+    window = least(earned(stream, read), bytes_max);
+    while (unit > BLOCK_BYTES && unit > window / 2)
+        unit /= 2;
+    advice.until = window ? (read->end + window) / unit * unit : 0;
+    if (read->cold_bytes && advice.until < read->limit &&
+        advice.until < stream->asked + least(window / 2, COLD_CHUNKS_AT_ONCE * CHUNK_BYTES_DEFAULT))
+        advice.until = 0;
+    if (read->end <= stream->expected && !read->is_certain) {
+        bool is_long = stream->expected - stream->first == READAHEAD_BYTES_MAX; /* it goes on as a scan at once */
+
+        advice.until = most(is_long ? advice.until : 0, least(stream->expected, read->end + bytes_max));
+    }
+    advice.until = least(advice.until, read->limit);
+    return advice;
+}

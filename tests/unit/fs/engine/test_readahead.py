@@ -1,0 +1,74 @@
+"""The readahead policy, which mounts and the Python client share."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from shoalfs.base.limits import KIB, MIB, READAHEAD_BYTES_MAX
+from shoalfs.fs.engine import _read_engine
+
+SIZE = 1 << 40
+
+
+class Reader:
+    def __init__(self, shared_bytes: int = 0, cache_bytes: int = 256 * MIB) -> None:
+        self._streams, self._bounds = _read_engine.new_streams(), (cache_bytes, shared_bytes)
+
+    def read(self, offset, size, *, node=1, limit=SIZE, is_certain=False) -> tuple[int, int] | None:
+        start, end, _ = self._streams.advise(node, offset, offset + size, limit, *self._bounds, 0, is_certain)
+        return (start, end) if start < end else None
+
+    def windows(self, nodes, mib: int) -> dict[int, int]:
+        """How far ahead each file is, after so many MiB in turns."""
+        at, asked = dict.fromkeys(nodes, 0), {}
+        for node in nodes * mib:
+            asked[node] = (self.read(at[node], MIB, node=node) or (0, asked.get(node, 0)))[1]
+            at[node] += MIB
+        return {node: (asked[node] - at[node]) // MIB for node in at}
+
+
+def test_window_grows_for_a_scan_and_is_none_for_jumps():
+    reader, asked, step, requests = Reader(), 0, 128 * KIB, 0
+    for at in range(0, 256 * MIB, step):
+        if (ahead := reader.read(at, step)) is not None:
+            assert ahead[0] == max(asked, at + step), "nothing is asked for twice or left out"
+            asked, requests = ahead[1], requests + 1
+        assert asked <= at + step + min(2 * at, READAHEAD_BYTES_MAX)
+    assert asked == 256 * MIB + READAHEAD_BYTES_MAX
+    assert requests < 150, "of 2 MiB, after the first"
+    assert [reader.read(at << 30, step) for at in (9, 3, 7, 5)] == [None] * 4
+
+
+def test_streams_divide_the_window_of_the_servers_by_their_speeds():
+    assert Reader(96 * MIB).windows([1], 100) == {1: 96}
+    quick, slow = Reader(96 * MIB).windows([1, 1, 1, 2], 100).values()
+    assert 60 <= quick <= 80
+    assert 20 <= slow <= 30
+    assert set(Reader(96 * MIB).windows([*range(1, 13)], 100).values()) == {16}
+    assert Reader(cache_bytes=32 * MIB).windows([1], 100) == {1: 4}
+
+
+@given(st.permutations(range(8)))
+def test_reordered_reads_of_the_kernel_are_a_scan(order):
+    reader = Reader()
+    reader.read(0, 128 * KIB)
+    assert any(reader.read((1 + index) * 128 * KIB, 128 * KIB) for index in order)
+
+
+def test_a_jump_fetches_as_much_as_the_last_jumps_led_to():
+    reader = Reader()
+    for piece in (9, 3, 7, 5, 20):
+        first = piece << 25
+        asked = [reader.read(first + at * MIB, MIB) for at in range(4)]
+    assert asked == [(first + MIB, first + 4 * MIB), None, None, None]
+    assert reader.read(first + 4 * MIB, MIB) is not None, "a longer one is a scan as any other"
+    for piece in (30, 31):
+        asked = reader.read(piece << 25, MIB)
+    assert asked is None, "one read that nothing followed ends it"
+
+
+def test_a_known_range_is_fetched_at_once_and_nothing_beyond():
+    reader, end = Reader(96 * MIB), 150 * MIB + 5
+    asked = [reader.read(at, 4 * MIB, limit=end, is_certain=True) for at in range(20 * MIB, end, 4 * MIB)]
+    assert asked[:2] == [(24 * MIB, 32 * MIB), (32 * MIB, 44 * MIB)]
+    assert [one for one in asked if one][-1][1] == end
+    assert sum(stop - start for start, stop in filter(None, asked)) == end - 24 * MIB
