@@ -86,17 +86,22 @@ class GetChunk(Message, frozen=True):
     chunk_bytes: int = 0  # this and the hash: for a cache, which has no other way to know them
     chunk_hash: bytes = b""
     relay: str = ""  # between caches: the address of the one that asks, if it would fetch the chunk for the other
+    may_be_exact: bool = False  # the answer may have only the range, with a ``range_hash``
 
 
 class ChunkRead(Message, frozen=True):
     """The payload has the blocks from ``offset_bytes`` on. ``block_hashes``: 8 bytes for each block of the whole chunk.
-    Their hash must be the chunk's, so the reader trusts no server."""
+    Their hash must be the chunk's, so the reader trusts no server.
+
+    With a ``range_hash`` the payload is exactly the requested range. The server has hashed it as it would a block, and
+    has then verified the blocks around it, in the same memory."""
 
     offset_bytes: int
     chunk_bytes: int
     block_hashes: bytes
     ino: InodeId = InodeId(0)
     file_offset_bytes: int = 0  # its place in the file ``ino`` when it was stored
+    range_hash: bytes = b""
 
 
 class Wanted(NamedTuple):

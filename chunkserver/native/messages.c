@@ -6,6 +6,8 @@
 #include "permits.h"
 #include "transport/native/msgpack.h"
 
+#define GET_FIELDS 10 /* the last is ``may_be_exact`` */
+
 static const unsigned char *unpack_permit(struct unpacker *from)
 {
     size_t size;
@@ -25,7 +27,12 @@ static size_t decode_get(struct request *request, struct unpacker *from, size_t 
     range->offset = unpack_uint(from);
     range->length = unpack_uint(from);
     request->permits[0] = fields > 4 ? unpack_permit(from) : NULL;
-    return 4 + (fields > 4);
+    request->reads->is_exact = false;
+    if (fields < GET_FIELDS)
+        return 4 + (fields > 4);
+    unpack_skip(from, GET_FIELDS - 6);
+    request->reads->is_exact = unpack_is_true(from) && range->length <= BLOCK_BYTES;
+    return GET_FIELDS;
 }
 
 static size_t decode_get_many(struct request *request, struct unpacker *from, size_t fields)
@@ -61,12 +68,14 @@ enum code request_decode(struct request *request)
 
 static void pack_chunk_read(struct packer *to, const struct blocks *read)
 {
-    pack_array(to, 5);
-    pack_uint(to, read->start);
+    pack_array(to, 5 + read->is_exact);
+    pack_uint(to, read->is_exact ? read->range.offset : read->start);
     pack_uint(to, read->row.chunk_bytes);
     pack_bytes(to, read->hashes, checksum_hashes_bytes(read->row.chunk_bytes));
     pack_uint(to, read->ino);
     pack_uint(to, read->file_offset);
+    if (read->is_exact)
+        pack_bytes(to, read->range_hash, sizeof read->range_hash);
 }
 
 static void pack_chunks_read(struct packer *to, const struct blocks *reads, size_t count)
@@ -115,7 +124,9 @@ void answer_reply(struct answer *answer, const struct request *request)
     begin(answer, (struct frame){
                       .kind = FRAME_REPLY, .request_id = request->frame.request_id, .control_bytes = to.at - control});
     for (const struct blocks *read = request->reads; read < request->reads + request->count; read++)
-        if (!read->code)
+        if (!read->code && read->is_exact)
+            add_payload(answer, blocks_range(read), read->range.length);
+        else if (!read->code)
             add_payload(answer, read->data, read->size);
     frame_encode(answer->head, &answer->frame);
 }

@@ -116,12 +116,12 @@ static enum code read_fully(struct visit *visit, struct iovec *parts, int count,
 }
 
 /* Most large chunks are read once, and filling the page cache for them only costs time. A range that is read again goes
- * there. */
+ * there, and so does the block of a small random read: others will follow in it. */
 static bool is_first_of_large(struct disk *disk, const struct blocks *read)
 {
     uint64_t range[] = {read->range.chunk, read->start}, hash = checksum_of(range, sizeof range);
 
-    return read->row.chunk_bytes >= DIRECT_BYTES_MIN &&
+    return !read->is_exact && read->row.chunk_bytes >= DIRECT_BYTES_MIN &&
            atomic_exchange(&disk->recent_reads[hash % RECENT_READS], hash >> 32) != hash >> 32;
 }
 
@@ -169,6 +169,8 @@ static enum code read_verified(struct visit *visit, struct blocks *read)
 
     if (code)
         return code;
+    if (read->is_exact) /* first: damage until now fails the block's hash, and later damage this one */
+        checksum_block_hash(blocks_range(read), read->range.length, read->range_hash);
     memcpy(&header, visit->head, sizeof header);
     memcpy(read->hashes, visit->head + sizeof header, hashes_bytes);
     if (!is_header_of(&header, read, visit->disk))
@@ -284,6 +286,7 @@ bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, str
             read->code = BAD_MESSAGE;
         if (read->code)
             continue;
+        read->is_exact = false;
         read->start = read->range.offset = 0;
         read->size = read->range.length = read->row.chunk_bytes;
         read->data = buffers->data + data_bytes;

@@ -22,15 +22,22 @@ enum code {
     DECLINED = CODE_DECLINED,
 };
 
-/* One read. The caller sets ``range``; the fields after ``code`` hold if that is OK. */
+/* One read. The caller sets ``range`` and ``is_exact``; the fields after ``code`` hold if that is OK. */
 struct blocks {
     struct range range;
+    bool is_exact; /* only the range will be sent */
     enum code code;
     struct row row;
     uint64_t start, size; /* of the blocks around the range */
     uint64_t ino, file_offset;
+    unsigned char range_hash[BLOCK_HASH_BYTES]; /* if ``is_exact`` */
     unsigned char *data, *hashes; /* in the buffers; the hashes are those of the whole chunk */
 };
+
+static inline unsigned char *blocks_range(const struct blocks *read)
+{
+    return read->data + (read->range.offset - read->start);
+}
 
 struct record_buffers {
     _Alignas(RECORD_ALIGN_BYTES) unsigned char data[GET_MANY_BYTES_MAX];

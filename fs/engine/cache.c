@@ -55,6 +55,21 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
     return run;
 }
 
+struct run *cache_add_exact(struct engine *engine, const struct range *of)
+{
+    uint64_t block[] = {of->chunk, of->fragment, of->offset / BLOCK_BYTES}, hash = checksum_of(block, sizeof block);
+    uint32_t *missed = &engine->missed[hash % MISSED_BLOCKS];
+    struct run *run;
+
+    assert_held(&engine->lock);
+    if (*missed == hash >> 32 || !(run = malloc(sizeof *run)))
+        return NULL;
+    *missed = hash >> 32;
+    *run = (struct run){.at = *of, .is_exact = true, .users = 1, .is_past_node_cache = true, .local = NOT_LOCAL};
+    engine->pending_bytes += run->at.length;
+    return run;
+}
+
 void run_retain(struct engine *engine, struct run *run)
 {
     assert_held(&engine->lock);
@@ -152,7 +167,9 @@ void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf s
     run->state = data ? READY : FAILED;
     SLIST_FOREACH (part, &run->waiters, in_run)
         request_part_ended(engine, part->request);
-    if (data)
+    if (run->is_exact)
+        run_release(engine, run);
+    else if (data)
         shelve(engine, run, shelf);
     else
         evict(engine, run);

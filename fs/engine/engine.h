@@ -21,6 +21,9 @@ struct run *cache_find(struct engine *engine, const struct range *of, size_t off
 /* A pending run from ``offset`` to the range's end, in whole units as far as other runs allow. NULL: there is no
  * memory. */
 struct run *cache_add(struct engine *engine, const struct range *of, size_t offset, size_t unit);
+/* A pending run of exactly this range. NULL: its block was missed a short time ago, and so is worth fetching whole; or
+ * there is no memory. */
+struct run *cache_add_exact(struct engine *engine, const struct range *of);
 /* Ends a pending run that is in no queue: with its verified bytes, or with NULL. */
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf);
 /* The run was used, and a program has got so many of its bytes. */
@@ -96,6 +99,8 @@ void locations_set(struct engine *engine, const struct location *location);
 
 /* Whether the engine has a copy to try. */
 bool routes_reach(struct engine *engine, const struct range *range);
+/* Whether it would be fetched from a server that can send a part of a block. */
+bool routes_allow_exact(struct engine *engine, const struct range *range);
 /* The best copy on another server than this, or NULL. */
 struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
                                  int64_t now_us);

@@ -1,11 +1,13 @@
 /*
  * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). If links or threads are
  * short, several requests are pipelined on a link. Nothing of a reply is trusted: sizes come from the metadata, and
- * bytes count only if they have its hash.
+ * bytes count only if they have its hash. For a part of a block the server compares, and the part has a hash of its
+ * own.
  */
 #include "engine.h"
 
 #include <errno.h>
+#include <string.h>
 
 #include "transport/native/frame.h"
 #include "transport/native/msgpack.h"
@@ -14,6 +16,7 @@
 #define PIPELINE_MAX 4
 #define CLOSED_AVOID_MS 1000 /* it may have restarted */
 #define LATE_AVOID_MS 10000 /* by then the map shows whether it is down */
+#define NO_EXACT_MS 60000 /* it may be upgraded */
 
 /* The requests that one worker has on a link. Their replies may come in any order. */
 struct pipeline {
@@ -29,13 +32,21 @@ struct pipeline {
 static void pack_get(struct packer *to, const struct batch *batch)
 {
     const struct range *at = &batch->items[0].run->at;
+    bool is_exact = batch->items[0].run->is_exact;
 
-    pack_array(to, 5);
+    pack_array(to, is_exact ? 10 : 5);
     pack_uint(to, batch->target);
     pack_uint(to, at->chunk);
     pack_uint(to, at->offset);
     pack_uint(to, at->length);
     pack_bytes(to, at->permit, at->permit_bytes);
+    if (!is_exact)
+        return;
+    pack_bool(to, false); /* the fields for object stores and caches */
+    pack_uint(to, 0);
+    pack_bytes(to, "", 0);
+    pack_empty_text(to);
+    pack_bool(to, true);
 }
 
 static void pack_get_many(struct packer *to, const struct batch *batch)
@@ -75,40 +86,85 @@ static int send_request(const struct batch *batch, int timeout_ms)
                        stream_now_ms() + timeout_ms);
 }
 
-static int receive_blocks(const struct pipeline *line, struct item *item, const unsigned char *hashes,
-                          size_t hashes_bytes)
+static bool are_hashes_of(const struct range *at, const unsigned char *hashes, size_t hashes_bytes)
 {
-    const struct range *at = &item->run->at;
-    bool fits =
-        hashes_bytes == checksum_hashes_bytes(at->chunk_bytes) && checksum_hashes_fit(hashes, hashes_bytes, at->hash);
+    return hashes_bytes == checksum_hashes_bytes(at->chunk_bytes) &&
+           checksum_hashes_fit(hashes, hashes_bytes, at->hash);
+}
 
-    if (!(item->buffer = buffer_take(&line->engine->buffers, at->length)))
+/* ``hashes``: those of the bytes that come; NULL: they are wrong in any case. */
+static int receive_verified(const struct pipeline *line, struct item *item, size_t length, const unsigned char *hashes)
+{
+    bool fits = hashes != NULL;
+
+    if (!(item->buffer = buffer_take(&line->engine->buffers, length)))
         return ENOMEM;
-    for (size_t done = 0; done < at->length; done += VERIFIED_BYTES) {
-        size_t size = smaller(at->length - done, VERIFIED_BYTES);
+    for (size_t done = 0; done < length; done += VERIFIED_BYTES) {
+        size_t size = smaller(length - done, VERIFIED_BYTES);
         int failure = receive(line, item->buffer + done, size);
 
         if (failure)
             return failure;
         line->link->server->received_bytes += round_up(size, PAGE_BYTES);
-        fits =
-            fits && checksum_blocks_fit(item->buffer + done, size, hashes + checksum_hashes_bytes(at->offset + done));
+        fits = fits && checksum_blocks_fit(item->buffer + done, size, hashes + checksum_hashes_bytes(done));
     }
     item->is_verified = fits;
     return 0;
 }
 
+static int receive_blocks(const struct pipeline *line, struct item *item, const unsigned char *hashes,
+                          size_t hashes_bytes)
+{
+    const struct range *at = &item->run->at;
+    bool fits = are_hashes_of(at, hashes, hashes_bytes);
+
+    return receive_verified(line, item, at->length, fits ? hashes + checksum_hashes_bytes(at->offset) : NULL);
+}
+
+/* An exact range from a server that sends the block around it. ``hashes``: of the chunk, or NULL. */
+static int receive_around(const struct pipeline *line, struct item *item, size_t payload_bytes,
+                          const unsigned char *hashes)
+{
+    const struct range *at = &item->run->at;
+    size_t start = at->offset / BLOCK_BYTES * BLOCK_BYTES, length = smaller(BLOCK_BYTES, at->chunk_bytes - start);
+    struct item block = {0};
+    int failure;
+
+    if (payload_bytes != length)
+        return EBADMSG;
+    failure = receive_verified(line, &block, length, hashes ? hashes + checksum_hashes_bytes(start) : NULL);
+    if (block.is_verified && (item->buffer = buffer_take(&line->engine->buffers, at->length))) {
+        memcpy(item->buffer, block.buffer + (at->offset - start), at->length);
+        item->is_verified = true;
+    }
+    buffer_return(&line->engine->buffers, block.buffer, length);
+    return failure;
+}
+
 /* A ChunkRead. */
 static int receive_one(struct pipeline *line, struct batch *batch, struct unpacker *from, size_t payload_bytes)
 {
-    size_t fields = unpack_array(from), hashes_bytes = 0;
-    const unsigned char *hashes;
+    const struct run *run = batch->items[0].run;
+    size_t fields = unpack_array(from), offset = unpack_uint(from), hashes_bytes = 0, range_hash_bytes = 0;
+    const unsigned char *hashes, *range_hash = NULL;
+    bool fits;
 
-    unpack_skip(from, 2);
+    unpack_skip(from, 1);
     hashes = unpack_bytes(from, &hashes_bytes);
-    if (from->failed || fields < 3 || payload_bytes != batch->items[0].run->at.length)
+    if (run->is_exact && fields > 5) {
+        unpack_skip(from, 2);
+        range_hash = unpack_bytes(from, &range_hash_bytes);
+    }
+    if (from->failed || fields < 3)
         return EBADMSG;
-    return receive_blocks(line, batch->items, hashes, hashes_bytes);
+    if (!run->is_exact)
+        return payload_bytes == run->at.length ? receive_blocks(line, batch->items, hashes, hashes_bytes) : EBADMSG;
+    fits = are_hashes_of(&run->at, hashes, hashes_bytes);
+    if ((batch->got_block = !range_hash_bytes))
+        return receive_around(line, batch->items, payload_bytes, fits ? hashes : NULL);
+    if (range_hash_bytes != BLOCK_HASH_BYTES || offset != run->at.offset || payload_bytes != run->at.length)
+        return EBADMSG;
+    return receive_verified(line, batch->items, payload_bytes, fits ? range_hash : NULL);
 }
 
 /* A ChunksRead. */
@@ -209,6 +265,7 @@ static void begin_batch(struct pipeline *line, struct run *first)
     batch->link = line->link;
     batch->request_id = ++line->link->last_request;
     batch->count = batch->bytes = 0;
+    batch->got_block = false;
     take_batch(engine, batch, first);
     batch->sent_us = now_in_us();
     pace_begin(server, batch->bytes, batch->sent_us);
@@ -289,6 +346,8 @@ static void count_reply(struct pipeline *line, const struct batch *batch)
 
     if (target)
         pace_note_wait(target, batch->bytes, line->wait_us, batch->owed_bytes == batch->bytes, now_in_us());
+    if (batch->got_block)
+        line->link->server->no_exact_until_ms = stream_now_ms() + NO_EXACT_MS;
     engine->counters[COUNTER_NATIVE_GETS]++;
     engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch->count > 1 ? batch->count : 0;
     engine->counters[COUNTER_GETS_PIPELINED] += batch != line->batches;

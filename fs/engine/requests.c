@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #define ANSWERED_AT_ONCE_BYTES (64u << 10) /* a worker copies more than this, so that the caller can go on */
+#define EXACT_BYTES_MAX (16u << 10)
 
 bool range_is_valid(const struct range *range)
 {
@@ -23,11 +24,25 @@ static void make_urgent(struct run *run)
         queue_add(queue, run);
 }
 
+/* A small read inside a large chunk is probably a random one, and the kernel will cache it. So it fetches only its own
+ * bytes, until its block is missed again. */
+static struct run *add_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
+{
+    bool is_small = range->length <= EXACT_BYTES_MAX && range->offset % BLOCK_BYTES + range->length <= BLOCK_BYTES;
+    bool is_inside = range->offset && range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
+    struct run *run = NULL;
+
+    if (request->purpose == FOR_KERNEL && is_small && is_inside && engine->unit_bytes == BLOCK_BYTES &&
+        routes_allow_exact(engine, range))
+        run = cache_add_exact(engine, range);
+    return run ? run : cache_add(engine, range, at, engine->unit_bytes);
+}
+
 static void add_parts(struct engine *engine, struct request *request, const struct range *range, uint32_t which)
 {
     for (uint32_t at = range->offset, end = at + range->length; at < end;) {
         struct run *found = cache_find(engine, range, at);
-        struct run *run = found ? found : cache_add(engine, range, at, engine->unit_bytes);
+        struct run *run = found ? found : add_run(engine, request, range, at);
         struct part *part = &request->parts[request->count];
 
         /* A run that ends inside a block is of a shorter chunk than the range says. */

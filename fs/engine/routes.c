@@ -80,6 +80,14 @@ bool routes_reach(struct engine *engine, const struct range *range)
     return choose(engine, range, true, NULL, now_in_us()) != NULL;
 }
 
+bool routes_allow_exact(struct engine *engine, const struct range *range)
+{
+    int64_t now_us = now_in_us(), now_ms = now_us / 1000;
+    const struct target *target = *engine->node_cache.directory ? NULL : choose(engine, range, true, NULL, now_us);
+
+    return target && !may_be_local(target, range, now_ms) && now_ms >= target->server->no_exact_until_ms;
+}
+
 struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
                                  int64_t now_us)
 {

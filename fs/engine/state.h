@@ -28,6 +28,7 @@
 #define WORKERS_MAX (2 * FETCHES_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
 #define SEGMENTS_MAX 128
 #define LOCATIONS 16384
+#define MISSED_BLOCKS 1024
 #define TROUBLES 1024
 #define HEDGE_SHARE 20 /* of the fetched bytes */
 #define HEDGE_BYTES_MAX (16u << 20) /* what the budget saves up, and begins with */
@@ -50,7 +51,8 @@ enum shelf {
 };
 
 struct run {
-    struct range at; /* whole blocks */
+    struct range at; /* whole blocks, unless ``is_exact`` */
+    bool is_exact; /* a part of one block, for one request; it is never indexed */
     enum {
         PENDING,
         READY,
@@ -127,6 +129,7 @@ struct batch {
     struct link *link;
     uint64_t request_id;
     uint32_t target;
+    bool got_block; /* instead of an exact range */
     size_t count, bytes; /* by run_weight() */
     struct item {
         struct run *run; /* without the lock only its range may be used */
@@ -163,6 +166,7 @@ struct server {
         DIALLING
     } dial;
     int64_t avoid_until_ms, no_dial_until_ms;
+    int64_t no_exact_until_ms; /* it sends whole blocks in any case */
     bool is_listed;
     TAILQ_ENTRY(server) in_wanted;
     STAILQ_ENTRY(server) in_to_dial;
@@ -256,6 +260,7 @@ struct engine {
         size_t bytes, bytes_max;
     } shelves[SHELVES];
     size_t pending_bytes;
+    uint32_t missed[MISSED_BLOCKS]; /* hashes of the last blocks of which only a part was fetched */
     atomic_size_t unit_bytes; /* a read fetches whole ones: blocks, or more */
     uint64_t uses;
     SLIST_HEAD(, run) unused; /* freed by the next engine_unlock() */

@@ -20,6 +20,13 @@ __attribute__((constructor)) static void choose_vectors(void)
     (void)checksum_of(long_input, sizeof long_input);
 }
 
+void checksum_block_hash(const void *bytes, size_t size, unsigned char hash[BLOCK_HASH_BYTES])
+{
+    uint64_t canonical = htobe64(checksum_of(bytes, size));
+
+    memcpy(hash, &canonical, BLOCK_HASH_BYTES);
+}
+
 bool checksum_hashes_fit(const void *hashes, size_t size, const unsigned char chunk_hash[CHUNK_HASH_BYTES])
 {
     XXH128_hash_t hash = XXH3_128bits(hashes, size);
@@ -31,10 +38,10 @@ bool checksum_hashes_fit(const void *hashes, size_t size, const unsigned char ch
 bool checksum_blocks_fit(const void *blocks, size_t size, const unsigned char *hashes)
 {
     for (size_t at = 0; at < size; at += BLOCK_BYTES, hashes += BLOCK_HASH_BYTES) {
-        uint64_t canonical =
-            htobe64(checksum_of((const char *)blocks + at, size - at < BLOCK_BYTES ? size - at : BLOCK_BYTES));
+        unsigned char hash[BLOCK_HASH_BYTES];
 
-        if (memcmp(&canonical, hashes, BLOCK_HASH_BYTES))
+        checksum_block_hash((const char *)blocks + at, size - at < BLOCK_BYTES ? size - at : BLOCK_BYTES, hash);
+        if (memcmp(hash, hashes, BLOCK_HASH_BYTES))
             return false;
     }
     return true;

@@ -10,6 +10,7 @@ enum {
     FIX_STR = 0xa0,
     NIL = 0xc0,
     UNUSED = 0xc1,
+    FALSE = 0xc2,
     TRUE = 0xc3,
     BIN_8 = 0xc4,
     EXT_8 = 0xc7,
@@ -172,6 +173,16 @@ void pack_uint(struct packer *to, uint64_t number)
         put(to, &(unsigned char){number}, 1);
     else
         put_number(to, UINT_8, 1, number);
+}
+
+void pack_bool(struct packer *to, bool is_true)
+{
+    put(to, &(unsigned char){is_true ? TRUE : FALSE}, 1);
+}
+
+void pack_empty_text(struct packer *to)
+{
+    put(to, &(unsigned char){FIX_STR}, 1);
 }
 
 void pack_array(struct packer *to, uint32_t count)

@@ -39,5 +39,7 @@ struct packer {
 };
 
 void pack_uint(struct packer *to, uint64_t number);
+void pack_bool(struct packer *to, bool is_true);
+void pack_empty_text(struct packer *to);
 void pack_array(struct packer *to, uint32_t count);
 void pack_bytes(struct packer *to, const void *bytes, uint32_t size);

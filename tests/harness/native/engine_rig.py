@@ -12,6 +12,7 @@ import msgspec
 import xxhash
 
 from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunkRead, ChunksRead, FoundChunk
 from shoalfs.fs.engine.interface import RANGE
 
@@ -30,6 +31,7 @@ class Rig:
     right reply, and returns what to send; None closes the connection. ``locations``: of chunks on a local disk."""
 
     remote_ms = 0
+    sends_exact = True  # False: as a chunkserver of 0.3.0
 
     def __init__(self, module, chunks: dict[int, bytes], cache_bytes=64 << 20, timeout_ms=60_000, threads=4) -> None:
         self.chunks, self.hashes = chunks, {chunk: block_hashes([data]) for chunk, data in chunks.items()}
@@ -100,8 +102,12 @@ class Rig:
 
     def _get(self, request) -> tuple[ChunkRead, bytes]:
         assert request.permit == PERMIT
-        data, start = self.chunks[request.chunk], request.offset_bytes
-        return ChunkRead(start, len(data), self.hashes[request.chunk]), data[start : start + request.length_bytes]
+        data, start, end = self.chunks[request.chunk], request.offset_bytes, request.offset_bytes + request.length_bytes
+        hashes = self.hashes[request.chunk]
+        if request.may_be_exact and self.sends_exact:
+            return ChunkRead(start, len(data), hashes, range_hash=block_hashes([data[start:end]])), data[start:end]
+        start -= start % BLOCK_BYTES
+        return ChunkRead(start, len(data), hashes), data[start : end + -end % BLOCK_BYTES]
 
     def _get_many(self, request) -> tuple[ChunksRead, bytes]:
         assert request.permits == (PERMIT,) * len(request.chunks)

@@ -12,6 +12,7 @@ import random
 import select
 import struct
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -143,6 +144,47 @@ def check_readahead(rig: Mount) -> None:
         assert rig.pread(offset, 32 * KIB, NODE + 1) == rig.content[offset : offset + 32 * KIB]
     assert len(rig.requests) < 30, "of 88 blocks"
     assert not rig.offer(node=NODE + 2), "too many extents"
+
+
+def check_exact(rig: Mount, rounds: int) -> None:
+    """Small random reads from other machines fetch only their bytes, which count only with both hashes."""
+    rng, skipped = random.Random(4), len(CHUNKS[1]) // 7
+    blocks = iter(rng.sample(range(12, 80), 68))
+
+    def read(block: int, within: int = 8192) -> list[tuple[int, bool]] | None:
+        rig.requests.clear()
+        rig.offer()
+        at = block * 64 * KIB + within - skipped
+        found = rig.pread(at)
+        assert found in (None, rig.content[at : at + 4096])
+        return found and [(one.length_bytes, one.may_be_exact) for one in rig.requests]
+
+    def spoiled(_, kind, request_id, control, payload):
+        fields = msgspec.msgpack.decode(control)
+        at = rng.choice((0, 2, 5, 6))
+        fields, payload = [*fields, payload], None
+        fields[at] = rng.choice((fields[at][:-1], bytes(len(fields[at])))) if at else fields[0] + 4096
+        return frame(kind, request_id, msgspec.msgpack.encode(fields[:6]), fields[6])
+
+    rig.engine.clear()
+    for target in (1, 2):
+        rig.engine.located(target, 600_000)
+    block = next(blocks)
+    assert [read(block), read(block, 20_000), read(block, 40_000)] == [[(4096, True)], [(64 * KIB, False)], []]
+    assert read(next(blocks), 63_000)[0][1] is False, "it is in two blocks"
+    rig.engine.clear()
+    right, rig.answer = rig.answer, spoiled
+    for _ in range(rounds // 100 + 5):
+        assert read(next(blocks)) is None
+        rig.supply()
+        time.sleep(1.01 * bool(rig.failures))  # a server is avoided after a malformed reply
+        rig.failures.clear()
+    rig.answer, rig.sends_exact = right, False
+    asked = [read(next(blocks)) for _ in range(12)]
+    assert asked[0] == [(4096, True)]
+    assert asked.count([(64 * KIB, False)]) >= 10, "each server is asked in vain only once"
+    for target in (1, 2):
+        rig.engine.located(target, 0)
 
 
 def check_conditions(rig: Mount) -> None:
@@ -413,6 +455,7 @@ def main(path: str, directory: Path, rounds: int) -> None:
     with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)
+        check_exact(rig, rounds)
         check_packed_replies(rig, rounds)
         check_listings(rig)
         check_receivers(rig)

@@ -17,6 +17,7 @@ from harness.in_process.gated_server import gated_server, receive, until
 from harness.in_process.verbs import be_patient
 from harness.native.engine_rig import ConnectedRig
 from shoalfs.base import errors, permit
+from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import (
     BadMessage,
     ChunkCorrupt,
@@ -159,6 +160,20 @@ async def test_native_tls_needs_no_ssl_module_and_updates_keys(tmp_path, monkeyp
             for chunk, data in chunks.items():
                 assert await trio.to_thread.run_sync(rig.read, (chunk,)) == [data]
         await until(lambda: server.count("native_gets") == len(chunks))
+
+
+async def test_exact_range_is_sent_only_from_intact_blocks(tmp_path):
+    async with gated_server(tmp_path) as server:
+        data, sock = server.put(7, 200_000), await server.socket()
+        for offset, length in [(70_000, 4096), (0, 1), (199_999, 1), (65_000, 65_536)]:
+            _, control, payload = exchange(sock, GetChunk(1, 7, offset, length, may_be_exact=True))
+            read = msgspec.msgpack.decode(control, type=GET.reply)
+            assert (read.offset_bytes, payload) == (offset, data[offset : offset + length])
+            assert (read.range_hash, read.block_hashes) == (block_hashes([payload]), block_hashes([data]))
+        assert exchange(sock, GetChunk(1, 7, 1, 65_537, may_be_exact=True))[2] == data[: 128 * KIB]
+        assert exchange(sock, GetChunks(1, (7,)), GET_MANY)[2] == data
+        flip(tmp_path / "1/segments/00000001.open", 100_000)
+        assert exchange(sock, GetChunk(1, 7, 70_000, 4096, may_be_exact=True))[0].status == ChunkCorrupt.code
 
 
 async def test_damage_is_never_sent_and_is_logged(tmp_path, caplog):
