@@ -406,7 +406,7 @@ class StepList:
 
     async def _send_steps(self) -> None:
         """Send all that fits into one request. Returns when that has a reply, or the session is lost."""
-        if not (commands := _commands(self._ready(m.STEPS_TOGETHER_MAX), self._hurry.set)):
+        if not (commands := _commands(self._ready(self._sender.steps_max), self._hurry.set)):
             return
         tried: list[_Entry] = []
         self._batch = tried
@@ -517,6 +517,11 @@ class Sender:
     @property
     def takes_files_as_steps(self) -> bool:
         return self._session.takes_steps
+
+    @property
+    def steps_max(self) -> int:
+        """Of the next batch."""
+        return min(max(self._session.steps_max, 0) or m.STEPS_TOGETHER_MAX, m.STEPS_TOGETHER_MAX)
 
     async def send_steps(self, number: int, commands: Sequence[Sequence[m.Step]]) -> Sequence[m.Stepped | ShoalError]:
         """As :meth:`MdsClient.take_steps`."""

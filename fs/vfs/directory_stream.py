@@ -243,7 +243,9 @@ class DirectoryStreams:
         """What fails is left to the reader, which requests it again and gets the error."""
         directories, predicted = list(map(self._cache.inode, inos)), []
         try:
-            for directory, listing in zip(directories, await self.metadata.readdir_many(who, inos), strict=False):
+            listings = await self.metadata.readdir_many(who, inos)
+            predicted += inos[len(listings) :] if listings else ()  # the leader has cut its reply short
+            for directory, listing in zip(directories, listings, strict=False):
                 if directory and listing and (whole := self._keep(who, directory, listing)):
                     predicted += self._walks.fetched(directory.ino, whole.subdirectories)
         except (UnknownMethod, NotAllowed):

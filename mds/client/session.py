@@ -197,6 +197,7 @@ class MdsClient:
         self.takes_links = False  # whether a step may be a LINK
         self.takes_whole_files = False
         self.takes_shared_writes = False
+        self.steps_max = 0  # as in Mutated
         self.voters = 0  # as in Renewed
         self._map = opened.map
         self._slots = _Slots(self._ledger.opened(opened.session))
@@ -302,6 +303,7 @@ class MdsClient:
         sent = [command_of(Op.STEPS, Steps(tuple(one)), _STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
         with suppress(SessionGone):
             reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body
+            self.steps_max = reply.steps_max
             answers = [_answer(outcome, Stepped) for outcome in reply.outcomes]
             if not any(isinstance(answer, SessionGone) for answer in answers):
                 return answers, bool(reply.leased) and all(reply.leased), reply.directories

@@ -35,6 +35,7 @@ from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.leader.tier_service import TierService
+from shoalfs.mds.leader.turns import BULK_ITEMS, Turns
 from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES
@@ -62,6 +63,8 @@ A = TypeVar("A", bound=msgspec.Struct)
 
 LATE_READS_PER_TURN: Final = 8
 
+_READS_PER_STEP: Final = 4  # entries or files that are read in the time in which one step is applied
+
 # Sets of classes, because isinstance() asks the metaclass of each message in a union, at every request.
 _OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree, m.Claim}
 """Requests of a session that must be alive."""
@@ -69,6 +72,8 @@ _SETTLING = {m.GetAttr, m.Open, m.ReadDir}
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
 in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel requests them again before it shows
 them."""
+_SMALL = {m.Lookup, m.GetAttr, m.Open, m.Claim}
+"""Requests for which a program waits."""
 _LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
 _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
@@ -103,10 +108,15 @@ def _find(store: Readable, ino: InodeId) -> m.Inode | None:
     return None
 
 
-def _readdir_many(coherence: Coherence, counters: Counter[str], txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
-    counters["questions"] += 1
-    found = reads.readdir_many(txn, request, partial(coherence.must_settle, request.session, name=None))
-    return StoredListings(tuple([listing and coherence.listed(one, listing) for one, listing in found]))
+def _readdir_many(coherence: Coherence, txn: BulkTxn, request: m.ReadDirMany, entries_max: int) -> StoredListings:
+    """``entries_max``: the reply ends with the directory that reaches it; 0: only when it is full."""
+    listings, entries = [], 0
+    for one, listing in reads.readdir_many(txn, request, partial(coherence.must_settle, request.session, name=None)):
+        listings.append(listing and coherence.listed(one, listing))
+        entries += 0 if listing is None else len(listing.entries)
+        if entries >= entries_max > 0:
+            break
+    return StoredListings(tuple(listings))
 
 
 class MdsService:
@@ -134,6 +144,7 @@ class MdsService:
         self._writes = WriteLeases(store.read, state, self._quotas, self._lead, self.leads, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
+        self._turns = Turns()
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
@@ -144,7 +155,7 @@ class MdsService:
             (m.GETATTR, self._getattr),
             (m.READLINK, reads.readlink),
             (m.READDIR, self._readdir),
-            (m.READDIR_MANY, lambda txn, request: _readdir_many(self._coherence, self.counters, txn, request)),
+            (m.READDIR_MANY, self._readdir_many),
             (m.ACCESS, reads.access),
             (m.GET_EXTENTS, reads.get_extents),
             (m.GETXATTR, reads.getxattr),
@@ -166,7 +177,7 @@ class MdsService:
             (m.FETCH_FILES, self._fetch_files),
             (m.RENEW, self._renew),
             (m.RELEASE, self._release),
-            (m.LEASE_FREE, self._lease_free),
+            (m.LEASE_FREE, self._writes.lease_free),
             (m.CLAIM, self._writes.claim),
             (m.HEARTBEAT, self._heartbeats.heartbeat),
             (m.REPORT_REPLICAS, self._heartbeats.report_replicas),
@@ -275,6 +286,8 @@ class MdsService:
     def _hear_asking(self, call: Call, request: Any) -> None:
         if type(request) in _OF_SESSION or (type(request) in _LEASING and request.session):
             self._hear(call, request.session)
+            if type(request) in _SMALL:
+                self._turns.served(request.session, 1, self._now_ms())
 
     def _hear(self, call: Call, session: SessionId) -> None:
         """A request of this session came. Raises SessionGone if it is not alive, NotAllowed if it belongs to another
@@ -346,9 +359,16 @@ class MdsService:
         listing, names = reads.read_names(txn, request)
         return self._coherence.listed(request, listing), names
 
+    def _readdir_many(self, txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
+        self.counters["questions"] += 1
+        items_max = self._turns.items_max(request.session, self._now_ms())
+        return _readdir_many(self._coherence, txn, request, _READS_PER_STEP * items_max)
+
     def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1
         self._read_ahead.begin(txn, request.inos)
+        if items_max := self._turns.items_max(request.session, self._now_ms()):
+            request = msgspec.structs.replace(request, inos=request.inos[: _READS_PER_STEP * items_max])
         answer, payload = reads.fetch_files(txn, request)
         return self._coherence.fetched(request, answer), payload
 
@@ -397,11 +417,6 @@ class MdsService:
         for ino in request.inos:
             self._coherence.table.closed(request.session, ino)
         return Nothing()
-
-    def _lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
-        if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
-            raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
-        return self._quotas.lease_free(txn, request)
 
     async def _note_reads(self, call: Call, request: m.NoteReads, payload: memoryview) -> Nothing:
         """Returns when the access times are set. Several mounts read the same files, so known times are not
@@ -469,7 +484,12 @@ class MdsService:
 
         def applied(index: int, outcomes: list[m.Outcome]) -> None:
             leased, directories = admission.end(outcomes)
-            done(self._mutated(request, index, outcomes, leased, directories))
+            reply = self._mutated(request, index, outcomes, leased, directories)
+            if admission.names >= BULK_ITEMS:
+                reply = msgspec.structs.replace(reply, steps_max=self._turns.items_max(request.session, self._now_ms()))
+            elif request.session and admission.is_visible:
+                self._turns.served(request.session, 1, self._now_ms())
+            done(reply)
 
         def failed(error: ShoalError) -> None:
             admission.end(None)

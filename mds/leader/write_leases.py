@@ -1,4 +1,4 @@
-"""WriteLeases: answers the requests for the right to keep changes uncommitted: LEASE_WRITE and CLAIM."""
+"""WriteLeases: answers the requests for the right to keep changes uncommitted: LEASE_WRITE, LEASE_FREE and CLAIM."""
 
 import errno
 import time
@@ -78,6 +78,11 @@ class WriteLeases:
         if directory is None or not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
             return m.Claimed(None)
         return m.Claimed(directory)
+
+    def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
+        if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
+            raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
+        return self._quotas.lease_free(txn, request)
 
     def lease_write_now(
         self, call: Call, request: m.LeaseWrite, payload: memoryview, done: Done[m.WriteLeased]

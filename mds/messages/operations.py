@@ -212,12 +212,14 @@ class Mutate(Message, frozen=True):
 class Mutated(Message, frozen=True):
     """The outcomes in the order of the commands, and the Raft index at which they were applied. ``leased``: for each,
     whether the session may cache its inodes; empty: none. ``directories``: those in which names changed, as they are
-    now, if the session may cache them; in no order."""
+    now, if the session may cache them; in no order. ``steps_max``: others are waiting, so the next request should have
+    no more steps; 0: any number."""
 
     index: int
     outcomes: tuple[Outcome, ...]
     leased: tuple[bool, ...] = ()
     directories: tuple[Inode, ...] = ()
+    steps_max: int = 0
 
 
 def command_of(op: int, request: Message, slot: int = 0, seq: int = 0) -> Command:

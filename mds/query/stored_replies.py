@@ -58,6 +58,7 @@ class StoredMutated(Message, frozen=True):
     outcomes: tuple[m.Outcome, ...]
     leased: tuple[bool, ...] = ()
     directories: tuple[msgspec.Raw, ...] = ()
+    steps_max: int = 0
 
 
 class StoredFetched(Message, frozen=True, gc=False):
