@@ -28,6 +28,7 @@ from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
+from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet, child_of
@@ -51,6 +52,7 @@ class Leases(Protocol):
     table: LeaseTable
     recalls: Recalls
     holdups: Holdups
+    contention: Contention
 
     @property
     def is_over(self) -> bool: ...
@@ -167,6 +169,7 @@ class Sharing:
                 shared.parts.drop(holder)
                 shared.recalling.pop(holder).set()
 
+            self._leases.contention.recalled(shared.ino)
             self._leases.recalls.write_back(holder, shared.ino, done)
         return shared.recalling[holder]
 
