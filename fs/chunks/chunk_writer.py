@@ -216,7 +216,7 @@ class ChunkWriter:
         digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
         size_bytes = sum([len(part) for write in batch.values() for part in write.payload])
         sequences = [await self._metadata.chunk_sequence() for _ in batch]
-        group, owed = await self._admit(pool.id, *self._batch_turn(first.inode), size_bytes)
+        group, owed = await self._admit(pool.id, *self._batch_turn(first.inode), size_bytes, CHUNK_BYTES_DEFAULT)
         chunks = [chunk_id(group.id, sequence) for sequence in sequences]
 
         async def put(target: Target) -> list[Outcome]:
@@ -258,7 +258,8 @@ class ChunkWriter:
 
         def owed_bytes(turn: int) -> int:
             group = placement.group_for(first.pool, ino, turn, ()) if has_choice else None
-            return 0 if group is None else sum([load.owed_bytes(target) for _, target in placement.targets(group)])
+            owed = [] if group is None else [load.owed_bytes(target) for _, target in placement.targets(group)]
+            return sum(owed) + max(owed, default=0)  # a part is as late as its busiest server
 
         return ino, turns.take(owed_bytes)
 
@@ -370,9 +371,11 @@ class ChunkWriter:
             raise PosixError(TargetFull.errno)
         raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
-    async def _admit(self, pool: PoolId, ino: InodeId, index: int, size_bytes: int) -> tuple[PlacementGroup, Owed]:
+    async def _admit(
+        self, pool: PoolId, ino: InodeId, index: int, size_bytes: int, usual_bytes: int = 0
+    ) -> tuple[PlacementGroup, Owed]:
         """The group whose turn it is, once its servers have room; or the least busy of the next ones, if it has a slow
-        member. Raises as :meth:`_group`."""
+        member. ``usual_bytes``: windows are as for requests of at least this size. Raises as :meth:`_group`."""
         load, until_s = self._loads[pool], trio.current_time() + _ROOM_WAIT_S
         while True:
             group, placement = await self._group(pool, ino, index), self._current()
@@ -390,11 +393,8 @@ class ChunkWriter:
                 }
                 if is_rerouted := bool(others):
                     group, targets = min(others.items(), key=lambda other: sum(map(load.owed_bytes, other[1])))
-            if (
-                placement.servers[pool] <= len(targets)
-                or all(map(load.has_room, targets))
-                or trio.current_time() >= until_s
-            ):
+            has_room = all(load.has_room(target, max(size_bytes, usual_bytes)) for target in targets)
+            if has_room or placement.servers[pool] <= len(targets) or trio.current_time() >= until_s:
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1
                 break

@@ -15,14 +15,15 @@ from typing import Final, Self
 import trio
 
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks.slowness import REQUEST_BYTES, Done, Work, is_slow, typical_rate
 from shoalfs.mds.messages import Target
 
 LOOK_S: Final = 0.05  # between two comparisons
 _MEMORY_S: Final = 2.0  # of the time in which it owed anything
-_WINDOW_S: Final = 0.5  # a server may owe what it stores in this time,
-_WINDOW_BYTES_MIN: Final = 2 * CHUNK_BYTES_DEFAULT  # or one chunk that it receives and one that it writes
+_WINDOW_S: Final = 0.25  # a server may owe what it stores in this time,
+_WINDOW_REQUESTS_MIN: Final = 2  # or one request that it receives and one that it writes
+_REQUEST_BYTES_MIN: Final = MIB  # smaller ones count towards one of this size
 _SLOW_FACTOR: Final = 3
 _LOST_S: Final = 0.5  # a shorter delay is taken for noise
 _REST_FACTOR: Final = 8  # of the time that a slow one took: a writer that waits for each request loses a ninth
@@ -64,10 +65,12 @@ class _Gauge:
         room_s = max(0.0, _MEMORY_S - last.seconds)
         return last.plus(self.recent.times(room_s / self.recent.seconds if self.recent.seconds > room_s else 1))
 
-    def window_bytes(self, first_chunks: int) -> float:
+    def window_bytes(self, size_bytes: int, first_requests: int) -> float:
+        """For requests of this size."""
+        size_bytes = max(size_bytes, _REQUEST_BYTES_MIN)
         if not self.is_proven:
-            return first_chunks * CHUNK_BYTES_DEFAULT
-        return max(_WINDOW_BYTES_MIN, _WINDOW_S * (typical_rate([self.recent]) or inf))
+            return first_requests * size_bytes
+        return max(_WINDOW_REQUESTS_MIN * size_bytes, _WINDOW_S * (typical_rate([self.recent]) or inf))
 
 
 def _resting(peers: Sequence[tuple[_Gauge, list[Target]]], now_s: float) -> Iterator[Target]:
@@ -104,13 +107,13 @@ class WriteLoad:
         """Of its server."""
         return sum(self._servers[target.address].owed)
 
-    def has_room(self, target: Target) -> bool:
-        """A disk that was idle gets one chunk until it answers, and a server two. What a slow disk owes does not hold
-        up the other disks of its server."""
+    def has_room(self, target: Target, size_bytes: int) -> bool:
+        """A disk that was idle gets one request until it answers, and a server two. What a slow disk owes does not
+        hold up the other disks of its server."""
         disk, server = self._disks[target.id], self._servers[target.address]
         stuck = [one for one in self._slow_disks if self._targets[one].address == target.address]
         owed_bytes = sum(server.owed) - sum([sum(self._disks[one].owed) for one in stuck])
-        return sum(disk.owed) < disk.window_bytes(1) and owed_bytes < server.window_bytes(2)
+        return sum(disk.owed) < disk.window_bytes(size_bytes, 1) and owed_bytes < server.window_bytes(size_bytes, 2)
 
     def begin(self, target: Target, size_bytes: int) -> None:
         self._targets[target.id] = target
