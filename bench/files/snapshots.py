@@ -10,6 +10,7 @@ import os
 import random
 import statistics
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -51,8 +52,10 @@ def _take(cluster: Cluster) -> tuple[str, float]:
 
 def _compare(title: str, rounds: int, candidates: Mapping[str, Callable[[], float]]) -> None:
     results = {name: list[float]() for name in candidates}
+    turns = deque(candidates.items())
     for _ in range(rounds):
-        for name, measure in candidates.items():
+        turns.rotate()
+        for name, measure in turns:
             results[name].append(measure())
     medians = [statistics.median(values) for values in results.values()]
     for (name, values), median, before in zip(results.items(), medians, [None, *medians], strict=False):
@@ -100,7 +103,7 @@ def write(files: int, rounds: int, before: str) -> None:
         clusters = {"before": _started(stack, before)} if before else {}
         clusters |= {"no snapshots": _started(stack), f"{_SNAPSHOTS} snapshots": (kept := _started(stack))}
         for cluster in clusters.values():
-            olds = [(_paths(cluster.point / name, files // 4), size_bytes) for name, size_bytes in _SIZES.items()]
+            olds = [(_paths(cluster.point / name, files // 20), size_bytes) for name, size_bytes in _SIZES.items()]
             for paths, size_bytes in olds:
                 _write(paths, size_bytes)
             for turn in range(_SNAPSHOTS):
@@ -112,13 +115,13 @@ def write(files: int, rounds: int, before: str) -> None:
         def measure(cluster: Cluster, name: str, *, creates: bool) -> float:
             if cluster is kept:
                 _take(cluster)
-            number = files // 4 if not creates or _SIZES[name] > 20_000 else 2 * files
+            number = files // 20 if not creates else files // 8 if _SIZES[name] > 20_000 else files
             return _write(_paths(cluster.point / (f"new-{next(_names)}" if creates else name), number), _SIZES[name])
 
         for name in _SIZES:
             for verb, creates in (("creates", True), ("overwrites", False)):
                 candidates = {key: partial(measure, one, name, creates=creates) for key, one in clusters.items()}
-                _compare(f"{verb}/s, {name}", rounds, candidates)
+                _compare(f"{verb}/s, {name}", 2 * rounds - 1 if creates else rounds, candidates)
 
 
 def _epoch(cluster: Cluster, options: str, files: int) -> float:
@@ -139,7 +142,7 @@ def epoch(files: int, rounds: int) -> None:
     with ExitStack() as stack:
         cluster = _started(stack)
         for at, (name, size_bytes) in enumerate(_SIZES.items()):
-            number = files if size_bytes > 20_000 else 4 * files
+            number = files if size_bytes > 20_000 else 3 * files
             _write(paths := _paths(cluster.point / str(at), number), size_bytes)
             snapshot, _ = _take(cluster)
             _write(paths[::10], size_bytes)
