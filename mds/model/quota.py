@@ -144,7 +144,7 @@ def _may_be_closed(txn: ReadTxn, context: Context, inode: Inode) -> bool:
 def check_counted(directory: InodeId) -> None:
     """Raises EOPNOTSUPP for a directory whose usage would seem to be nothing."""
     if is_shown(directory):
-        raise PosixError(errno.EOPNOTSUPP, "directories in snapshots have no usage and no quota: use du(1)")
+        raise PosixError(errno.EOPNOTSUPP, "directories in snapshots have no usage and no quota")
 
 
 def key_of(txn: ReadTxn, account: Account) -> bytes:

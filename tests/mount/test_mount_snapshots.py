@@ -146,12 +146,14 @@ def test_snapshot_refuses_changes_and_leaves_scratch_out(cluster: Cluster, mnt: 
         (("create", mnt, "a/b"), "letters"),
         (("create", mnt / "sub", "x"), "scratch"),
         (("create", mnt / "small", "x"), "not a directory"),
+        (("create", mnt / "missing", "x"), "missing x: No such file"),
         (("create", old, "x"), "in a snapshot"),
         (("remove", "unknown", "--state", cluster.state), "no such snapshot"),
         (("restore", mnt / "never", old.name), "not in snapshot"),
     ):
         done = shoal("snapshot", *arguments)
-        assert (done.returncode != 0, words in done.stderr) == (True, True), done.stderr
+        assert done.returncode != 0
+        assert words in done.stderr
 
 
 def test_user_reads_only_what_permissions_gave(mnt: Path, take):

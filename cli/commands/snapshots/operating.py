@@ -1,14 +1,15 @@
 """What the commands of operators share: naming a directory, and reaching the leader."""
 
+import errno
 import os
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
 
 import typer
 
-from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.errors import PosixError, ShoalError, UserError
 from shoalfs.cli.commands.quotas.accounts import at_path
-from shoalfs.host.connection import Reach, call, locate
+from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 
 T = TypeVar("T")
@@ -25,8 +26,15 @@ def find(directory: str, mds: list[str] | None, config: str | None, state: str |
 
 
 def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
-    """``what`` begins the message of a refusal. Raises UserError, and ShoalError without a leader."""
-    try:
-        return call(reach, lambda operator: work(SnapshotClient(operator.leader)))
-    except PosixError as error:
-        raise UserError(f"{what}: {error}") from error
+    """``what`` begins the message of a refusal. Raises UserError, and ShoalError if the cluster fails."""
+
+    async def asked(operator: Operator) -> T:
+        try:
+            return await work(SnapshotClient(operator.leader))
+        except PosixError as error:
+            if error.errno in (errno.EIO, errno.ETIMEDOUT):
+                raise ShoalError(f"{what}: {error}") from error
+            remedy = ": name a directory in shoalfs" if error.errno == errno.ENOENT else ""
+            raise UserError(f"{what}: {error}{remedy}") from error
+
+    return call(reach, asked)
