@@ -1,5 +1,6 @@
 """`shoal du`: shows how much is below a directory, from the counters of the metadata service."""
 
+import errno
 import os
 from functools import partial
 from typing import Annotated, Final
@@ -46,7 +47,8 @@ def _read(path: str) -> bytes:
     try:
         return os.getxattr(path, USAGE_XATTR)
     except OSError as error:
-        raise UserError(f"du: {path}: {error.strerror}: name a path that you may read") from error
+        advice = "in a snapshot, use du(1)" if error.errno == errno.EOPNOTSUPP else "name a path that you may read"
+        raise UserError(f"du: {path}: {error.strerror}: {advice}") from error
 
 
 async def _ask(operator: Operator, *, path: str) -> bytes:
