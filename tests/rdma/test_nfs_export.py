@@ -6,43 +6,19 @@ import os
 import random
 import re
 import shutil
-import signal
 import subprocess
-import sys
-import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from shoalfs.base.limits import KIB, MIB
+from harness.machine.guest_cluster import GATEWAY_OPTIONS, WAIT_S, eventually, needs_debians_kernel
+from shoalfs.base.limits import KIB
 from shoalfs.host import nfs_exports
-from shoalfs.process.config import render
 
-WAIT_S = 240  # an emulated machine
 MANUAL = Path(__file__).parents[2] / "docs/operations/nfs.md"
-# Forks, because importing the program takes an emulated machine longer than the test.
-CLUSTER = """
-import gc, os, sys, time
-import shoalfs.fs.fuse.mount, shoalfs.mds.server, shoalfs.chunkserver.server, shoalfs.cli.commands.mount
-from shoalfs.__main__ import main
-from shoalfs.transport.rpc import client_pool, server
-client_pool.DIAL_TIMEOUT_MS = server.HELLO_TIMEOUT_MS = 60_000
-for call in (client_pool.Network.call, server.Connection.call):
-    call.__kwdefaults__["timeout_ms"] = 60_000
-config, socket, *points = sys.argv[1:]
-gc.freeze()
-for command in (["mds", "run"], ["chunkserver", "run"], *(["mount", "--wait", "240", point] for point in points)):
-    if not os.fork():
-        sys.exit(main([*command, "--config", config]))
-    while not os.path.exists(socket):
-        time.sleep(0.2)
-os.wait()
-"""
 
-pytestmark = pytest.mark.skipif(
-    "guest=qemu" not in Path("/proc/cmdline").read_text().split(), reason="NOT RUN: needs Debian's kernel in the guest"
-)
+pytestmark = needs_debians_kernel
 
 
 def run(*command):
@@ -51,30 +27,6 @@ def run(*command):
 
 def documented(pattern: str) -> str:
     return re.search(pattern, MANUAL.read_text())[1]
-
-
-@pytest.fixture
-def mounts(tmp_path: Path):
-    """Two mounts of a cluster."""
-    mds, points = f"unix:{tmp_path}/mds.sock", (tmp_path / "direct", tmp_path / "gateway")
-    targets = [{"path": str(tmp_path / "chunks"), "size": 256 * MIB}]
-    tables = {
-        "cluster": {"id": "5d" * 16},
-        "mds": {"listen": mds, "data_dir": str(tmp_path / "metadata"), "replicas": 1},
-        "chunkserver": {"name": "one", "listen": f"unix:{tmp_path}/one.sock", "targets": targets, "mds": [mds]},
-        "mount": {"mds": [mds], "names": documented(r"-o names=(\w+)")},
-    }
-    config = tmp_path / "shoal.toml"
-    config.write_text(render(tables))
-    with ExitStack() as stack:
-        for point in points:
-            point.mkdir()
-            stack.callback(subprocess.run, ["umount", "-i", "-l", point], check=False)
-        command = [sys.executable, "-c", CLUSTER, config, tmp_path / "mds.sock", *points]
-        cluster = stack.enter_context(subprocess.Popen(command, start_new_session=True))
-        stack.callback(os.killpg, cluster.pid, signal.SIGKILL)
-        eventually(lambda: all(os.path.ismount(point) and os.statvfs(point).f_blocks for point in points))
-        yield points
 
 
 @contextmanager
@@ -102,13 +54,6 @@ def nfs_mount(exported: Path, point: Path):
         eventually(lambda: subprocess.run(mount, check=False, timeout=WAIT_S).returncode == 0)  # mountd is starting
         stack.callback(run, "umount", "-i", point)
         yield point
-
-
-def eventually(condition):
-    give_up = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < give_up
-        time.sleep(0.5)
 
 
 def gets_lock(file, kind: int) -> bool:
@@ -149,8 +94,9 @@ def check_locks(first: Path, second: Path):
 
 
 @pytest.mark.timeout(900)
-def test_nfs_export_is_coherent(tmp_path: Path, mounts):
-    direct, gateway = mounts
+def test_nfs_export_is_coherent(tmp_path: Path, guest_cluster):
+    _, direct, gateway = guest_cluster
+    assert documented(r"-o (names=\w+)") == GATEWAY_OPTIONS
     leases = Path("/proc/sys/fs/leases-enable")
     safe, unsafe = ([nfs_exports.Export(str(gateway), has_delegations)] for has_delegations in (False, True))
     leases.write_text(documented(r"echo fs.leases-enable=(\d)"))
