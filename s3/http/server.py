@@ -20,6 +20,7 @@ from shoalfs.s3.limits import Limits
 log: Final = logging.getLogger("shoal.s3.http")
 
 _HANDSHAKE_S: Final = 10.0
+_TCP_NOTSENT_LOWAT: Final = 25  # linux/tcp.h; conda's Pythons lack it
 _UNSENT_BYTES: Final = 512 * 1024  # in the kernel; with trio's 16 KiB a download wakes the loop all the time
 _PAUSE_S: Final = 0.1
 _SHORT_OF: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
@@ -95,7 +96,7 @@ class HttpServer:
     async def _serve_one(self, stream: trio.SocketStream) -> None:
         name = f"{self._name}{next(self._numbers):08X}"
         try:
-            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+            stream.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
             with self._connections.slot() as slot:
                 served: trio.abc.HalfCloseableStream = stream
                 if self._certificate is not None:
