@@ -1,4 +1,4 @@
-# Sourced by ./demo and ./check: what both need before they start. Expects ROOT, the checkout.
+# Sourced by ./demo, ./check and ./package: what they need before they start. Expects ROOT, the checkout.
 #
 # Installs Debian packages only if something is missing, and Python packages only if pyproject.toml or the native extension
 # has changed since.
@@ -61,16 +61,20 @@ apt_patiently() {
     return 1
 }
 
+apt_install() { # PACKAGE...
+    local log="$WORK/apt.log"
+    command -v apt-get >/dev/null || fail "packages: no apt-get here: install the like of: $*"
+    say "installing Debian packages: $*"
+    export DEBIAN_FRONTEND=noninteractive
+    { apt_patiently "$log" update && apt_patiently "$log" install -y --no-install-recommends "$@"; } ||
+        fail "apt-get: failed: read $log"
+}
+
 # install_debian: needs root only if something is missing.
 install_debian() {
-    local log="$WORK/apt.log"
     something_is_missing || return 0
     [ "$(id -u)" = 0 ] || fail "packages: some are missing: run as root once, or install: ${PACKAGES[*]}"
-    command -v apt-get >/dev/null || fail "packages: no apt-get here: install the like of: ${PACKAGES[*]}"
-    say "installing Debian packages: ${PACKAGES[*]}"
-    export DEBIAN_FRONTEND=noninteractive
-    { apt_patiently "$log" update && apt_patiently "$log" install -y --no-install-recommends "${PACKAGES[@]}"; } ||
-        fail "apt-get: failed: read $log"
+    apt_install "${PACKAGES[@]}"
 }
 
 # install_python EXTRAS: EXTRAS is "", "[dev]" or "[dev,clients]". A stamp holds what was installed, so that a second run is

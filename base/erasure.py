@@ -16,6 +16,7 @@ import errno
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache
+from pathlib import Path
 from typing import ClassVar, Final
 
 from shoalfs.base.buffers import Buffer
@@ -23,6 +24,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.fragments import fragment_bytes
 
 _LIBRARY: Final = "libisal.so.2"
+_BUNDLED: Final = Path(__file__).parents[1] / "libraries" / _LIBRARY  # in the client's wheel
 _TABLE_BYTES: Final = 32  # for each coefficient, in the library's tables
 
 
@@ -164,7 +166,7 @@ def _expanded(rows: bytes, data: int) -> bytes:
 def _library() -> ctypes.CDLL:
     """Raises PosixError(EOPNOTSUPP) if ISA-L is not installed."""
     try:
-        library = ctypes.CDLL(_LIBRARY)
+        library = ctypes.CDLL(str(_BUNDLED) if _BUNDLED.exists() else _LIBRARY)
     except OSError as error:
         text = f"{_LIBRARY}: not installed: an erasure-coded pool needs ISA-L: install libisal2 on this machine"
         raise PosixError(errno.EOPNOTSUPP, text) from error

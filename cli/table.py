@@ -111,6 +111,10 @@ class Sections(Group):
         builders = {name: partial(_imported, name, *row) for name, row in _ROWS.items()}
         self.commands = Commands(builders)  # type: ignore[assignment]
 
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Completion imports only those that match."""
+        return list(self.commands)
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         for title, rows in SECTIONS.items():
             with formatter.section(title):

@@ -14,7 +14,9 @@ class Limit(NamedTuple):
 NO_HOLDER: Final = Limit("6.9", "no `-o holder` or `shoal handover`: a crash or an upgrade of a mount needs a remount")
 LIMITS: Final = (
     Limit("5.12", "the Kubernetes driver cannot publish volumes"),
+    Limit("5.16", "`shoal profile` may be unable to say how long a job waits for storage"),
     Limit("6.1", "O_TMPFILE gives EOPNOTSUPP"),
+    Limit("6.4", "data sets cannot be mounted where pages are larger than 4 KiB, as on some ARM64 machines"),
     Limit("6.6", "statx has no birth time, and a shared mapping of a file opened with O_APPEND gives ENODEV"),
     NO_HOLDER,
     Limit("6.12", "each mounted data set takes a loop device"),

@@ -9,6 +9,7 @@ from shoalfs.base.errors import UserError
 
 PLACE: Final = "/sbin/mount.shoal"
 UMOUNT_PLACE: Final = "/sbin/umount.fuse.shoalfs"  # named after the type that the kernel shows
+_PACKAGE: Final = "/usr/lib/shoalfs/package/"
 _NAME: Final = "mount.shoal"
 _NAMES: Final = (_NAME, os.path.basename(UMOUNT_PLACE))
 
@@ -61,6 +62,8 @@ def take_away(place: str) -> str:
     before = _leads_to(place)
     if not before:
         return f"{place} is not there"
+    if before.startswith(_PACKAGE):
+        return f"{place} stays: it belongs to the package shoalfs"
     os.unlink(place)
     return f"removed {place}, which led to {before}"
 

@@ -1,10 +1,10 @@
 """The files in templates/, which other programs read: systemd, Prometheus, Grafana."""
 
-import sys
 from pathlib import Path
 from typing import Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.process.interpreter import installed_python
 
 _FOLDER: Final = Path(__file__).with_name("templates")
 _CONFIG: Final = "/etc/shoalfs/shoal.toml"
@@ -14,12 +14,13 @@ def names() -> list[str]:
     return sorted(path.name for path in _FOLDER.iterdir())
 
 
-def text(name: str, python: str = sys.executable, config: str = _CONFIG) -> str:
-    """A unit runs the shoalfs of the interpreter ``python`` with the file ``config``.
+def text(name: str, python: str = "", config: str = _CONFIG) -> str:
+    """A unit runs the shoalfs of the interpreter ``python``, by default the installed one, with the file ``config``.
 
     Raises UserError for an unknown name.
     """
     if name not in names():
         raise UserError(f"template: {name}: no such template: choose one of {', '.join(names())}")
+    python = python or installed_python()
     command = f'"{python.replace("%", "%%")}" -P -m shoalfs'  # "%" begins a specifier of systemd
     return (_FOLDER / name).read_text().replace(_CONFIG, config).replace("@SHOAL@", command)

@@ -5,7 +5,7 @@ a problem names the next command to run, or the one thing to change.
 """
 
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final, Protocol
@@ -14,7 +14,8 @@ from shoalfs.base.errors import NotAllowed, ShoalError, UserError
 from shoalfs.base.limits import CONNECTIONS_MAX, MIB
 from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.certificates import ends_soon, how_to_renew
-from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
+from shoalfs.cli.reports.fallbacks import Fallback
+from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, READY_MADE, Packages, compiler
 from shoalfs.host import kernel_limits, nfs_exports
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.mds.messages.backups import BackupStatus
@@ -55,6 +56,8 @@ class Machine(Protocol):
         """Whether this process, or a setuid fusermount3 that it starts, can have the capability to mount."""
 
     def kernel_release(self) -> str: ...
+
+    def fallbacks(self) -> Iterable[Fallback]: ...
 
     def exports(self) -> Sequence[nfs_exports.Export]:
         """The shoalfs mounts that this machine exports. Raises OSError."""
@@ -131,6 +134,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     if trouble := machine.mount_right():
         yield Line(Mark.WRONG, "right to mount", trouble, IN_CONTAINER)
     yield from _kernel(machine.kernel_release())
+    yield from (Line(Mark.NOTE, *fallback) for fallback in machine.fallbacks())
     yield from _nfs(machine)
     yield from _network(machine, config)
     if config.cluster.directory:
@@ -199,7 +203,7 @@ def _mounting(machine: Machine) -> Iterator[Line]:
         yield Line(Mark.WRONG, "fusermount3", "not on PATH", machine.install(FUSE))
     trouble = machine.fuse_binding()
     if trouble:
-        yield Line(Mark.WRONG, "pyfuse3", trouble, f"{machine.install(compiler())}; {AGAIN}")
+        yield Line(Mark.WRONG, "pyfuse3", trouble, f"{READY_MADE}; or: {machine.install(compiler())}; {AGAIN}")
     lost, remedy = machine.native_extension()
     yield Line(Mark.NOTE, "native extension", lost, remedy) if lost else Line(Mark.OK, "native extension", "loaded")
     remedy = machine.mount_helper()
@@ -252,8 +256,8 @@ def _rdma(machine: Machine, config: Config) -> Iterator[Line]:
             absent,
             "pyverbs",
             trouble,
-            "apt install rdma-core ibverbs-providers python3-pyverbs; in a virtual environment, link "
-            "/usr/lib/python3/dist-packages/pyverbs into its site-packages; for another Python than the "
+            f"{READY_MADE}; or: apt install rdma-core ibverbs-providers python3-pyverbs; in a virtual environment, "
+            "link /usr/lib/python3/dist-packages/pyverbs into its site-packages; for another Python than the "
             "distribution's, build pyverbs from the source of rdma-core",
         )
         return

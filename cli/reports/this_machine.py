@@ -4,7 +4,7 @@ import os
 import resource
 import shutil
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
 from typing import Final
@@ -14,6 +14,7 @@ import trio
 from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.cli.reports import backups
+from shoalfs.cli.reports.fallbacks import Fallback, fallbacks
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
 from shoalfs.host import mount_helper_link, nfs_exports
@@ -48,6 +49,9 @@ class ThisMachine:
 
     def kernel_release(self) -> str:
         return os.uname().release
+
+    def fallbacks(self) -> Iterable[Fallback]:
+        return fallbacks()
 
     def exports(self) -> Sequence[nfs_exports.Export]:
         return nfs_exports.exports()

@@ -57,7 +57,7 @@ from shoalfs.fs.vfs.last_commit import commit_until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.parts import PartOptions, Parts
-from shoalfs.host import mountinfo, nfs_exports, shutdown_order, unmounting
+from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
@@ -548,6 +548,8 @@ def _fuse_descriptor() -> int:
 
 def _warn_of_missing_features(mountpoint: str) -> None:
     """Log which functions are missing. Called after INIT, when the native extension has seen the session begin."""
+    for limit in kernel_limits.limits_of(os.uname().release):
+        log.info("before Linux %s: %s", limit.before, limit.cost)
     if loader.shim is None:
         log.warning("%s: no native extension: %s: %s", mountpoint, loader.what_is_lost(), loader.how_to_get_it())
     elif loader.shim.granted() is None:

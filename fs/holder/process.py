@@ -41,6 +41,7 @@ from shoalfs.host import processes
 from shoalfs.host.previous_session import SessionFile, locked_session_file
 from shoalfs.mds.client.session import NoPreviousSession
 from shoalfs.process.daemon import READY, WAITING, Readiness
+from shoalfs.process.interpreter import installed_python
 from shoalfs.process.log_file import LogFile
 
 log = logging.getLogger("shoal.fs.holder")
@@ -94,7 +95,7 @@ def hold(arguments: list[str], point: str, session_file_path: str, readiness: Re
 
 class _Holder:
     def __init__(self, arguments: list[str], point: str, session_file_path: str, readiness: Readiness) -> None:
-        self._command = [sys.executable, "-P", "-m", "shoalfs", *arguments]
+        self._command = [installed_python(), "-P", "-m", "shoalfs", *arguments]
         self._point = point
         self._session_file_path = session_file_path
         self._readiness = readiness
@@ -279,7 +280,7 @@ class _Holder:
                 self._command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
             )
         except OSError as error:
-            self._refuse(f"{sys.executable}: {error.strerror}")
+            self._refuse(f"{self._command[0]}: {error.strerror}")
         else:
             self._trial = trial, output, time.monotonic() + _TRIAL_S
 
@@ -321,11 +322,11 @@ class _Holder:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         _set_inheritable(handed, inheritable=True)
         try:
-            os.execve(sys.executable, self._command, environment)  # noqa: S606 - this program itself
+            os.execve(self._command[0], self._command, environment)  # noqa: S606 - this program itself
         except OSError as error:
             _set_inheritable(handed, inheritable=False)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-            self._refuse(f"{sys.executable}: {error.strerror}")
+            self._refuse(f"{self._command[0]}: {error.strerror}")
 
     def _go_on(self, handed: _Handed) -> None:
         """This program was executed by the holder of the mount."""

@@ -26,6 +26,8 @@ _BY_HEADER = {
     "xxhash.h": Packages("libxxhash-dev", "xxhash-devel"),
 }
 
+READY_MADE = "use a ready-made package (docs/guide/install.md)"
+"""The client's wheel has neither the mount nor RDMA."""
 AGAIN = "then install shoalfs again, with pip's --force-reinstall --no-cache-dir"
 """pip keeps what it has compiled, also for a libfuse that is gone."""
 

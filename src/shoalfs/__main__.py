@@ -18,7 +18,7 @@ import typer
 from shoalfs.base import errors
 from shoalfs.base.printable import printable
 from shoalfs.cli.table import Sections
-from shoalfs.process import umask
+from shoalfs.process import interpreter, umask
 from shoalfs.process.daemon import Readiness, set_up_logging
 from shoalfs.process.log_format import FORMAT_ENV, LEVEL_ENV, write_failure
 from shoalfs.version import __version__
@@ -100,6 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:  # the process is this command: do not search all modules for garbage, at its start or end
         gc.disable()
         atexit.register(gc.freeze)
+    interpreter.keep_own_python()
     readiness = Readiness.from_environment()
     try:
         returned = app(

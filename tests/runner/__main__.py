@@ -141,7 +141,7 @@ def main(arguments: list[str]) -> int:
         steps = chosen([word for word in arguments if word != "--keep-going"])
     except KeyError as error:
         known = " ".join(step.name for step in steps_of("all"))
-        print(f"check: unknown step: {error.args[0]}: give all, rest, or some of: {known}", file=sys.stderr)
+        print(f"check: unknown step: {error.args[0]}: give all, rest, release, or some of: {known}", file=sys.stderr)
         return 2
     results = []
     if why := _why_no_mounts():

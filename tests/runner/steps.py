@@ -43,6 +43,8 @@ ONLY_IN_ALL = {
     "clients": Step("clients", workers=2, needs_fuse=True),
     "system": Step("system", workers=2, needs_fuse=True),
 }
+RELEASE = Step("release", ("tests/package/release", sys.executable), needs_fuse=True)
+"""Not part of `all`."""
 
 
 def tier(name: str, part: str) -> Step:
@@ -81,5 +83,5 @@ def chosen(words: list[str]) -> list[Step]:
     """The steps that the arguments of ./check name. Raises KeyError with the first word that names none."""
     if not words or words in (["all"], ["rest"]):
         return steps_of(words[0] if words else "quick")
-    known = {step.name: step for step in steps_of("all")}
+    known = {step.name: step for step in (*steps_of("all"), RELEASE)}
     return [known[word] for word in dict.fromkeys(words)]

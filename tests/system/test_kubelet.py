@@ -5,7 +5,7 @@ It is one test, because each step needs the pods of the one before, and starting
 Not shown here:
 - The sidecars, whose images cannot be downloaded. They are taken out of the manifest, and the test makes their calls.
   So the provisioner, the attacher, the resizer and their RBAC rules are not used.
-- The Containerfile, except its entry point. Containers get this machine's /usr, Python and checkout.
+- The driver's image, except in `./check release`. Otherwise containers get this machine's /usr, Python and checkout.
 - A second node, cgroups of version 2, SELinux.
 """
 

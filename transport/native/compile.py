@@ -7,6 +7,7 @@ import os
 import shlex
 import subprocess
 import sysconfig
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +39,12 @@ class Extension(NamedTuple):
     def sources(self) -> list[Path]:
         return sorted([*(ROOT / self.folder).rglob("*.c"), *Path(__file__).parent.glob("*.c")])
 
+    def arguments(self, python_headers: Path, flags: Sequence[str], found: Sequence[str]) -> list[str | Path]:
+        """For the compiler, without its output. ``found``: the options for ``package``."""
+        include = [f"-I{python_headers}", f"-I{ROOT / self.folder}", f"-I{ROOT}"]
+        # libfuse must be a dependency even where no symbol asks for it: RTLD_NEXT looks there.
+        return [*_FLAGS, *include, *flags, *self.sources, "-Wl,--no-as-needed", *found, *_LIBRARIES]
+
     def compile(self, directory: Path | None = None, extra: tuple[str, ...] = ()) -> Path:
         """Compile it into ``directory``, by default into its folder. Raises CalledProcessError or OSError.
 
@@ -46,11 +53,8 @@ class Extension(NamedTuple):
         found = shlex.split(_run("pkg-config", "--cflags", "--libs", self.package)) if self.package else []
         target = (directory or ROOT / self.folder) / f"{self.module}{sysconfig.get_config_var('EXT_SUFFIX')}"
         made = target.with_suffix(f".{os.getpid()}")
-        include = [f"-I{sysconfig.get_path('include')}", f"-I{ROOT / self.folder}", f"-I{ROOT}"]
-        compiler = _words("CC") or ["gcc"]
-        flags = [*_FLAGS, *include, *_words("CPPFLAGS"), *_words("CFLAGS"), *_words("LDFLAGS"), *extra]
-        # libfuse must be a dependency even where no symbol asks for it: RTLD_NEXT looks there.
-        _run(*compiler, *flags, *self.sources, "-o", made, "-Wl,--no-as-needed", *found, *_LIBRARIES)
+        flags = [*_words("CPPFLAGS"), *_words("CFLAGS"), *_words("LDFLAGS"), *extra]
+        _run(*_words("CC") or ["gcc"], *self.arguments(Path(sysconfig.get_path("include")), flags, found), "-o", made)
         os.replace(made, target)
         return target
 

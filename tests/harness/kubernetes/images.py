@@ -10,7 +10,12 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+from release.image import ENTRYPOINT
+
 from harness.kubernetes.node import LINKS, PATH
+from harness.machine.clean_trees import package
+
+IS_REAL = "SHOAL_TEST_DIST" in os.environ
 
 
 def _tar(files: dict[str, bytes], links: dict[str, str]) -> bytes:
@@ -47,7 +52,9 @@ def sandbox(name: str) -> bytes:
     return _image(name, [program, "infinity"], _tar(files, {}))
 
 
-def driver(name: str, containerfile: Path) -> bytes:
-    """It has the entry point of ``containerfile`` and no programs: containerd binds this machine's into it."""
-    entrypoint = json.loads(re.search(r"^ENTRYPOINT (.*)", containerfile.read_text(), re.MULTILINE)[1])
-    return _image(name, entrypoint, _tar({"etc/passwd": b"root:x:0:0::/root:/bin/sh\n", "tmp/.keep": b""}, LINKS))
+def driver(name: str) -> bytes:
+    """That of ./package, if it was built for the tests. Otherwise its entry point and no programs: containerd binds
+    this machine's into it."""
+    if IS_REAL:
+        return package("*-image-amd64.tar").read_bytes()
+    return _image(name, ENTRYPOINT, _tar({"etc/passwd": b"root:x:0:0::/root:/bin/sh\n", "tmp/.keep": b""}, LINKS))

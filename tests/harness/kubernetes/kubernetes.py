@@ -29,20 +29,22 @@ _PREFIX = REPOSITORY / f".shoal/kubernetes-{_RELEASE}"
 _SANDBOX = "localhost/sandbox:1"
 _CNI = "/usr/lib/cni"
 _TOOLS = ("containerd", "ctr", "runc", "tini", "ip", "unshare", "nsenter", f"{_CNI}/bridge")
+_SNAPSHOTTER = "overlayfs" if images.IS_REAL else "native"  # which copies the image for each container
 _KUBECONFIG = "/srv/.kube/config"
 
 _CONTAINERD = f"""
 version = 2
 disabled_plugins = [
     "io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.zfs",
-    "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.overlayfs",
+    "io.containerd.snapshotter.v1.devmapper",
+    "io.containerd.snapshotter.v1.{"native" if images.IS_REAL else "overlayfs"}",
 ]
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{_SANDBOX}"
 restrict_oom_score_adj = true
 disable_apparmor = true
 cni.bin_dir = "{_CNI}"
-containerd.snapshotter = "native"
+containerd.snapshotter = "{_SNAPSHOTTER}"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
 runtime_type = "io.containerd.runc.v2"
 base_runtime_spec = "/etc/containerd/container.json"
@@ -201,16 +203,18 @@ class Kubernetes:
         container = json.loads(node.run("ctr oci spec"))
         del container["process"]["rlimits"]
         container["mounts"] += [
-            {"type": "bind", "source": path, "destination": path, "options": ["bind", "ro"]} for path in PROGRAMS
+            {"type": "bind", "source": path, "destination": path, "options": ["bind", "ro"]}
+            for path in (() if images.IS_REAL else PROGRAMS)
         ]
         node.write("/etc/containerd/container.json", json.dumps(container))
         node.write("/etc/containerd/config.toml", _CONTAINERD)
         node.write("/etc/cni/net.d/pods.conflist", json.dumps(_POD_NETWORK))
         node.start("containerd")
         wait_until(node.path("/run/containerd/containerd.sock").exists, "containerd listens", WAIT_S)
-        for image in (images.sandbox(_SANDBOX), images.driver(IMAGE, REPOSITORY / "docs/kubernetes/Containerfile")):
+        for image in (images.sandbox(_SANDBOX), images.driver(IMAGE)):
             node.path("/tmp/image.tar").write_bytes(image)
-            node.run(f"ctr --connect-timeout {WAIT_S}s -n k8s.io images import --snapshotter native /tmp/image.tar")
+            options = f"--connect-timeout {WAIT_S}s -n k8s.io"
+            node.run(f"ctr {options} images import --snapshotter {_SNAPSHOTTER} /tmp/image.tar")
 
     def apply(self, *objects: dict) -> None:
         self.node.run("kubectl apply --validate=false -f -", yaml.safe_dump_all(objects))

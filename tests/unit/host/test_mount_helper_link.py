@@ -31,6 +31,13 @@ def test_what_somebody_else_put_there_stays(tmp_path: Path, make):
     assert os.path.lexists(place)
 
 
+def test_link_of_the_package_stays(tmp_path: Path):
+    place = tmp_path / "mount.shoal"
+    place.symlink_to("/usr/lib/shoalfs/package/bin/mount.shoal")
+    assert "stays" in take_away(str(place))
+    assert place.is_symlink()
+
+
 def test_the_helper_is_that_of_this_environment():
     assert helper() == str(Path(sys.executable).with_name("mount.shoal"))
     assert os.access(helper(), os.X_OK)

@@ -68,6 +68,9 @@ class Fake:
     def kernel_release(self):
         return self.release
 
+    def fallbacks(self):
+        return ()
+
     def exports(self):
         return _or_raise(self.exported)
 
@@ -261,6 +264,15 @@ def test_the_command_on_this_machine():
     assert done.returncode == any(row["mark"] == "wrong" for row in rows)
 
 
+def test_missing_native_threads_are_named(monkeypatch):
+    def costs():
+        return [row for row in json.loads(shoal("doctor", "-o", "json").stdout) if row["topic"] == "native threads"]
+
+    assert costs() == []
+    monkeypatch.setenv("SHOAL_WITHOUT_NATIVE", "1")
+    assert [(row["mark"], row["next"]) for row in costs()] == [("note", "unset SHOAL_WITHOUT_NATIVE")] * 3
+
+
 def test_a_mistake_in_its_options_is_one_line():
     done = shoal("doctor", "--transport", "carrier-pigeon")
     assert done.returncode == 2
@@ -268,7 +280,7 @@ def test_a_mistake_in_its_options_is_one_line():
 
 
 @pytest.mark.parametrize(
-    ("release", "first"), [("5.14.0-427.el9", "6.1"), ("6.8.0-45-generic", "6.9"), ("6.12", "6.16")]
+    ("release", "first"), [("5.14.0-427.el9", "5.16"), ("6.8.0-45-generic", "6.9"), ("6.12", "6.16")]
 )
 def test_older_kernel_has_its_limits_named(release, first):
     notes = [line.text for line in examine(Fake(release=release), CONFIG) if line.mark is Mark.NOTE]

@@ -1,0 +1,24 @@
+"""The interpreter of this process, and that of the release which is installed now.
+
+pip upgrades an environment in place, so they are the same. A .deb or .rpm leaves each build's directory to its
+processes, and has a link beside them to the installed interpreter (`release/files/activate.sh`).
+"""
+
+import os
+import sys
+
+
+def _is_bundled() -> bool:
+    return os.path.exists(f"{os.path.realpath(sys.executable)}._pth")
+
+
+def keep_own_python() -> None:
+    """Make this process start its helpers from its own build, wherever that link will lead."""
+    if _is_bundled():
+        sys.executable = os.path.realpath(sys.executable)
+
+
+def installed_python() -> str:
+    """For what outlasts an upgrade: units of systemd, and handovers."""
+    link = os.path.join(os.path.dirname(sys.prefix), "python")
+    return link if _is_bundled() and os.path.islink(link) else sys.executable

@@ -1,0 +1,72 @@
+"""An ordinary user installs the client without a compiler, and reaches a cluster over TLS."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+from release.inputs import CLIENT_PYTHONS
+
+from harness.machine.clean_trees import package
+
+pytestmark = pytest.mark.timeout(1800)
+USER = 65534
+OWN = "{}.{}".format(*sys.version_info)
+CLIENT = """
+import random, shoalfs, shoalfs.fs.engine._read_engine, fsspec
+from shoalfs.base import erasure
+data = random.Random(1).randbytes(5_000_000)
+with shoalfs.connect("shoal") as client:
+    client.write("/file", data)
+with shoalfs.connect("shoal") as client:
+    assert client.read("/file") == data
+assert erasure.is_there()
+mapped = open("/proc/self/maps").read()
+assert all(f"/shoalfs/libraries/{name}" in mapped for name in ("libssl", "libisal", "libxxhash"))
+"""
+JOB = """
+as_user() { setpriv --reuid 65534 --regid 65534 --clear-groups "$@"; }
+ip link set lo up
+as_user mkdir disk
+as_user env/bin/shoal cluster init --address 127.0.0.1 --disk "$PWD/disk" --replicas 1
+env/bin/python -B -c 'import shoalfs; shoalfs.connect("shoal").chmod("/", 0o777)'
+as_user env/bin/python -c "$0"
+as_user env/bin/shoal doctor | grep "ready-made package"
+as_user env/bin/shoal cluster stop
+"""
+
+
+@pytest.fixture
+def home():
+    with tempfile.TemporaryDirectory() as place:
+        os.chown(place, USER, USER)
+        yield Path(place)
+
+
+@pytest.mark.parametrize("python", CLIENT_PYTHONS)
+def test_client_needs_no_compiler(python: str, home: Path):
+    """This machine's release of Python in a venv; the newest of conda by its pip, and the others by uv."""
+    built = package(f"*-cp{python.replace('.', '')}-*_x86_64.whl")
+    wheel = f"{shutil.copy(built, home)}[fsspec]"
+    kept = {key: value for key, value in os.environ.items() if not key.startswith(("SHOAL_", "XDG_", "MAMBA_"))}
+    env = kept | {"HOME": str(home), "CC": "false", "PATH": "/usr/local/bin:/usr/bin:/usr/sbin", "UV_SYSTEM_CERTS": "1"}
+
+    def run(*command):
+        subprocess.run(command, cwd=home, env=env, user=USER, group=USER, extra_groups=[], check=True)
+
+    conda = (shutil.which("micromamba"), "create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge")
+    if python == OWN:
+        run(os.path.realpath(sys.executable), "-m", "venv", "env")
+        run("env/bin/pip", "install", wheel)
+    elif python == CLIENT_PYTHONS[-1]:
+        run(*conda, "--prefix", home / "env", f"python={python}", "pip")
+        run("env/bin/pip", "install", wheel)
+    else:
+        run(*conda, "--prefix", home / "conda", f"python={python}", "uv")
+        run("conda/bin/uv", "venv", "--python", "conda/bin/python", "env")
+        run("conda/bin/uv", "pip", "install", "--python", "env/bin/python", wheel)
+    namespaces = ("unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")
+    subprocess.run([*namespaces, "sh", "-ec", JOB, CLIENT], cwd=home, env=env, check=True)
