@@ -241,7 +241,7 @@ class DirectoryStreams:
 
     async def _fetch_wholes(self, who: m.Credentials, inos: list[InodeId], came: trio.Event) -> None:
         """What fails is left to the reader, which requests it again and gets the error."""
-        directories, predicted = list(map(self._cache.inode, inos)), []
+        directories, predicted = list(map(self._cache.inode, inos)), list[InodeId]()
         try:
             listings = await self.metadata.readdir_many(who, inos)
             predicted += inos[len(listings) :] if listings else ()  # the leader has cut its reply short
