@@ -54,7 +54,7 @@ class FileMount(Hindered, Inside):
 
     async def _noted_write_back(self, request: m.WriteBack) -> m.WrittenBack:
         answer = await self._write_back(request)
-        if not answer.done:
+        if not answer.done and request.look is None:  # a recall follows a look that was declined
             self.world.excuse("could not commit", self.session.session, request.ino)
         return answer
 

@@ -91,7 +91,16 @@ def the_kernel_keeps_for_minutes(patch: pytest.MonkeyPatch) -> None:
 
 
 def names_are_not_recalled(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaseTable, "_recall_name", lambda self, recall, holder, name, changer, now_ms: None)
+    real = LeaseTable.begin
+
+    def begin(self, session, touched, now_ms):
+        change = real(self, session, touched, now_ms)
+        for recall in change.recalls.values():
+            recall.names.clear()
+        change.contended = frozenset()
+        return change
+
+    patch.setattr(LeaseTable, "begin", begin)
 
 
 def a_lost_answer_is_not_doubted(patch: pytest.MonkeyPatch) -> None:

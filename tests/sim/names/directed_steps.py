@@ -267,6 +267,7 @@ async def a_file_that_replaces_another_has_its_bytes(world: StepWorld) -> None:
 async def a_call_goes_to_the_leader_after_a_step_elsewhere(world: StepWorld) -> None:
     changer, looker, top = await _begin(world)
     own, shared = await changer.mkdir(top, b"a"), await changer.mkdir(top, b"b")
+    await trio.sleep(0.2)  # a busy holder would keep its leases
     await looker.look(changer.tree, top, b"b")
     await looker.look(changer.tree, shared, b"c")
     await changer.mkdir(own, b"c")
