@@ -19,7 +19,18 @@ _WITHOUT_WHEELS: Final = ("pyfuse3", "pysyncobj")
 _SOURCES: Final = ("fuse3", "xxhash", "libisal", "rdma-core")
 _SOURCES_SUITE: Final = "trixie"
 _IMAGE_SUITE: Final = "bookworm"
-_IMAGE: Final = ("base-files", "coreutils", "dash", "grep", "libfuse3-3", "libstdc++6", "mount", "tini", "util-linux")
+_IMAGE: Final = (
+    "base-files",
+    "coreutils",
+    "dash",
+    "findutils",
+    "grep",
+    "libfuse3-3",
+    "libstdc++6",
+    "mount",
+    "tini",
+    "util-linux",
+)
 _KEYS: Final = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 
