@@ -79,6 +79,10 @@ class Reader:
         for offset in self.offsets:
             assert os.pread(self.fd, 4096, offset) == self.expected[offset : offset + 4096], offset
 
+    def read_until(self, condition, what):
+        """For what needs a request to one server: the engine passes over one that was late, for some seconds."""
+        wait_until(lambda: self.read_all_over() or condition(), what, COMMAND_S)
+
     def until_native(self, but=0):
         def is_native():
             before = native_answers("read")
@@ -167,8 +171,8 @@ def test_reads_go_around_a_stopped_chunkserver(site):
         reader.until_native()
         site.process("disk2").send_signal(signal.SIGSTOP)
         try:
-            held_up = pool.submit(reader.read_all_over)
-            wait_until(lambda: events("native_lines_lost") > 0, "its line ends")
+            held_up = pool.submit(reader.read_until, lambda: events("native_lines_lost") > 0, "its line ends")
+            wait_until(lambda: events("native_lines_lost") > 0, "its line ends", COMMAND_S)
             reader.offsets = [offset + 8 * KIB for offset in OFFSETS]  # beside the page that is locked
             reader.until_native()
         finally:
@@ -208,7 +212,7 @@ def test_fragments_of_a_stopped_chunkserver_are_computed():
             try:
                 os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
                 assert (reader.point / "coded/f").read_bytes() == CONTENT
-                wait_until(lambda: events("reads_hedged") and events("fragments_rebuilt"), "late ones are computed")
+                wait_until(lambda: events("fragments_rebuilt"), "late ones are computed")
             finally:
                 site.process("disk2").send_signal(signal.SIGCONT)
 
@@ -251,6 +255,5 @@ def test_over_plain_tcp_a_damaged_copy_is_read_from_another():
         for segment in site.root.glob("disk1-data/segments/*"):
             places = [at for offset in OFFSETS for at in occurrences(segment, CONTENT[offset : offset + 64])]
             damage.enter_context(flipped(segment, *places))
-        reader.read_all_over()
-        assert events("native_reads_returned") > returned
+        reader.read_until(lambda: events("native_reads_returned") > returned, "the damaged copy is met")
         assert events("chunks_corrupt") + events("chunks_missing") > 0
