@@ -8,6 +8,7 @@ import copy
 import dataclasses
 from collections import Counter, deque
 from collections.abc import Iterable
+from types import FunctionType
 from typing import Any, Final
 
 import msgspec
@@ -86,7 +87,7 @@ def _of_server(server: Server) -> Server:
     return twin
 
 
-_SHARED: Final = frozenset({int, str, bytes, float, bool, tuple, frozenset, type(None)})
+_SHARED: Final = frozenset({int, str, bytes, float, bool, tuple, frozenset, type(None), FunctionType})
 
 
 def _own(thing: Any) -> Any:
