@@ -1,9 +1,10 @@
 """Writes the SVG files in docs/pictures: `.venv/bin/python docs/pictures.py`.
 
-The plot takes its figures from the first table of results in docs/reference/performance.md, so the two cannot disagree.
+The plots take their figures from the tables in docs/reference/performance.md, so the two cannot disagree.
 Each picture has a white background, which keeps it readable on a dark page.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from html import escape
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Final, NamedTuple
 
 DOCS: Final = Path(__file__).resolve().parent
 INK, FAINT, BLUE, PALE, GREEN, SAND = "#1f2933", "#66727f", "#2563a8", "#e6effa", "#e4f3e9", "#fbf1dc"
+ORANGE: Final = "#c2620a"
 WIDTH: Final = 860
 
 
@@ -73,43 +75,113 @@ def system() -> str:
     return svg("Clients, metadata service and chunkservers", 258, shapes)
 
 
-PLOTTED: Final = (
-    "cold shuffled epoch, 4 KiB files",
-    "cold shuffled epoch, 110 KiB files",
-    "read a large file, cold",
-    "load a checkpoint, cold",
-    "random 4 KiB reads, 4 readers",
-    "write 4 KiB files",
-    "write 110 KiB files",
-    "write and sync a checkpoint",
-    "append 4 KiB and fsync",
-    "list a directory, cold",
+PLOTTED: Final = {
+    "One mount, one server, one copy": (
+        "cold shuffled epoch, 4 KiB files",
+        "cold shuffled epoch, 110 KiB files",
+        "read a large file, cold",
+        "load a checkpoint, cold",
+        "random 4 KiB reads, 4 readers",
+        "write 4 KiB files",
+        "write 110 KiB files",
+        "write and sync a checkpoint",
+        "append 4 KiB and fsync",
+        "list a directory, cold",
+    ),
+    "Four mounts, eight servers, two copies": (
+        "create in a set-group-id directory",
+        "create while another mount lists",
+        "overwrite small files",
+        "all create in one directory",
+        "all create and rename in one directory",
+        "all write their parts of one file",
+        "all write one file, interleaved",
+        "cold epoch, 2 files a directory",
+    ),
+}
+SCALED: Final = (
+    "cold shuffled epoch, 110 KiB files, 16 readers",
+    "one reader, one large file",
+    "four writers, 110 KiB files",
 )
 
 
-def figures() -> str:
+def _row(title: str) -> list[str]:
+    """The further cells of the first row of a table that begins so."""
     page = (DOCS / "reference/performance.md").read_text()
-    rows = [[cell.strip() for cell in row.split("|")[1:]] for row in page.splitlines() if row.startswith("| ")]
-    left, peer, top, step = 265, 90, 62, 24  # peer: the length of a bar that is as fast as MooseFS
-    bottom = top + step * len(PLOTTED)
-    ticks = ((0, "0"), (1, "1 = MooseFS"), (2, "2"), (3, "3"), (4, "4"))
+    found = next(row for row in page.splitlines() if row.startswith(f"| {title} |"))
+    return [cell.strip() for cell in found.split("|")[2:-1]]
+
+
+def figures() -> str:
+    title, left, step, y = "Speed of a mount on another host, relative to MooseFS", 285, 22, 52
+    most = math.ceil(max(float(_row(workload)[3]) for group in PLOTTED.values() for workload in group))
+    peer = round(460 / most, 1)  # the length of a bar that is as fast as MooseFS
     shapes = [
-        text(20, 24, "Speed of a mount on another host, relative to MooseFS", anchor="start", bold=True),
-        text(20, 43, "Hosts share one machine with two cores; one copy; only shoalfs encrypts", anchor="start",
-             fill=FAINT),
-        line(left + peer, top - 6, left + peer, bottom, dashed=True),
-        line(left, top - 6, left, bottom),
-        *(text(left + peer * at, bottom + 16, name, fill=FAINT) for at, name in ticks),
-    ]  # fmt: skip
-    for number, workload in enumerate(PLOTTED):
-        _, unit, speed, _, ratio, *_ = next(row for row in rows if row[0] == workload)
-        y, length = top + step * number, round(peer * float(ratio), 1)
+        text(20, 24, title, anchor="start", bold=True),
+        text(20, 43, "Hosts share one machine with two cores; only shoalfs encrypts", anchor="start", fill=FAINT),
+    ]
+    for heading, group in PLOTTED.items():
+        shapes.append(text(left - 10, y + 19, heading, anchor="end", bold=True))
+        y += step + 6
+        for workload in group:
+            unit, speed, _, ratio, *_ = _row(workload)
+            length = round(peer * float(ratio), 1)
+            shapes += [
+                text(left - 10, y + 13, workload, anchor="end"),
+                rect(left, y, length, 16, BLUE),
+                text(left + max(length, peer) + 8, y + 13, f"{speed} {unit}", anchor="start"),
+            ]
+            y += step
+    shapes += [
+        line(left + peer, 72, left + peer, y, dashed=True),
+        line(left, 72, left, y),
+        text(left + peer, 67, "MooseFS", fill=FAINT),
+        *(text(left + peer * at, y + 16, str(at), fill=FAINT) for at in range(0, most + 1, 1 + most // 15)),
+    ]
+    return svg(title, y + 28, shapes)
+
+
+def _curve(points: Sequence[tuple[float, float]], colour: str, *, dashed: bool = False) -> list[str]:
+    path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
+    style = 'stroke-dasharray="5 4"' if dashed else 'stroke-width="2"'
+    dots = [] if dashed else [f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3" fill="{colour}"/>' for x, y in points]
+    return [f'<polyline points="{path}" fill="none" stroke="{colour}" {style}/>', *dots]
+
+
+def scaling() -> str:
+    title, bottom, height, width = "MiB/s of one mount with 1 to 16 servers", 270, 185, 240
+    counts, links = [*map(int, _row("MiB/s with so many servers"))], _row("the links can carry")
+    top_mib = 25 * math.ceil(float(links[-1]) / 25)
+    shapes = [
+        text(20, 24, title, anchor="start", bold=True),
+        text(20, 43, "Each server's link is limited to 50 Mbit/s; one copy", anchor="start", fill=FAINT),
+        text(520, 24, "shoalfs", fill=BLUE, bold=True),
+        text(600, 24, "MooseFS", fill=ORANGE, bold=True),
+        text(840, 24, "dashed: what the links can carry", anchor="end", fill=FAINT),
+    ]
+    for number, workload in enumerate(SCALED):
+        left = 45 + 277 * number
+        xs = [left + width * count / counts[-1] for count in counts]
         shapes += [
-            text(left - 10, y + 13, workload, anchor="end"),
-            rect(left, y, length, 17, BLUE),
-            text(left + max(length, peer) + 8, y + 13, f"{speed} {unit}", anchor="start"),
+            text(left + width / 2, 72, workload.replace(", 110 KiB files, 16 readers", ", 110 KiB files")),
+            line(left, bottom, left + width, bottom),
+            line(left, bottom, left, bottom - height),
+            *(text(x, bottom + 16, str(count), fill=FAINT) for x, count in zip(xs, counts, strict=True)),
+            text(left + width * 3 / 4, bottom + 16, "servers", fill=FAINT),
+            *(
+                text(left - 5, bottom + 4 - height * mib / top_mib, str(mib), anchor="end", fill=FAINT)
+                for mib in range(0, top_mib + 1, 25)
+            ),
         ]
-    return svg("Speed of a mount on another host, relative to MooseFS", bottom + 28, shapes)
+        for row, colour in (
+            (links, FAINT),
+            (_row(f"MooseFS: {workload}"), ORANGE),
+            (_row(f"shoalfs: {workload}"), BLUE),
+        ):
+            points = [(x, bottom - height * float(mib) / top_mib) for x, mib in zip(xs, row, strict=True)]
+            shapes += _curve(points, colour, dashed=row is links)
+    return svg(title, bottom + 28, shapes)
 
 
 class Message(NamedTuple):
@@ -202,7 +274,7 @@ def recall() -> str:
 
 
 PICTURES: Final[dict[str, Callable[[], str]]] = {
-    f"pictures/{draw.__name__}.svg": draw for draw in (system, figures, write, read, recall)
+    f"pictures/{draw.__name__}.svg": draw for draw in (system, figures, scaling, write, read, recall)
 }
 
 if __name__ == "__main__":

@@ -134,10 +134,10 @@ class Run:
         self.results: report.Results = {key: {} for key in self.rows}
 
     def measure_all(self) -> None:
-        """Rows with the same servers and links share a cluster."""
+        """Rows with the same servers share a cluster."""
         clusters: dict[object, Rows] = {}
         for key, row in self.rows.items():
-            alike = row.setup.servers, row.setup.mbit, row.setup.is_spread, row.table == "scaling"
+            alike = row.setup.servers, bool(row.setup.mbit), row.setup.is_spread, row.table == "scaling"
             clusters.setdefault(alike, {})[key] = row
         for chosen in clusters.values():
             self._measure_on(chosen)
@@ -169,7 +169,7 @@ class Run:
                 self._turn(name, systems[name], own[name], number)
 
     def _turn(self, name: str, system: System, chosen: Rows, number: int) -> None:
-        setups, is_slow = [*dict.fromkeys(row.setup for row in chosen.values())], None
+        setups, links = [*dict.fromkeys(row.setup for row in chosen.values())], None
         for key, row in chosen.items():
             if number and key in self.once:
                 continue
@@ -178,8 +178,8 @@ class Run:
                 (system.point / directory).mkdir()
                 os.chown(system.point / directory, USER, USER)
                 system.set_redundancy(system.point / directory, row.setup)
-            if is_slow != row.one_is_slow:
-                system.limit_links(one_is_slow=(is_slow := row.one_is_slow))
+            if links != (links := (row.setup.mbit, row.one_is_slow)):
+                system.limit_links(row.setup.mbit, one_is_slow=row.one_is_slow)
             self._measure(name, system, key, directory)
 
     def _measure(self, name: str, system: System, key: str, directory: str) -> None:

@@ -109,7 +109,8 @@ def rows(scale: float, archive: Path, changes: dict[str, object]) -> Rows:
     found |= table("slow", LINKS, _slow)
     basic = ("write", "files", "read", "epoch")
     for name, change, words, only in (
-        ("delay", {"delay_ms": 2}, "2 ms more for a round trip", ("write", "read")),
+        # At a higher rate the process that delays the frames would be the limit.
+        ("delay", {"delay_ms": 2, "mbit": 40}, "2 ms more for a round trip, 40 Mbit/s", ("write", "read")),
         ("three", {"copies": "3"}, "three copies", basic),
         ("coded", {"copies": "4+2"}, "4+2 fragments", basic),
     ):

@@ -111,9 +111,9 @@ class System:
             if f" {host.disk} " in Path("/proc/self/mounts").read_text().replace("\\040", " "):
                 run("umount", "--lazy", "--internal-only", "--no-canonicalize", host.disk)
 
-    def limit_links(self, *, one_is_slow: bool) -> None:
-        for number, host in enumerate(self.servers if self.setup.mbit else ()):
-            host.limit(self.metadata[0], self.setup.mbit * (SLOW if one_is_slow and not number else 1))
+    def limit_links(self, mbit: float, *, one_is_slow: bool) -> None:
+        for number, host in enumerate(self.servers if mbit else ()):
+            host.limit(self.metadata[0], mbit * (SLOW if one_is_slow and not number else 1))
 
     def carried_bytes(self) -> list[int]:
         """By the link of each server."""
