@@ -230,7 +230,7 @@ class MdsService:
         def read() -> Any:
             return self._read(function, call, request) if self.leads() and not coherence.is_over else None
 
-        reply = await coherence.looks.answer(request, ino, read)
+        reply = await coherence.looks.answer(request, ino, read, partial(_find, self._store, ino))
         if reply is None or not self.leads():
             await self._lead_with_room(request)
             return None

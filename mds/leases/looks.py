@@ -32,22 +32,27 @@ class Looks:
         self._counts: Counter[InodeId] = Counter()  # in that second
 
     async def answer(
-        self, request: m.Lookup | m.GetAttr | m.ReadDir, directory: InodeId, read: Callable[[], Any]
+        self,
+        request: m.Lookup | m.GetAttr | m.ReadDir,
+        directory: InodeId,
+        read: Callable[[], Any],
+        find: Callable[[], m.Inode | None],
     ) -> Any:
         """The reply to a request for a directory whose write lease another session has. ``read`` makes it from the
-        store, if this node may still answer, else it returns None. None: the lease has to be recalled."""
+        store, if this node may still answer, else it returns None. ``find`` returns the stored directory. None: the
+        lease has to be recalled."""
         session = request.session
         if isinstance(request, m.ReadDir):
             return read() if request.cookie or await self._look(session, directory, None) else None
-        name = request.name if isinstance(request, m.Lookup) else ATTRIBUTES
-        seen = await self._look(session, directory, name)
-        if seen is None or seen.directory is None or (stored := read()) is None:
+        seen = await self._look(session, directory, request.name if isinstance(request, m.Lookup) else ATTRIBUTES)
+        if seen is None or seen.directory is None or (stored := find()) is None:
             return None
-        if isinstance(stored, m.LookedUp):
-            if seen.child == (0 if stored.inode is None else stored.inode.ino):
-                return stored
-        elif stored.leased or _rights(stored.inode) == _rights(shown := seen.directory):
-            return stored if stored.leased else m.Entry(_with_entries(stored.inode, shown))
+        if _rights(stored) == _rights(seen.directory):
+            reply = read()
+            if isinstance(reply, m.Entry):
+                return reply if reply.leased else m.Entry(_with_entries(reply.inode, seen.directory))
+            if reply is None or seen.child == (0 if reply.inode is None else reply.inode.ino):
+                return reply
         return read() if await self._look(session, directory, None) else None
 
     async def _look(self, session: SessionId, directory: InodeId, name: bytes | None) -> m.WrittenBack | None:

@@ -12,6 +12,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import step_list
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -148,3 +149,20 @@ async def test_a_directory_is_leased_again_when_one_mount_is_left(cluster):
         await one.own(directory)
         await one.pending.commit_closed()
         assert len(await listed(two, directory)) == (await two.vfs.attributes.getattr(directory)).size_bytes
+
+
+async def test_a_lookup_beside_a_busy_holder_follows_its_uncommitted_chmod(cluster, monkeypatch):
+    monkeypatch.setattr(DirectoryLeases, "is_busy", lambda self, directory: True)
+    async with cluster.client(ordered_names=True) as one, cluster.client() as two:
+        await leased(one, two)
+        directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
+        await one.own(directory)
+        await one.pending.commit_closed()
+        monkeypatch.setattr(step_list, "_PAUSE_S", 600.0)
+        await trio.sleep(0.1)
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o700))
+        assert directory in one.steps
+        with pytest.raises(PosixError) as refused:
+            await two.vfs.lookup(m.Credentials(1000, 1000, ()), directory, b"own0")
+        assert refused.value.errno == errno.EACCES
+        assert one.metadata.has_write_lease(directory)
