@@ -72,7 +72,7 @@ def test_mounts_that_promise_more_commit_each_file(cluster: Cluster, mnt: Path, 
         reads, entries = cost(cluster, [cluster.mount("counted", options) / mnt.name / "team"])
     finally:
         cluster.umount("counted")
-    assert reads < 1
+    assert reads < 3, "as many as a create needs with nothing cached"
     assert 1 <= entries < entries_max + BATCHED
 
 

@@ -203,22 +203,30 @@ class Ranks:
 
 
 class Stripes:
-    """The writer adds records to one file on both mounts in turn, and overwrites the first one."""
+    """The writer adds records to one file on both mounts in turn, and overwrites the first one.
+
+    No read overlaps a write on its own mount: Linux may then hide what others have written (docs/reference/posix.md).
+    """
 
     is_local = False
     start_bytes = 50_000
 
+    def __init__(self):
+        self.turns = [multiprocessing.get_context("fork").Lock() for _ in range(2)]
+
     def change(self, top, state):
         fd = held(self.sides[state % 2] / "f", os.O_CREAT | os.O_WRONLY)
-        os.pwrite(fd, record(state), self.start_bytes + state * RECORD_BYTES)
-        if state % 5 == 0:
-            os.pwrite(fd, record(state), 0)
+        with self.turns[state % 2]:
+            os.pwrite(fd, record(state), self.start_bytes + state * RECORD_BYTES)
+            if state % 5 == 0:
+                os.pwrite(fd, record(state), 0)
 
     def observe(self, top, confirmed, reader):
         time.sleep(0.03)  # each read recalls the ranges
         fd = held(self.sides[reader % 2] / "f")
-        assert int(os.pread(fd, RECORD_BYTES, 0)) >= confirmed - confirmed % 5
-        return int(os.pread(fd, RECORD_BYTES, self.start_bytes + confirmed * RECORD_BYTES))
+        with self.turns[reader % 2]:
+            assert int(os.pread(fd, RECORD_BYTES, 0)) >= confirmed - confirmed % 5
+            return int(os.pread(fd, RECORD_BYTES, self.start_bytes + confirmed * RECORD_BYTES))
 
 
 RACES = {
