@@ -25,6 +25,7 @@ class _Claim:
     ino: InodeId
     names: list[bytes]
     at_ms: int
+    is_counted: bool = True  # the stored directory lacks its file
 
 
 class Claims:
@@ -72,6 +73,14 @@ class Claims:
         self.members.add(session)
         return True
 
+    def note_stored(self, find: Callable[[bytes], InodeId | None]) -> None:
+        """Stop counting the files that the store has. Their claims last until their mutations have ended: only then
+        does the session have their write leases, for which readers wait instead."""
+        for name in self.committing:
+            if (claim := self._by_name.get(name)) is not None and claim.is_counted and find(name) == claim.ino:
+                claim.is_counted = False
+                self._count -= 1
+
     def end_stored(self, names: Collection[bytes], find: Callable[[bytes], InodeId | None]) -> None:
         """End the claims on those of the names that the store has. ``find``: the inode to which a name leads there."""
         for name in names:
@@ -96,7 +105,7 @@ class Claims:
         del self._by_name[name]
         claim.names.remove(name)
         if not claim.names:
-            self._count -= 1
+            self._count -= claim.is_counted
             own = self._by_session[claim.session]
             del own[claim.ino]
             if not own:

@@ -145,7 +145,7 @@ class Sharing:
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return inode
         if claims.version_seen != inode.version:
-            claims.end_stored(claims.committing, partial(child_of, txn, inode.ino))
+            claims.note_stored(partial(child_of, txn, inode.ino))
             claims.version_seen = inode.version
         return claims.shown(inode)
 
