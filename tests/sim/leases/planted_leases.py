@@ -72,7 +72,7 @@ def readers_may_cache_what_somebody_writes(patch: Patch) -> None:
 
 @mistake()
 def a_question_does_not_wait_for_written_bytes(patch: Patch) -> None:
-    patch.setattr(Coherence, "must_settle", lambda self, session, ino: False)
+    patch.setattr(Coherence, "must_settle", lambda self, session, ino, name=None: False)
 
 
 @mistake()
