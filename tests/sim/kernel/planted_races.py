@@ -88,7 +88,7 @@ def a_recall_does_not_wait_for_names_to_expire(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "wait_out", _nothing)
 
 
-@mistake("expiring_names", "^b'.'", 31)
+@mistake("expiring_rename", "^b'.'", 0)
 def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "moved", _nothing)
 

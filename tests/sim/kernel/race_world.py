@@ -214,6 +214,26 @@ class RaceWorld(FileWorld):
             await self._race(self._change_name, self._lookup, self._list, rounds=3)
             await trio.sleep(PAUSE_TICKS / 10 + 1)
 
+    async def expiring_rename(self) -> None:
+        """One mount renames a name that its kernel has cached, and the other removes the new name before it expires."""
+        (old, new, _), directory = _NAMES, self._directory
+        for _ in range(3):
+            renamer, remover = self.chance.sample(self.kernels, 2)
+            with self._call(remover, is_write=True) as values:
+                number = await remover.create((directory, old), os.O_WRONLY)
+                values[old] = ino = remover.inode_of(number)
+            await remover.close(number)
+            await trio.sleep(PAUSE_TICKS / 10 + 1)
+            await self._lookup(renamer)
+            with self._call(renamer, is_write=True) as values:
+                await renamer.rename(directory, old, new)
+                values |= {old: None, new: ino}
+            with self._call(remover, is_write=True) as values:
+                await remover.unlink((directory, new))
+                values[new] = None
+            for kernel in (renamer, remover):
+                await self._lookup(kernel)
+
     async def poll(self) -> None:
         """Requests follow a change so closely that replies from before and after it are in flight together."""
 
@@ -379,6 +399,7 @@ RACES = (
     "names",
     "open_names",
     "expiring_names",
+    "expiring_rename",
     "poll",
     "chmods",
     "evict",
@@ -393,7 +414,7 @@ def simulate_race(race: str, seed: int) -> RaceWorld:
     made: list[RaceWorld] = []
 
     async def main() -> None:
-        made.append(RaceWorld(seed, names_expire=race == "expiring_names"))
+        made.append(RaceWorld(seed, names_expire=race.startswith("expiring")))
         await made[0].play(getattr(RaceWorld, race))
 
     run_history(seed, main)
