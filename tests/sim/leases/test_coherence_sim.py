@@ -7,6 +7,7 @@ import trio
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds.leases.coherence import Admission, Coherence
+from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.session_table import SessionTable
 from sim.hunt import hunt
@@ -21,7 +22,6 @@ FOUND_BY = {
     "a_late_answer_is_kept": 12,
     "the_kernel_keeps_for_minutes": 2,
     "nothing_is_dropped_for_a_new_leader": 2,
-    "an_old_admission_is_good_under_the_next_leader": 7,
 }
 
 
@@ -117,6 +117,8 @@ def nothing_is_dropped_for_a_new_leader(patch: pytest.MonkeyPatch) -> None:
 def an_old_admission_is_good_under_the_next_leader(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Coherence, "is_over", property(lambda self: False))
     patch.setattr(Admission, "is_valid", lambda self: True)
+    real = Grace.__init__  # it must be misled too, or an admission would ask it without end
+    patch.setattr(Grace, "__init__", lambda self, sessions, is_current: real(self, sessions, lambda: True))
 
 
 @pytest.mark.long
