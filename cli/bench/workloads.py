@@ -204,8 +204,8 @@ def write_large(me: Rank, name: str, mib: int) -> Workload:
             file.write(memoryview(BLOB)[place_of(offset, me.number) :][:MIB])
         file.flush()
         os.fsync(file)
-        done = file.tell() // MIB
-    yield done
+        written_mib = file.tell() // MIB
+    yield written_mib
 
 
 def read_large(me: Rank, name: str, mib: int, shift: int = 0) -> Workload:

@@ -143,7 +143,8 @@ class Recalls:
         return is_done
 
     async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
-        """Ask the holder of a directory's write lease once. None: it has not replied, and only a recall can tell."""
+        """Query the holder of a directory's write lease, without retries and without revoking the lease.
+        Returns None if it is not connected or the request fails: the caller must then recall the lease."""
         if (link := self._links.get(session)) is None:
             return None
         self.sent += 1
