@@ -98,6 +98,7 @@ class ChunkWriter:
         self._slots = trio.CapacityLimiter(PUTS_IN_FLIGHT_MAX)
         self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
         self._long_slots = trio.CapacityLimiter(LONG_BATCHES_IN_FLIGHT_MAX)
+        self._parts_under_way = 0  # of batches
         self._outages: dict[int, float] = {}  # by pool, until when
         self._failed = FailedTargets()
         self._full = FailedTargets()
@@ -173,7 +174,11 @@ class ChunkWriter:
         results: dict[int, Stored | ShoalError] = {}
 
         async def store_part(part: Mapping[int, Write]) -> None:
-            results.update(await self._store_together(part, durable=durable))
+            self._parts_under_way += 1
+            try:
+                results.update(await self._store_together(part, durable=durable))
+            finally:
+                self._parts_under_way -= 1
 
         async def store_batch(batch: dict[int, Write]) -> None:
             if len(batch) > 1:
@@ -216,7 +221,7 @@ class ChunkWriter:
         digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
         size_bytes = sum([len(part) for write in batch.values() for part in write.payload])
         sequences = [await self._metadata.chunk_sequence() for _ in batch]
-        group, owed = await self._admit(pool.id, *self._batch_turn(first.inode), size_bytes, CHUNK_BYTES_DEFAULT)
+        group, owed = await self._admit(pool.id, *self._batch_turn(first.inode), size_bytes)
         chunks = [chunk_id(group.id, sequence) for sequence in sequences]
 
         async def put(target: Target) -> list[Outcome]:
@@ -371,11 +376,9 @@ class ChunkWriter:
             raise PosixError(TargetFull.errno)
         raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
-    async def _admit(
-        self, pool: PoolId, ino: InodeId, index: int, size_bytes: int, usual_bytes: int = 0
-    ) -> tuple[PlacementGroup, Owed]:
+    async def _admit(self, pool: PoolId, ino: InodeId, index: int, size_bytes: int) -> tuple[PlacementGroup, Owed]:
         """The group whose turn it is, once its servers have room; or the least busy of the next ones, if it has a slow
-        member. ``usual_bytes``: windows are as for requests of at least this size. Raises as :meth:`_group`."""
+        member. Raises as :meth:`_group`."""
         load, until_s = self._loads[pool], trio.current_time() + _ROOM_WAIT_S
         while True:
             group, placement = await self._group(pool, ino, index), self._current()
@@ -393,6 +396,8 @@ class ChunkWriter:
                 }
                 if is_rerouted := bool(others):
                     group, targets = min(others.items(), key=lambda other: sum(map(load.owed_bytes, other[1])))
+            # Batches need the windows of large chunks. With a smaller one, a chunk beside them would never find room.
+            usual_bytes = CHUNK_BYTES_DEFAULT if self._parts_under_way else 0
             has_room = all(load.has_room(target, max(size_bytes, usual_bytes)) for target in targets)
             if has_room or placement.servers[pool] <= len(targets) or trio.current_time() >= until_s:
                 if is_rerouted:

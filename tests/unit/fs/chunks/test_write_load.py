@@ -134,6 +134,25 @@ async def test_parts_of_a_batch_go_to_different_servers(autojump_clock):
     assert all(abs(count - 720) <= 72 for count in links.stored.values()), links.stored
 
 
+async def test_a_small_chunk_does_not_wait_until_batches_end(autojump_clock):
+    links, batches = Links(World(targets=8, replicas=2, min_ack=2)), 0
+
+    async def store_batches():
+        nonlocal batches
+        for _ in range(10):
+            await links.writer.store_many([Write(INODE, 0, [CHUNK[: 110 * KIB]])] * 100, durable=False)
+            batches += 1
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(store_batches)
+            await trio.sleep(0.1)
+        await trio.sleep(0.7)
+        before = batches
+        await links.writer.store(INODE, 0, [CHUNK[: 110 * KIB]], durable=False)
+        assert batches - before <= 4
+
+
 def test_no_turn_is_skipped():
     turns = Turns()
     taken = [turns.take(lambda turn: turn % 3) for _ in range(1_000)]
