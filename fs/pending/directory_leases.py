@@ -49,6 +49,7 @@ class _Candidate:
     made: int
     since: float
     not_before: float = 0.0
+    is_new: bool = False  # its first file was created at ``since``
 
 
 class DirectoryLeases:
@@ -169,6 +170,7 @@ class DirectoryLeases:
         """So many files were created in the directory or, where steps are made, other names were changed."""
         now = trio.current_time()
         self._last_creates.extend([now] * count)
+        is_new = directory in self._new
         self._new.pop(directory, None)  # others may come to share it
         if directory in self._own:
             self._own[directory] = now
@@ -177,12 +179,14 @@ class DirectoryLeases:
         candidate = self._candidates.get(directory)
         if candidate is None or now - candidate.since > _WITHIN_S:
             not_before = 0.0 if candidate is None else candidate.not_before
-            candidate = self._candidates[directory] = _Candidate(0, now, not_before)
+            candidate = self._candidates[directory] = _Candidate(0, now, not_before, is_new)
             self._candidates.move_to_end(directory)
             if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
                 self._candidates.popitem(last=False)
         candidate.made += count
-        if candidate.made >= _MADE and now >= candidate.not_before:
+        # Programs that begin together: once one has its lease, its batches delay each close of the others too much.
+        is_earned = candidate.made >= _MADE or (candidate.is_new and candidate.made > 1 and self.changes_per_s())
+        if is_earned and now >= candidate.not_before:
             candidate.made = 0
             self._wanted[directory] = None
             self._work.set()

@@ -421,6 +421,20 @@ async def test_it_is_given_back_when_nothing_is_made_any_more(cluster, monkeypat
         await one.own(directory)
 
 
+async def test_new_directories_that_are_filled_together_are_all_leased(cluster, monkeypatch):
+    monkeypatch.setattr(directory_leases, "_WITHIN_S", 600.0)
+    async with cluster.client() as one:
+        await leased(one)
+        sent = counted(one)
+        directories = [(await one.vfs.mkdir(ROOT, ROOT_INODE, b"d%d" % number, 0o755)).ino for number in range(3)]
+        for number in range(4):
+            for directory in directories:
+                await one.write_file(b"f%d" % number, b"", directory)
+        while any(map(one.directories.is_wanted, directories)):
+            await trio.sleep(0.01)
+        assert sent.count("mds.lease_write") >= 3, sent
+
+
 async def test_large_unknown_directory_is_neither_listed_nor_leased(cluster, monkeypatch):
     """It was listed to the bound, taken, and given back for not being known, again with every eighth file."""
     monkeypatch.setattr("shoalfs.fs.pending.directory_leases._LISTED_MAX", 20)
