@@ -28,6 +28,7 @@ from shoalfs.base.method import A, Method, Q
 from shoalfs.chunkserver.client.local_messages import LOCATE, OPEN_SEGMENT, LocateChunks, OpenSegment
 from shoalfs.mds.messages import Target
 from shoalfs.transport.carriers.descriptors import Taker
+from shoalfs.transport.carriers.tcp import is_elsewhere
 from shoalfs.transport.rpc.server import Reply
 
 KEPT_MS: Final = 2_000
@@ -78,6 +79,8 @@ class LocalReads:
     async def locate(self, target: Target, sizes: Mapping[ChunkId, int]) -> bool:
         """Give the reader what it needs for these chunks, as far as the target has them. False: the target gives no
         descriptors to this client. One task at a time for a target. Raises ShoalError."""
+        if is_elsewhere(target.address):
+            return False  # asking would delay the first read by a connection of its own
         try:
             locations = (await self._call(target.address, LOCATE, LocateChunks(target.id, tuple(sizes)))).body.locations
             if len(locations) != len(sizes):

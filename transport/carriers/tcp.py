@@ -7,6 +7,7 @@ On loopback the kernel says whose process the peer is (local_peer.py), and both 
 checks, too, because any user can be the first to bind a port.
 """
 
+import errno
 import ipaddress
 import os
 import socket
@@ -187,6 +188,20 @@ def is_everywhere(address: str) -> bool:
         return scheme == TcpCarrier.scheme and ipaddress.ip_address(host_and_port(place)[0]).is_unspecified
     except (ValueError, UserError):  # a name, or no address at all
         return False
+
+
+def is_elsewhere(address: str) -> bool:
+    """Whether it has an IP address that is certainly not of this network namespace. Sends nothing."""
+    scheme, _, place = address.partition(":")
+    try:
+        host = ipaddress.ip_address(host_and_port(place)[0] if scheme == TcpCarrier.scheme else "")
+        with socket.socket(socket.AF_INET if host.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as sock:
+            sock.bind((str(host), 0))
+    except (ValueError, UserError):
+        return False
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def host_and_port(place: str) -> tuple[str, int]:

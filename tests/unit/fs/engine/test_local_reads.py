@@ -195,6 +195,23 @@ async def test_a_target_that_gives_nothing_is_tried_once(tmp_path, asked, monkey
         assert (asked["locate"], gets(cluster), shared(tmp_path)) == (1, 6, [])
 
 
+@pytest.mark.parametrize(
+    ("address", "is_asked"),
+    [("tcp:198.51.100.7:7410", False), ("tcp:127.0.0.1:7410", True), ("tcp:name:7410", True), ("unix:/a", True)],
+)
+async def test_a_target_at_an_address_of_another_machine_is_not_asked(address, is_asked):
+    calls = []
+
+    async def call(*arguments):
+        calls.append(arguments)
+        raise UnknownMethod
+
+    reads = local_reads.LocalReads(call, None, has_page_cache=True)
+    assert not await reads.locate(SimpleNamespace(id=1, address=address), {1: MIB})
+    binds_any = await trio.Path("/proc/sys/net/ipv4/ip_nonlocal_bind").read_text() != "0\n"
+    assert len(calls) == (is_asked or binds_any)
+
+
 async def test_descriptors_are_given_up_and_asked_for_again(tmp_path, asked, monkeypatch):
     monkeypatch.setattr(local_reads, "KEPT_MS", 100)
     async with beside(tmp_path) as cluster:
