@@ -1,7 +1,7 @@
 """Readahead: fetches in the background what the engine's policy (fs/engine/readahead.h) advises for Python's reads.
 
 Readahead is a hint, and is dropped when the queue is full: a reader that is faster than the network gains nothing from
-more requests. Ranges in an object store have a queue and workers of their own: they may take long.
+more requests. Ranges in an object store have a queue and a bound of their own: they may take long.
 """
 
 from collections import Counter
@@ -15,7 +15,7 @@ from shoalfs.fs.chunks.cold_reads import COLD_READAHEAD_BYTES_MAX
 from shoalfs.fs.chunks.read_engine import ReadEngine, load_module
 from shoalfs.fs.data.file_data import FileData
 
-PREFETCHES_QUEUED_MAX: Final = 64
+PREFETCHES_QUEUED_MAX: Final = 128
 PREFETCHES_IN_FLIGHT_MAX: Final = 64  # with the engine, which lets other reads go first; fewer with a small cache
 _IN_FLIGHT_MIN: Final = 8
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
@@ -57,18 +57,27 @@ class Readahead:
         """Fetch queued ranges until cancelled."""
         fitting = 0 if self._engine is None else min(PREFETCHES_IN_FLIGHT_MAX, self._cache_bytes // CHUNK_BYTES_DEFAULT)
         async with trio.open_nursery() as nursery:
-            for _ in range(max(_IN_FLIGHT_MIN, fitting)):
-                nursery.start_soon(self._work, self._receive)
-            for _ in range(_COLD_IN_FLIGHT):
-                nursery.start_soon(self._work, self._receive_cold)
-        raise AssertionError("the workers never end")
+            nursery.start_soon(self._dispatch, self._receive, max(_IN_FLIGHT_MIN, fitting), nursery)
+            await self._dispatch(self._receive_cold, _COLD_IN_FLIGHT, nursery)
+        raise AssertionError("the queues are never closed")
 
-    async def _work(self, queue: "trio.MemoryReceiveChannel[_Range]") -> None:
+    async def _dispatch(
+        self, queue: "trio.MemoryReceiveChannel[_Range]", at_a_time: int, nursery: trio.Nursery
+    ) -> None:
+        """One in each turn of the event loop, because the tasks of one turn run in any order, and servers send in the
+        order in which they were asked."""
+        slots = trio.Semaphore(at_a_time)
         async for file, start, end in queue:
-            try:
-                await file.committed.prefetch(start, end)
-            except Exception as error:
-                errno_of("readahead", f"inode {file.ino}", error)  # logs the error; other files are still read ahead
+            await slots.acquire()
+            nursery.start_soon(self._fetch, file, start, end, slots)
+
+    async def _fetch(self, file: FileData, start: int, end: int, slots: trio.Semaphore) -> None:
+        try:
+            await file.committed.prefetch(start, end)
+        except Exception as error:
+            errno_of("readahead", f"inode {file.ino}", error)  # logs the error; other files are still read ahead
+        finally:
+            slots.release()
 
 
 def _next_chunk(offset: int, end: int, limit: int) -> tuple[int, int, int]:

@@ -3,6 +3,9 @@
  * fetches nothing more. In an object store requests are slow and cost money, so there it grows faster, ends where a
  * chunk does, and moves by several chunks at a time, which the chunkserver joins.
  *
+ * Doubling takes long where a window has to span many servers. So a stream that will probably go on to its end, because
+ * it began with its file or its range is known, gets at once what the others leave of the shared window.
+ *
  * A program that loads a mapped model jumps from tensor to tensor, and reads each to its end. So where the last streams
  * of a file were all much longer than the read that begins a new one, as much as the shortest of them is fetched at
  * once, and no more until that is used up.
@@ -19,6 +22,7 @@
 #define STEP_BYTES (2u << 20) /* one request, and one huge page */
 #define COLD_CHUNKS_AT_ONCE 8ull
 #define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
+#define PROVEN_BYTES (4 * LARGE_BYTES) /* less may be a header, or one small file of an image or archive */
 #define LEARNT_FROM 3 /* streams */
 
 static uint64_t least(uint64_t one, uint64_t other)
@@ -98,8 +102,23 @@ static uint64_t earned(const struct stream_of_reads *stream, const struct readin
         return read->cold_bytes ? UINT64_MAX : GROWTH * most(read->end - stream->first, CHUNK_BYTES_DEFAULT);
     if (read->cold_bytes)
         return before || (!read->offset && read->end > BLOCK_BYTES) ? COLD_GROWTH * (read->end - stream->first) : 0;
-    /* In mid-file it may be one small file of an image or archive. */
-    return stream->first && before < 4 * LARGE_BYTES ? 0 : GROWTH * before;
+    return stream->first && before < PROVEN_BYTES ? 0 : GROWTH * before;
+}
+
+/* A stream that was given up counts until the cache has turned over, which bounds what wrong guesses waste. */
+static uint64_t head_start(const struct streams *streams, const struct stream_of_reads *stream,
+                           const struct reading *read)
+{
+    uint64_t taken = 0;
+
+    if (read->cold_bytes || GROWTH * (read->offset - stream->first) >= read->shared_bytes ||
+        !(read->is_certain || (!stream->first && read->offset >= PROVEN_BYTES)))
+        return 0;
+    for (size_t i = 0; i < STREAM_BUCKETS; i++)
+        for (const struct stream_of_reads *other = streams->buckets[i]; other < streams->buckets[i] + STREAMS; other++)
+            if (other != stream && streams->read_bytes - other->marked_total < read->cache_bytes)
+                taken += other->asked - other->next;
+    return read->shared_bytes - least(taken, read->shared_bytes);
 }
 
 struct advice readahead_advise(struct streams *streams, const struct reading *read)
@@ -113,6 +132,8 @@ struct advice readahead_advise(struct streams *streams, const struct reading *re
     stream->asked = most(stream->asked, read->end);
     bytes_max = window_max(streams, stream, read);
     window = least(earned(stream, read), bytes_max);
+    if (window < read->limit - least(read->end, read->limit))
+        window = most(window, head_start(streams, stream, read));
     while (unit > BLOCK_BYTES && unit > window / 2)
         unit /= 2;
     advice.until = window ? (read->end + window) / unit * unit : 0;

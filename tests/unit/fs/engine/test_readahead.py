@@ -1,9 +1,15 @@
 """The readahead policy, which mounts and the Python client share."""
 
+from collections import Counter
+from types import SimpleNamespace
+
+import trio
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
 from shoalfs.base.limits import KIB, MIB, READAHEAD_BYTES_MAX
+from shoalfs.fs.data.readahead import Readahead
 from shoalfs.fs.engine import _read_engine
 
 SIZE = 1 << 40
@@ -47,6 +53,22 @@ def test_streams_divide_the_window_of_the_servers_by_their_speeds():
     assert Reader(cache_bytes=32 * MIB).windows([1], 100) == {1: 4}
 
 
+def test_a_file_that_is_read_from_its_start_gets_the_whole_window_at_once():
+    assert Reader(96 * MIB).windows([1], 2) == {1: 96}
+    header, middle = Reader(96 * MIB), Reader(96 * MIB)
+    assert max(header.read(at, 128 * KIB) or () for at in range(0, 512 * KIB, 128 * KIB))[1] < 2 * MIB
+    assert [middle.read(at * MIB, MIB) for at in (8, 9)] == [None, (10 * MIB, 12 * MIB)]
+
+
+def test_files_that_are_given_up_waste_one_window_until_the_cache_has_turned_over():
+    reader = Reader(96 * MIB)
+    assert [reader.windows([node], 2)[node] for node in range(1, 5)] == [96, 2, 2, 2]
+    reader.windows([5], 256)
+    for at in range(256 * MIB, 352 * MIB, MIB):
+        reader.read(at, MIB, node=5, limit=352 * MIB)
+    assert reader.windows([6], 2) == {6: 96}
+
+
 @given(st.permutations(range(8)))
 def test_reordered_reads_of_the_kernel_are_a_scan(order):
     reader = Reader()
@@ -67,8 +89,27 @@ def test_a_jump_fetches_as_much_as_the_last_jumps_led_to():
 
 
 def test_a_known_range_is_fetched_at_once_and_nothing_beyond():
-    reader, end = Reader(96 * MIB), 150 * MIB + 5
+    reader, end = Reader(8 * MIB), 150 * MIB + 5
     asked = [reader.read(at, 4 * MIB, limit=end, is_certain=True) for at in range(20 * MIB, end, 4 * MIB)]
-    assert asked[:2] == [(24 * MIB, 32 * MIB), (32 * MIB, 44 * MIB)]
+    assert asked[:2] == [(24 * MIB, 32 * MIB), (32 * MIB, 36 * MIB)]
+    assert Reader(96 * MIB).read(20 * MIB, 4 * MIB, is_certain=True) == (24 * MIB, 120 * MIB)
     assert [one for one in asked if one][-1][1] == end
     assert sum(stop - start for start, stop in filter(None, asked)) == end - 24 * MIB
+
+
+async def test_python_fetches_in_the_order_of_the_file(nursery):
+    starts = []
+
+    async def prefetch(start, _end):
+        starts.append(start // MIB)
+        await trio.sleep_forever()
+
+    inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch)
+    engine = SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 96 * MIB))
+    readahead = Readahead(Counter(), 256 * MIB, engine)
+    nursery.start_soon(readahead.run)
+    await trio.testing.wait_all_tasks_blocked()
+    for at in (0, MIB):
+        readahead.note(SimpleNamespace(ino=1, committed_inode=inode, committed=committed), at, at + MIB, 0, 0)
+    await trio.testing.wait_all_tasks_blocked()
+    assert starts == [*range(2, 98, 2)]
