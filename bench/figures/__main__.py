@@ -1,6 +1,6 @@
 """Measures tables of docs/reference/performance.md with `peers`, writes them there, and draws the plots again.
 
-Each recipe takes about five minutes or less on two cores, and needs root and an idle machine.
+Each recipe takes five to ten minutes on two cores, and needs root and an idle machine.
 
 Where links are the limit, MooseFS is slow and its speed changes little, so `servers` and `scaling` keep its figures
 unless --systems names it. All results, with processor times, are kept in .shoal/figures-RECIPE.json.
@@ -20,9 +20,8 @@ RECIPES = {
     "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --seconds 1.5 --scale 0.5 --rounds 3"
     " --once moosefs,shoalfs-3",
     "leader": "--only conditions,leader --systems shoalfs,shoalfs-3 --seconds 2 --servers 2 --scale 0.5",
-    "servers": "--only links,slow,layouts --systems shoalfs --seconds 3 --rounds 3"
-    " --once links_write,links_files,slow,layouts",
-    "scaling": "--only scaling --systems shoalfs --seconds 3",
+    "servers": "--only links,slow,layouts --systems shoalfs --seconds 3 --rounds 3",
+    "scaling": "--only scaling --systems shoalfs --seconds 3 --rounds 3",
 }
 
 

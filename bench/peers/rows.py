@@ -249,8 +249,8 @@ def _links(scale: float, setup: Setup) -> Rows:
     return {
         "write": Row("one writer, one large file", "MiB", w.write_large, large, limit=0),
         "files": Row("four writers, 110 KiB files", "files", w.write_files, writing, 4, limit=0),
-        "read": Row("one reader, one large file", "MiB", w.read_large, large, 1, ("write",)),
-        # A mount may fetch a mapped file in an order of its own, so that the first seconds say little.
+        # If the links are used, these have time to end: what was fetched ahead counts only once it is read.
+        "read": Row("one reader, one large file", "MiB", w.read_large, large, 1, ("write",), 3),
         "mapped": Row("a mapped model, tensors in any order", "MiB", w.load_mapped, large, 1, ("write",), 4),
         "epoch": Row("cold shuffled epoch, 110 KiB files, 16 readers", "files", w.epoch, reading, 16, ("files",)),
     }
@@ -273,7 +273,7 @@ def _mounts(scale: float, setup: Setup) -> Rows:
     shards = {"name": "shard", "mib": -(-found["write"].arguments["mib"] // mounts)}
     return {
         "save": Row("write a checkpoint, a file each", "MiB", w.write_large, shards, mounts, limit=0),
-        "load": Row("load another's part of it", "MiB", w.read_large, shards | {"shift": 1}, mounts, ("save",)),
+        "load": Row("load another's part of it", "MiB", w.read_large, shards | {"shift": 1}, mounts, ("save",), 3),
         "files": found["files"],
         "epoch": found["epoch"],
     }
