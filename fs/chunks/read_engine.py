@@ -192,6 +192,7 @@ class ReadEngine:
         while True:
             await self._signalled.wait()
             await trio.sleep(_REVIEW_S)
+            self._close_links()
             if not self.native.review():
                 self._signalled = trio.Event()
 

@@ -45,7 +45,7 @@ static bool work_once(struct engine *engine, struct worker *me)
     if (local && server)
         engine->disks_turn = !engine->disks_turn;
     if (!local || (server && !engine->disks_turn))
-        remote_fetch(engine, server);
+        remote_request(engine, server);
     else if (local->is_past_node_cache)
         local_fetch(engine, me);
     else
@@ -59,18 +59,19 @@ static void *work(void *argument)
     struct engine *engine = me->engine;
 
     pthread_setname_np(pthread_self(), "shoal-read");
-    for (;;) {
-        while (sem_wait(&me->wake))
-            ; /* EINTR, from a debugger */
-        engine_lock(engine);
-        engine->workers.is_waking = false;
+    engine_lock(engine);
+    while (!engine->is_closed) {
+        struct link *link = workers_wait(engine, -1);
+
+        engine->workers.idle_count--;
+        if (link)
+            remote_continue(engine, link);
         while (work_once(engine, me))
             ;
-        if (engine->is_closed)
-            break;
-        engine->workers.idle[engine->workers.idle_count++] = me;
-        engine_unlock(engine);
+        engine->workers.idle_count++;
     }
+    if (!--engine->workers.idle_count)
+        pthread_cond_signal(&engine->none_idle);
     engine_leave(engine);
     return NULL;
 }
@@ -89,6 +90,7 @@ static void resize(struct engine *engine, size_t kept_bytes, size_t bytes_max)
         engine_lock(engine);
     }
     engine->shelves[FETCHED].bytes_max = bytes_max;
+    engine->given_era++;
     engine_unlock(engine);
 }
 
@@ -140,7 +142,7 @@ static void in_child(void)
     LIST_FOREACH (engine, &process.engines, in_process) {
         engine->is_closed = true;
         engine->users++;
-        engine->workers.idle_count = 0;
+        workers_close_descriptors(&engine->workers);
         engine->buffers.spare_bytes_max = 0;
         LIST_FOREACH (link, &engine->links, in_engine)
             close(stream_fd(link->stream));
@@ -179,7 +181,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
         return NULL;
     engine->index = calloc(buckets, sizeof *engine->index);
     engine->locations = calloc(LOCATIONS, sizeof *engine->locations);
-    if (!engine->index || !engine->locations) {
+    if (!engine->index || !engine->locations || !workers_open(&engine->workers)) {
         free(engine->index);
         free(engine->locations);
         free(engine);
@@ -200,7 +202,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     mutex_init(&engine->lock);
     mutex_init(&engine->buffers.lock);
     mutex_init(&engine->wake.lock);
-    pthread_cond_init(&engine->link_returned, NULL);
+    pthread_cond_init(&engine->none_idle, NULL);
     for (int shelf = 0; shelf < SHELVES; shelf++)
         TAILQ_INIT(&engine->shelves[shelf].runs);
     engine->unit_bytes = BLOCK_BYTES;
@@ -221,10 +223,28 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     return engine;
 }
 
-void engine_close(struct engine *engine)
+/* All workers may hang on disks, so this thread takes events, too. */
+static void end_links(struct engine *engine)
 {
     struct link *link;
 
+    LIST_FOREACH (link, &engine->links, in_engine) {
+        if (link->state == BUSY) {
+            engine_unlock(engine);
+            stream_interrupt(link->stream);
+            engine_lock(engine);
+        }
+    }
+    while (engine->workers.busy_links || engine->workers.is_waking)
+        if ((link = workers_wait(engine, 1)))
+            remote_continue(engine, link);
+    LIST_FOREACH (link, &engine->links, in_engine)
+        if (link->state == IDLE)
+            link_end(engine, link, 0);
+}
+
+void engine_close(struct engine *engine)
+{
     if (engine->is_closed)
         return;
     engine_lock(engine);
@@ -235,17 +255,8 @@ void engine_close(struct engine *engine)
     queue_reroute(engine, &engine->disks, 0);
     for (size_t i = 0; i < engine->servers_count; i++)
         server_avoid(engine, engine->servers[i], 0);
-    LIST_FOREACH (link, &engine->links, in_engine) {
-        if (link->state == BUSY) {
-            engine_unlock(engine);
-            stream_interrupt(link->stream);
-            engine_lock(engine);
-        }
-        while (link->state == BUSY)
-            mutex_wait(&engine->lock, &engine->link_returned);
-        if (link->state == IDLE)
-            link_end(engine, link, 0);
-    }
+    end_links(engine);
+    workers_dismiss(engine);
     while (answer_next(engine))
         ;
     for (struct request *request; (request = STAILQ_FIRST(&engine->finished));) {
@@ -253,6 +264,7 @@ void engine_close(struct engine *engine)
         request_free(engine, request);
     }
     engine_unlock(engine);
+    workers_close_descriptors(&engine->workers);
     engine_clear(engine);
     mutex_lock(&engine->wake.lock);
     engine->wake.fd = -1;
@@ -278,7 +290,7 @@ void engine_leave(struct engine *engine)
     mutex_destroy(&engine->lock);
     mutex_destroy(&engine->buffers.lock);
     mutex_destroy(&engine->wake.lock);
-    pthread_cond_destroy(&engine->link_returned);
+    pthread_cond_destroy(&engine->none_idle);
     free(engine->index);
     free(engine);
 }

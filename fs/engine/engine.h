@@ -33,6 +33,13 @@ void cache_shrink(struct engine *engine, size_t bytes_max);
 void run_retain(struct engine *engine, struct run *run);
 void run_release(struct engine *engine, struct run *run);
 
+/* --- given.c --- */
+
+/* The kernel has asked for this. */
+void given_note(struct engine *engine, const struct range *range);
+/* Whether it probably has the block with this byte of the chunk. */
+bool given_has(struct engine *engine, const struct range *of, size_t offset);
+
 /* --- pace.c --- */
 
 /* Brings its measurements up to date. */
@@ -47,6 +54,8 @@ double pace_us_per_byte(const struct engine *engine, const struct server *server
 int64_t pace_disk_lag_us(const struct target *target, int64_t now_us);
 /* A server that owes this much is asked for no further readahead. */
 size_t pace_window_bytes(const struct engine *engine, const struct server *server);
+/* Whether the network limits it, and neither a processor nor the wait for a disk. */
+bool pace_is_of_wire(const struct engine *engine, const struct server *server);
 /* Updates all servers, the typical speed, and ``ahead_bytes``. */
 void pace_survey(struct engine *engine, int64_t now_us);
 
@@ -64,8 +73,10 @@ struct server *server_numbered(struct engine *engine, uint32_t number);
 void server_enlist(struct engine *engine, struct server *server);
 /* The queued run to request next, or NULL if there is none or the server's window is full. */
 struct run *server_next_run(const struct engine *engine, struct server *server);
-/* Whether further requests would have to wait for a link or a worker that is busy now. */
+/* Whether further requests would have to wait for a fetch that is under way. */
 bool server_lacks_links(const struct engine *engine, const struct server *server);
+/* That run, if it should follow the requests on a busy link; otherwise NULL. */
+struct run *server_next_in_line(const struct engine *engine, struct server *server);
 /* A server with such a run and an idle link, or NULL. Asks Python for the links that are missing. */
 struct server *server_with_work(struct engine *engine);
 /* The next one that Python has to dial, or NULL. */
@@ -123,6 +134,13 @@ void engine_lock(struct engine *engine);
 void engine_unlock(struct engine *engine);
 bool workers_can_answer(const struct engine *engine);
 bool workers_can_fetch(struct engine *engine);
+/* False: the process is at a limit. Without the lock. */
+bool workers_open(struct workers *workers);
+void workers_close_descriptors(struct workers *workers);
+/* Waits without the lock. Returns a link that was watched and has news, or NULL. */
+struct link *workers_wait(struct engine *engine, int timeout_ms);
+/* Has the idle workers of a closed engine end, and waits until none uses the descriptors. */
+void workers_dismiss(struct engine *engine);
 /* Starts a worker if none is idle and the process's limits allow it, without the lock meanwhile. */
 void workers_reserve(struct engine *engine);
 /* Unlocks. */
@@ -131,6 +149,22 @@ void worker_enter_disk(struct worker *worker, struct run *run);
 void worker_abandon(struct worker *worker);
 /* Locks. False: its run was taken away, and the buffer has been returned. */
 bool worker_leave_disk(struct worker *worker, char *buffer, size_t size);
+
+/* --- replies.c: for the thread that has the link --- */
+
+/* Begins the wait for the link's next reply. */
+void reply_await(const struct engine *engine, struct link *link);
+/* Takes what has come of it, without the lock. 0: it is complete; EAGAIN: not yet; otherwise the link has failed. */
+int reply_receive(struct engine *engine, struct link *link);
+
+/* --- remote.c: each does what needs no waiting, without the lock meanwhile --- */
+
+/* Sends the next requests to the server that server_with_work() has returned. */
+void remote_request(struct engine *engine, struct server *server);
+/* Goes on with a link that workers_wait() has returned. */
+void remote_continue(struct engine *engine, struct link *link);
+/* Makes a link fail whose server has sent too little for too long. In Python's thread, without the lock. */
+void remote_end_if_late(struct link *link);
 
 /* --- requests.c --- */
 
@@ -145,9 +179,8 @@ void request_free(struct engine *engine, struct request *request);
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);
 
-/* --- remote.c, local.c, node_cache.c: each fetches the next runs of a queue, without the lock meanwhile --- */
+/* --- local.c, node_cache.c: each fetches the next run of a queue, without the lock meanwhile --- */
 
-void remote_fetch(struct engine *engine, struct server *server);
 void node_cache_fetch(struct engine *engine, struct worker *worker);
 void local_fetch(struct engine *engine, struct worker *worker);
 /* Takes the lock. */
@@ -158,7 +191,7 @@ unsigned local_give_up(struct engine *engine, int64_t waited_ms);
 
 /* --- engine.c: without the lock --- */
 
-/* NULL: there is no memory. */
+/* NULL, with errno. */
 struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, int timeout_ms, int wake);
 void engine_keep_neighbours(struct engine *engine, size_t bytes);
 void engine_clear(struct engine *engine);

@@ -33,8 +33,11 @@ static bool pay(struct engine *engine, size_t bytes)
 static void hedge_copy(struct engine *engine, const struct batch *batch, struct run *run, int64_t now_us)
 {
     struct target *other = routes_other_copy(engine, run, batch->link->server, now_us);
+    double us_per_byte = other ? pace_us_per_byte(engine, other->server) : 0;
+    /* What the other one owes would come first. */
+    int64_t busy_us = other ? (int64_t)((double)other->server->owed_bytes * us_per_byte) : 0;
 
-    if (other && is_late(batch, pace_us_per_byte(engine, other->server), other->server->pace.delay_us, now_us) &&
+    if (other && is_late(batch, us_per_byte, other->server->pace.delay_us, now_us - busy_us) &&
         pay(engine, run_weight(run))) {
         run->target = other->id;
         queue_add_first(&other->server->queue, run);

@@ -58,7 +58,8 @@ class Engine(Protocol):
         """The dial has failed. If the server has no other link, its reads go to other copies for so long."""
 
     def close_links(self, idle_ms: int, /) -> list[tuple[int, int]]:
-        """Close those that have failed, or were unused for so long. Returns the server of each, and an errno or 0."""
+        """Close those that have failed, or were unused for so long. Returns the server of each, and an errno or 0.
+        Those whose servers are late begin to fail here, so call it often while :meth:`review` returns True."""
 
     def review(self) -> bool:
         """Move and hedge what waits for slow servers. Call it after each signal of the eventfd, and then often for as
@@ -129,4 +130,4 @@ class Module(Protocol):
     def new_streams(self) -> Streams: ...
 
     def new_engine(self, cache_bytes: int, spent_bytes_max: int, threads: int, timeout_ms: int, wake: int, /) -> Engine:
-        """``wake``: an eventfd, which is signalled when there is something for Python to do."""
+        """``wake``: an eventfd, which is signalled when there is something for Python to do. Raises OSError."""

@@ -24,6 +24,12 @@ static inline struct engine *locked(PyObject *self)
     return engine_of(self);
 }
 
+static inline PyObject *unlocked(struct engine *engine)
+{
+    engine_unlock(engine);
+    Py_RETURN_NONE;
+}
+
 /* Appends and releases ``item``. After a failure ``*list`` is NULL, and an exception is set. */
 static inline void append(PyObject **list, PyObject *item)
 {
@@ -39,6 +45,13 @@ PyObject *method_finished(PyObject *self, PyObject *args);
 PyObject *method_peek(PyObject *self, PyObject *args);
 PyObject *method_spend(PyObject *self, PyObject *args);
 PyObject *method_put(PyObject *self, PyObject *args);
+
+/* links.c */
+PyObject *method_wanted_links(PyObject *self, PyObject *args);
+PyObject *method_add_link(PyObject *self, PyObject *args);
+PyObject *method_no_link(PyObject *self, PyObject *args);
+PyObject *method_close_links(PyObject *self, PyObject *args);
+PyObject *close_links(PyObject *self, int64_t idle_ms);
 
 /* speeds.c */
 PyObject *method_review(PyObject *self, PyObject *args);

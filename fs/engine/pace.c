@@ -14,6 +14,7 @@
 #define PRIOR_BYTES (256u << 10) /* at the typical speed, so that the first few replies do not decide alone */
 #define QUEUED_US 50000 /* what a server is asked for beyond its delay */
 #define SERVER_WINDOW_BYTES_MIN (3u << 20) /* two steps of readahead: one is sent while the next is read from disk */
+#define WIRE_US_PER_BYTE 0.01 /* 100 MB/s: a core decrypts several times as much */
 #define SAMPLED_MAX 64 /* servers whose median is the typical speed */
 #define SLOW_DISK_FACTOR 3
 #define SLOW_DISK_US 2000
@@ -71,6 +72,7 @@ void pace_note_wait(struct target *target, size_t bytes, int64_t wait_us, bool w
         pace->quickest_target = target->id;
         pace->quickest_wait_us = target->wait_us;
     }
+    pace->wait_us = smoothed(pace->wait_us, wait_us);
     if (was_idle)
         pace->delay_us = smoothed(pace->delay_us, wait_us);
 }
@@ -96,6 +98,13 @@ size_t pace_window_bytes(const struct engine *engine, const struct server *serve
     if (bytes > (double)engine->api.cache_bytes)
         bytes = (double)engine->api.cache_bytes;
     return larger((size_t)bytes, SERVER_WINDOW_BYTES_MIN);
+}
+
+bool pace_is_of_wire(const struct engine *engine, const struct server *server)
+{
+    double us_per_byte = pace_us_per_byte(engine, server);
+
+    return us_per_byte >= WIRE_US_PER_BYTE && (double)server->pace.wait_us < us_per_byte * RUN_BYTES_MAX / 8;
 }
 
 static int compare_paces(const void *first, const void *second)

@@ -1,33 +1,20 @@
 /*
- * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). If links or threads are
- * short, several requests are pipelined on a link. Nothing of a reply is trusted: sizes come from the metadata, and
- * bytes count only if they have its hash. For a part of a block the server compares, and the part has a hash of its
- * own.
+ * Fetches runs from a chunkserver with GET and GET_MANY (chunkserver/client/messages.py). If links are short, or more
+ * would not help, several requests are pipelined on one. Whenever its next bytes have not come yet, a link is
+ * *watched*, and has no thread.
  */
 #include "engine.h"
 
 #include <errno.h>
-#include <string.h>
+#include <sys/epoll.h>
 
-#include "transport/native/frame.h"
 #include "transport/native/msgpack.h"
 
-#define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
-#define PIPELINE_MAX 4
 #define CLOSED_AVOID_MS 1000 /* it may have restarted */
 #define LATE_AVOID_MS 10000 /* by then the map shows whether it is down */
 #define NO_EXACT_MS 60000 /* it may be upgraded */
 
-/* The requests that one worker has on a link. Their replies may come in any order. */
-struct pipeline {
-    struct engine *engine;
-    struct link *link;
-    size_t count;
-    struct batch batches[PIPELINE_MAX]; /* ``link`` NULL: it has ended */
-    int64_t wait_us; /* for the beginning of the last reply */
-};
-
-/* --- without the lock; these return 0 or an errno ----------------------------------------------------------------- */
+/* --- without the lock --------------------------------------------------------------------------------------------- */
 
 static void pack_get(struct packer *to, const struct batch *batch)
 {
@@ -65,12 +52,7 @@ static void pack_get_many(struct packer *to, const struct batch *batch)
         pack_bytes(to, batch->items[i].run->at.permit, batch->items[i].run->at.permit_bytes);
 }
 
-/* A server is late if it makes no progress for so long. One that is merely slow is measured, and gets less to do. */
-static int receive(const struct pipeline *line, void *buffer, size_t size)
-{
-    return stream_receive(line->link->stream, buffer, size, stream_now_ms() + line->engine->timeout_ms);
-}
-
+/* Returns 0 or an errno. A socket has room for all requests of a pipeline. */
 static int send_request(const struct batch *batch, int timeout_ms)
 {
     unsigned char bytes[FRAME_HEADER_BYTES + CONTROL_BYTES_MAX];
@@ -86,146 +68,63 @@ static int send_request(const struct batch *batch, int timeout_ms)
                        stream_now_ms() + timeout_ms);
 }
 
-static bool are_hashes_of(const struct range *at, const unsigned char *hashes, size_t hashes_bytes)
+static int send_requests(const struct engine *engine, struct link *link)
 {
-    return hashes_bytes == checksum_hashes_bytes(at->chunk_bytes) &&
-           checksum_hashes_fit(hashes, hashes_bytes, at->hash);
-}
+    int failure = 0;
 
-/* ``hashes``: those of the bytes that come; NULL: they are wrong in any case. */
-static int receive_verified(const struct pipeline *line, struct item *item, size_t length, const unsigned char *hashes)
-{
-    bool fits = hashes != NULL;
-
-    if (!(item->buffer = buffer_take(&line->engine->buffers, length)))
-        return ENOMEM;
-    for (size_t done = 0; done < length; done += VERIFIED_BYTES) {
-        size_t size = smaller(length - done, VERIFIED_BYTES);
-        int failure = receive(line, item->buffer + done, size);
-
-        if (failure)
-            return failure;
-        line->link->server->received_bytes += round_up(size, PAGE_BYTES);
-        fits = fits && checksum_blocks_fit(item->buffer + done, size, hashes + checksum_hashes_bytes(done));
-    }
-    item->is_verified = fits;
-    return 0;
-}
-
-static int receive_blocks(const struct pipeline *line, struct item *item, const unsigned char *hashes,
-                          size_t hashes_bytes)
-{
-    const struct range *at = &item->run->at;
-    bool fits = are_hashes_of(at, hashes, hashes_bytes);
-
-    return receive_verified(line, item, at->length, fits ? hashes + checksum_hashes_bytes(at->offset) : NULL);
-}
-
-/* An exact range from a server that sends the block around it. ``hashes``: of the chunk, or NULL. */
-static int receive_around(const struct pipeline *line, struct item *item, size_t payload_bytes,
-                          const unsigned char *hashes)
-{
-    const struct range *at = &item->run->at;
-    size_t start = at->offset / BLOCK_BYTES * BLOCK_BYTES, length = smaller(BLOCK_BYTES, at->chunk_bytes - start);
-    struct item block = {0};
-    int failure;
-
-    if (payload_bytes != length)
-        return EBADMSG;
-    failure = receive_verified(line, &block, length, hashes ? hashes + checksum_hashes_bytes(start) : NULL);
-    if (block.is_verified && (item->buffer = buffer_take(&line->engine->buffers, at->length))) {
-        memcpy(item->buffer, block.buffer + (at->offset - start), at->length);
-        item->is_verified = true;
-    }
-    buffer_return(&line->engine->buffers, block.buffer, length);
+    /* In the order of their numbers. */
+    for (uint64_t id = link->last_sent + 1; id <= link->last_request && !failure; link->last_sent = id++)
+        for (struct batch *batch = link->batches; batch < link->batches + PIPELINE_MAX; batch++)
+            if (batch->request_id == id)
+                failure = send_request(batch, engine->timeout_ms);
     return failure;
 }
 
-/* A ChunkRead. */
-static int receive_one(struct pipeline *line, struct batch *batch, struct unpacker *from, size_t payload_bytes)
+/* Returns 0 or an errno. After 0 the caller must not touch the link. */
+static int watch(struct engine *engine, struct link *link)
 {
-    const struct run *run = batch->items[0].run;
-    size_t fields = unpack_array(from), offset = unpack_uint(from), hashes_bytes = 0, range_hash_bytes = 0;
-    const unsigned char *hashes, *range_hash = NULL;
-    bool fits;
+    const struct reply *reply = &link->reply;
+    struct pollfd watched = stream_watch(link->stream);
+    struct epoll_event event = {EPOLLONESHOT | (watched.events == POLLIN ? EPOLLIN : EPOLLOUT), {.ptr = link}};
+    int failure = 0;
 
-    unpack_skip(from, 1);
-    hashes = unpack_bytes(from, &hashes_bytes);
-    if (run->is_exact && fields > 5) {
-        unpack_skip(from, 2);
-        range_hash = unpack_bytes(from, &range_hash_bytes);
+    stream_expect(link->stream, reply->buffer ? reply->item->sent_bytes - reply->done_bytes : 0);
+    mutex_lock(&link->handover);
+    if (epoll_ctl(engine->workers.epoll_fd, link->watched_fd < 0 ? EPOLL_CTL_ADD : EPOLL_CTL_MOD, watched.fd, &event))
+        failure = errno;
+    link->watched_fd = watched.fd;
+    link->watched_until_ms = reply->due_ms;
+    link->is_watched = !failure;
+    mutex_unlock(&link->handover);
+    return failure;
+}
+
+/* Returns whether it was found late meanwhile. */
+static bool unwatch(struct link *link)
+{
+    bool is_late;
+
+    mutex_lock(&link->handover);
+    assert(link->is_watched);
+    link->is_watched = false;
+    is_late = link->is_late;
+    mutex_unlock(&link->handover);
+    return is_late;
+}
+
+/* Bytes that no worker has taken yet are not the server's fault: this process may have been stopped. */
+void remote_end_if_late(struct link *link)
+{
+    mutex_lock(&link->handover);
+    if (link->is_watched && !link->is_late && stream_now_ms() >= link->watched_until_ms &&
+        !poll(&(struct pollfd){link->watched_fd, POLLIN, 0}, 1, 0)) {
+        link->is_late = true;
+        stream_interrupt(link->stream);
     }
-    if (from->failed || fields < 3)
-        return EBADMSG;
-    if (!run->is_exact)
-        return payload_bytes == run->at.length ? receive_blocks(line, batch->items, hashes, hashes_bytes) : EBADMSG;
-    fits = are_hashes_of(&run->at, hashes, hashes_bytes);
-    if ((batch->got_block = !range_hash_bytes))
-        return receive_around(line, batch->items, payload_bytes, fits ? hashes : NULL);
-    if (range_hash_bytes != BLOCK_HASH_BYTES || offset != run->at.offset || payload_bytes != run->at.length)
-        return EBADMSG;
-    return receive_verified(line, batch->items, payload_bytes, fits ? range_hash : NULL);
-}
-
-/* A ChunksRead. */
-static int receive_many(struct pipeline *line, struct batch *batch, struct unpacker *from, size_t payload_bytes)
-{
-    if (!unpack_array(from) || unpack_array(from) != batch->count)
-        return EBADMSG;
-    for (struct item *item = batch->items; item < batch->items + batch->count; item++) {
-        size_t fields = unpack_array(from), size = unpack_uint(from), hashes_bytes = 0;
-        const unsigned char *hashes = unpack_bytes(from, &hashes_bytes);
-        bool is_sent = fields < 3 || !unpack_uint(from);
-        int failure;
-
-        unpack_skip(from, fields > 3 ? fields - 3 : 0);
-        if (from->failed || fields < 2 || (is_sent && (size != item->run->at.length || size > payload_bytes)))
-            return EBADMSG;
-        if (is_sent && (failure = receive_blocks(line, item, hashes, hashes_bytes)))
-            return failure;
-        payload_bytes -= is_sent ? size : 0;
-    }
-    return payload_bytes ? EBADMSG : 0;
-}
-
-static struct batch *batch_numbered(struct pipeline *line, uint64_t request_id)
-{
-    for (struct batch *batch = line->batches; batch < line->batches + line->count; batch++)
-        if (batch->link && batch->request_id == request_id)
-            return batch;
-    return NULL;
-}
-
-/* Sets ``answered`` when it knows whose reply this is. */
-static int receive_reply(struct pipeline *line, struct batch **answered)
-{
-    unsigned char control[CONTROL_BYTES_MAX];
-    struct unpacker from = {.at = control};
-    int64_t began_us = now_in_us();
-    struct frame frame;
-    int failure;
-
-    if ((failure = receive(line, control, FRAME_HEADER_BYTES)))
-        return failure;
-    line->wait_us = now_in_us() - began_us;
-    if (!frame_decode(control, &frame) || frame.control_bytes > sizeof control)
-        return EBADMSG;
-    if (!(*answered = batch_numbered(line, frame.request_id)))
-        return frame.kind == FRAME_ERROR ? ECONNRESET : EBADMSG;
-    if ((failure = receive(line, control, frame.control_bytes)))
-        return failure;
-    if (frame.kind != FRAME_REPLY)
-        return frame.kind == FRAME_ERROR && !frame.payload_bytes ? 0 : EBADMSG;
-    from.left = frame.control_bytes;
-    return ((*answered)->count > 1 ? receive_many : receive_one)(line, *answered, &from, frame.payload_bytes);
+    mutex_unlock(&link->handover);
 }
 
 /* --- with the lock ------------------------------------------------------------------------------------------------ */
-
-static bool is_whole_and_small(const struct run *run)
-{
-    return run->at.length == run->at.chunk_bytes && run->at.length <= GET_MANY_CHUNK_BYTES_MAX;
-}
 
 static void take(struct engine *engine, struct batch *batch, struct run *run)
 {
@@ -256,14 +155,18 @@ static void take_batch(struct engine *engine, struct batch *batch, struct run *f
     }
 }
 
-static void begin_batch(struct pipeline *line, struct run *first)
+/* Returns its bytes. */
+static size_t begin_batch(struct engine *engine, struct link *link, struct run *first)
 {
-    struct engine *engine = line->engine;
-    struct batch *batch = &line->batches[line->count++];
-    struct server *server = line->link->server;
+    struct batch *batch = link->batches;
+    struct server *server = link->server;
 
-    batch->link = line->link;
-    batch->request_id = ++line->link->last_request;
+    assert(link->unanswered < PIPELINE_MAX);
+    while (batch->link)
+        batch++;
+    batch->is_pipelined = link->unanswered++;
+    batch->link = link;
+    batch->request_id = ++link->last_request;
     batch->count = batch->bytes = 0;
     batch->got_block = false;
     take_batch(engine, batch, first);
@@ -275,19 +178,28 @@ static void begin_batch(struct pipeline *line, struct run *first)
     if (engine->review == NO_REVIEWS)
         engine_wake_python(engine);
     engine->review = REVIEW_WANTED;
+    return batch->bytes;
 }
 
 /* Further requests wait behind the first, so a link takes only its share of the queue, and only if no other can. */
-static void fill_pipeline(struct pipeline *line)
+static void fill_pipeline(struct engine *engine, struct link *link)
 {
-    struct server *server = line->link->server;
+    struct server *server = link->server;
     struct run *next = queue_first(&server->queue);
-    size_t share_bytes = server_lacks_links(line->engine, server) ? server->queue.bytes / server->links : 0, bytes = 0;
+    size_t share_bytes = server_lacks_links(engine, server) ? server->queue.bytes / server->links : 0, bytes = 0;
 
-    do {
-        begin_batch(line, next);
-        bytes += line->batches[line->count - 1].bytes;
-    } while (line->count < PIPELINE_MAX && bytes < share_bytes && (next = server_next_run(line->engine, server)));
+    do
+        bytes += begin_batch(engine, link, next);
+    while (link->unanswered < PIPELINE_MAX && bytes < share_bytes && (next = server_next_run(engine, server)));
+}
+
+/* Unlocks, and sends what is new. Returns 0 or an errno. */
+static int extend_pipeline(struct engine *engine, struct link *link)
+{
+    for (struct run *next; link->unanswered < PIPELINE_MAX && (next = server_next_in_line(engine, link->server));)
+        begin_batch(engine, link, next);
+    engine_unlock(engine);
+    return send_requests(engine, link);
 }
 
 /* Afterwards the item has a buffer only if that is to be returned. */
@@ -316,12 +228,14 @@ static void end_item(struct engine *engine, struct item *item, uint32_t target, 
 }
 
 /* Unlocks meanwhile if it has buffers to return. */
-static void end_batch(struct engine *engine, struct batch *batch, struct server *server, int failure)
+static void end_batch(struct engine *engine, struct batch *batch, int failure)
 {
+    struct server *server = batch->link->server;
     struct item *end = batch->items + batch->count;
     bool has_buffers = false;
 
     TAILQ_REMOVE(&engine->batches, batch, in_engine);
+    batch->link->unanswered--;
     batch->link = NULL;
     pace_end(server, batch->bytes, now_in_us());
     server_enlist(engine, server);
@@ -339,55 +253,87 @@ static void end_batch(struct engine *engine, struct batch *batch, struct server 
         run_release(engine, item->run);
 }
 
-static void count_reply(struct pipeline *line, const struct batch *batch)
+static void count_reply(struct engine *engine, const struct link *link)
 {
-    struct engine *engine = line->engine;
+    const struct batch *batch = link->reply.batch;
     struct target *target = map_target(&engine->map, batch->target);
 
     if (target)
-        pace_note_wait(target, batch->bytes, line->wait_us, batch->owed_bytes == batch->bytes, now_in_us());
+        pace_note_wait(target, batch->bytes, link->reply.wait_us, batch->owed_bytes == batch->bytes, now_in_us());
     if (batch->got_block)
-        line->link->server->no_exact_until_ms = stream_now_ms() + NO_EXACT_MS;
+        link->server->no_exact_until_ms = stream_now_ms() + NO_EXACT_MS;
     engine->counters[COUNTER_NATIVE_GETS]++;
     engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch->count > 1 ? batch->count : 0;
-    engine->counters[COUNTER_GETS_PIPELINED] += batch != line->batches;
+    engine->counters[COUNTER_GETS_PIPELINED] += batch->is_pipelined;
 }
 
-void remote_fetch(struct engine *engine, struct server *server)
+static void end_pipeline(struct engine *engine, struct link *link, int failure)
 {
-    struct pipeline line; /* not zeroed: it is large */
-    int failure = 0;
-
-    line.engine = engine;
-    line.link = link_take(engine, server);
-    line.count = 0;
-    engine->workers.fetching++;
-    fill_pipeline(&line);
-    engine_unlock(engine);
-    for (size_t i = 0; i < line.count && !failure; i++)
-        failure = send_request(&line.batches[i], engine->timeout_ms);
-    for (size_t left = line.count; left && !failure; left--) {
-        struct batch *batch = NULL;
-
-        if ((failure = receive_reply(&line, &batch)))
-            break;
-        engine_lock(engine);
-        count_reply(&line, batch);
-        end_batch(engine, batch, server, 0);
-        if (left > 1)
-            engine_unlock(engine);
-    }
     if (failure) {
-        engine_lock(engine);
-        server_avoid(engine, server, failure == ETIMEDOUT ? LATE_AVOID_MS : CLOSED_AVOID_MS);
-        for (struct batch *batch = line.batches; batch < line.batches + line.count; batch++)
+        server_avoid(engine, link->server, failure == ETIMEDOUT ? LATE_AVOID_MS : CLOSED_AVOID_MS);
+        for (struct batch *batch = link->batches; batch < link->batches + PIPELINE_MAX; batch++)
             if (batch->link)
-                end_batch(engine, batch, server, failure);
-        link_end(engine, line.link, failure);
+                end_batch(engine, batch, failure);
+        link_end(engine, link, failure);
     } else {
-        link_make_idle(engine, line.link);
+        link_make_idle(engine, link);
     }
     engine->workers.fetching--;
-    if (engine->is_closed)
-        pthread_cond_signal(&engine->link_returned);
+    engine->workers.busy_links--;
+}
+
+/* Locks. ``outcome``: as of reply_receive(), and not 0. */
+static void leave_link(struct engine *engine, struct link *link, int outcome)
+{
+    int failure = outcome == EAGAIN ? watch(engine, link) : outcome;
+
+    if (failure && link->reply.buffer)
+        buffer_return(&engine->buffers, link->reply.buffer, link->reply.item->sent_bytes);
+    engine_lock(engine);
+    if (failure)
+        end_pipeline(engine, link, failure);
+}
+
+void remote_request(struct engine *engine, struct server *server)
+{
+    struct link *link = link_take(engine, server);
+    int failure;
+
+    engine->workers.fetching++;
+    engine->workers.busy_links++;
+    engine->workers.on_links++;
+    fill_pipeline(engine, link);
+    failure = extend_pipeline(engine, link);
+    reply_await(engine, link);
+    leave_link(engine, link, failure ? failure : EAGAIN);
+    engine->workers.on_links--;
+}
+
+void remote_continue(struct engine *engine, struct link *link)
+{
+    int outcome;
+
+    engine->workers.on_links++;
+    engine_unlock(engine);
+    outcome = unwatch(link) ? ETIMEDOUT : 0;
+    while (!outcome && !(outcome = reply_receive(engine, link))) {
+        engine_lock(engine);
+        count_reply(engine, link);
+        end_batch(engine, link->reply.batch, 0);
+        if (!link->unanswered)
+            break;
+        reply_await(engine, link);
+        outcome = extend_pipeline(engine, link);
+    }
+    if (outcome == EAGAIN && link->unanswered < PIPELINE_MAX) {
+        int failure;
+
+        engine_lock(engine);
+        outcome = (failure = extend_pipeline(engine, link)) ? failure : EAGAIN;
+    }
+    if (outcome)
+        leave_link(engine, link, outcome);
+    else
+        end_pipeline(engine, link, 0);
+    engine->workers.on_links--;
 }

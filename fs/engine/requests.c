@@ -13,15 +13,18 @@ bool range_is_valid(const struct range *range)
            range->permit_bytes <= sizeof range->permit;
 }
 
-static void make_urgent(struct run *run)
+static void make_urgent(struct engine *engine, struct run *run)
 {
     struct queue *queue = run->is_urgent ? NULL : run->queue;
+    struct target *target = queue ? map_target(&engine->map, run->target) : NULL;
 
     if (queue)
         queue_remove(run);
     run->is_urgent = true;
     if (queue)
         queue_add(queue, run);
+    if (target)
+        server_enlist(engine, target->server);
 }
 
 /* A small read inside a large chunk is probably a random one, and the kernel will cache it. So it fetches only its own
@@ -60,7 +63,7 @@ static void add_parts(struct engine *engine, struct request *request, const stru
             SLIST_INSERT_HEAD(&run->waiters, part, in_run);
             request->pending++;
             if (request->purpose != AHEAD)
-                make_urgent(run);
+                make_urgent(engine, run);
         }
         if (!found)
             route(engine, run);
@@ -79,9 +82,12 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
     *request = (struct request){.ranges = count, .purpose = purpose};
     request->pending = 1; /* so that it does not end while parts are added */
     for (size_t i = 0; i < count; i++) {
-        if (range_is_valid(&ranges[i]))
-            add_parts(engine, request, &ranges[i], (uint32_t)i);
         request->bytes += ranges[i].length;
+        if (!range_is_valid(&ranges[i]))
+            continue;
+        add_parts(engine, request, &ranges[i], (uint32_t)i);
+        if (purpose == FOR_KERNEL)
+            given_note(engine, &ranges[i]);
     }
     request->pending--;
     return request;
@@ -116,6 +122,15 @@ void request_answer(struct engine *engine, struct request *request)
     request_free(engine, request);
 }
 
+/* For a small read, waking a worker takes longer than sending the request. */
+static void request_now(struct engine *engine)
+{
+    struct server *server = workers_can_fetch(engine) ? server_with_work(engine) : NULL;
+
+    if (server)
+        remote_request(engine, server);
+}
+
 /* It declines also cached bytes of chunks that Python fetches: Python's readahead has to see all reads of those. */
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context)
 {
@@ -134,6 +149,8 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
             request_answer(engine, request);
         else if (!request->pending)
             STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
+        else if (request->bytes <= EXACT_BYTES_MAX)
+            request_now(engine);
     }
     engine_unlock(engine);
     return is_taken;
@@ -157,6 +174,23 @@ static void prefetch(struct engine *engine, const struct range *range)
     }
 }
 
+static void prefetch_gaps(struct engine *engine, const struct range *range)
+{
+    size_t end = range->offset + range->length;
+    struct range gap = *range;
+
+    for (size_t at = gap.offset, next; at < end; at = next) {
+        bool is_given = given_has(engine, range, at);
+
+        next = smaller(round_up(at + 1, BLOCK_BYTES), end);
+        gap.length = (uint32_t)((is_given ? at : next) - gap.offset);
+        if (is_given || next == end) {
+            prefetch(engine, &gap);
+            gap.offset = (uint32_t)next;
+        }
+    }
+}
+
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count)
 {
     struct engine *engine = (struct engine *)api;
@@ -164,6 +198,6 @@ void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t 
     engine_lock(engine);
     for (size_t i = 0; i < count; i++)
         if (range_is_valid(&ranges[i]))
-            prefetch(engine, &ranges[i]);
+            prefetch_gaps(engine, &ranges[i]);
     engine_unlock(engine);
 }

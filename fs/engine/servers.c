@@ -55,6 +55,16 @@ bool server_lacks_links(const struct engine *engine, const struct server *server
            (LIST_EMPTY(&server->idle) && server->links >= links_max(engine));
 }
 
+/* A further link would cost a handshake, and take bandwidth from the bytes that are needed first. */
+struct run *server_next_in_line(const struct engine *engine, struct server *server)
+{
+    struct run *run = server->links ? server_next_run(engine, server) : NULL;
+    bool others_wait = engine->workers.fetching >= fetching_max(engine);
+
+    return run && !run->is_urgent && !is_whole_and_small(run) && !others_wait && pace_is_of_wire(engine, server) ? run
+                                                                                                                 : NULL;
+}
+
 static void ask_for_link(struct engine *engine, struct server *server)
 {
     if (server->dial != SETTLED || server->links >= links_max(engine))
@@ -73,7 +83,8 @@ struct server *server_with_work(struct engine *engine)
         if (server_next_run(engine, server)) {
             if (!LIST_EMPTY(&server->idle))
                 return server;
-            ask_for_link(engine, server);
+            if (!server_next_in_line(engine, server))
+                ask_for_link(engine, server);
         }
         TAILQ_REMOVE(&engine->wanted, server, in_wanted);
         server->is_listed = false;

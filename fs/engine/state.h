@@ -2,7 +2,7 @@
  * The state of one read engine (docs/internals/read_path.md, "The read engine").
  *
  * A *request* waits for *runs*: adjacent blocks of one chunk, which are fetched and cached together. A run is routed to
- * the queue of a server or of the local disks, and a worker thread fetches it from there. If a connection fails, the
+ * the queue of a server or of the local disks, and worker threads fetch it from there. If a connection fails, the
  * run is routed to the next copy. Any other failure ends it, and Python reads those bytes.
  *
  * The engine's lock protects whatever names no other. No system call and no copy of data runs under it. Only Python's
@@ -11,17 +11,19 @@
  */
 #pragma once
 
-#include <semaphore.h>
 #include <sys/queue.h>
 
 #include "api.h"
 #include "buffers.h"
+#include "transport/native/frame.h"
 #include "transport/native/stream.h"
 #include "transport/native/constants.h"
 
 #define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
 #define BATCH_RUNS_MAX 64
 #define BATCH_BYTES_MAX (1u << 20)
+#define PIPELINE_MAX 4
+#define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
 #define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */
 #define ANSWERING_MAX 64
 #define HANGING_MAX 16 /* with so many workers lost to local disks, no further run is routed there */
@@ -29,6 +31,7 @@
 #define SEGMENTS_MAX 128
 #define LOCATIONS 16384
 #define MISSED_BLOCKS 1024
+#define GIVEN 4096 /* of RUN_BYTES_MAX each */
 #define TROUBLES 1024
 #define HEDGE_SHARE 20 /* of the fetched bytes */
 #define HEDGE_BYTES_MAX (16u << 20) /* what the budget saves up, and begins with */
@@ -106,33 +109,18 @@ struct request {
     struct part parts[];
 };
 
-enum link_state {
-    IDLE,
-    BUSY,
-    DEAD
-};
-
-/* A connection. Only Python's thread makes and frees one. */
-struct link {
-    struct stream *stream;
-    struct server *server;
-    void *owner; /* Python's part of it */
-    _Atomic enum link_state state; /* Python's thread looks at this and at ``used_ms`` before it takes the lock */
-    int failure; /* DEAD: an errno; 0 if it was merely unused */
-    uint64_t last_request;
-    _Atomic int64_t used_ms;
-    LIST_ENTRY(link) in_engine, in_server;
-};
-
 /* One request to a server, from when a worker takes its runs until the reply has ended. */
 struct batch {
-    struct link *link;
+    struct link *link; /* NULL: it has ended */
     uint64_t request_id;
     uint32_t target;
+    bool is_pipelined; /* behind another on its link */
     bool got_block; /* instead of an exact range */
     size_t count, bytes; /* by run_weight() */
     struct item {
         struct run *run; /* without the lock only its range may be used */
+        size_t sent_bytes; /* in the reply's payload */
+        const unsigned char *hashes; /* of those, in the reply's control; NULL: they are wrong in any case */
         char *buffer;
         bool is_verified;
     } items[BATCH_RUNS_MAX];
@@ -142,12 +130,57 @@ struct batch {
     TAILQ_ENTRY(batch) in_engine;
 };
 
+/* How far the next reply on a link has come. */
+struct reply {
+    enum {
+        IN_HEADER,
+        IN_CONTROL,
+        IN_PAYLOAD
+    } stage;
+    size_t done_bytes; /* of the header, the control, or the item */
+    struct frame frame;
+    struct batch *batch;
+    struct item *item;
+    char *buffer; /* for that */
+    int64_t awaited_us, wait_us; /* since when, and for how long until it began */
+    int64_t due_ms; /* of the next piece of it */
+};
+
+enum link_state {
+    IDLE,
+    BUSY,
+    DEAD
+};
+
+/* A connection. Only Python's thread makes and frees one. A BUSY one belongs to one thread, which needs no lock for it,
+ * or is *watched*: then it belongs to the worker that will get its event. */
+struct link {
+    struct stream *stream;
+    struct server *server;
+    void *owner; /* Python's part of it */
+    _Atomic enum link_state state; /* Python's thread looks at this and at ``used_ms`` before it takes the lock */
+    int failure; /* DEAD: an errno; 0 if it was merely unused */
+    uint64_t last_request, last_sent;
+    _Atomic int64_t used_ms;
+    LIST_ENTRY(link) in_engine, in_server;
+
+    struct mutex handover; /* from the thread that has it watched to the next; for these four */
+    int watched_fd; /* -1: it has never been watched */
+    bool is_watched, is_late;
+    int64_t watched_until_ms;
+
+    size_t unanswered;
+    struct batch batches[PIPELINE_MAX]; /* their replies may come in any order */
+    struct reply reply;
+    unsigned char control[CONTROL_BYTES_MAX];
+};
+
 struct pace {
     double busy_us, bytes; /* recent sums */
     int64_t at_us; /* they are up to date until then, */
     uint64_t counted_bytes; /* and until this value of ``received_bytes`` */
     int64_t untaken_us; /* of ``busy_us``, unfaded: since Python last asked */
-    int64_t delay_us; /* until a reply begins, if the server owes no other */
+    int64_t wait_us, delay_us; /* until a reply begins; the same if the server owes no other */
     uint32_t quickest_target;
     int64_t quickest_wait_us;
 };
@@ -207,17 +240,19 @@ struct location {
 
 struct worker {
     struct engine *engine;
-    sem_t wake;
     struct run *on_disk; /* what it reads from a local disk; NULL again if that took too long */
     int64_t since_ms;
 };
 
-/* Fetches and answers have separate bounds, so that cached bytes never wait for a silent server or disk. */
+/* Fetches and answers have separate bounds, so that cached bytes never wait for a silent disk. */
 struct workers {
     void *(*main)(void *worker);
-    struct worker all[WORKERS_MAX], *idle[WORKERS_MAX];
+    struct worker all[WORKERS_MAX];
+    int epoll_fd, wake_fd; /* idle workers wait in the first, for the watched links and for the second */
     unsigned count, idle_count;
-    unsigned answering, fetching;
+    unsigned answering, on_links; /* workers */
+    unsigned fetching; /* workers on disks, and ``busy_links`` */
+    unsigned busy_links;
     unsigned cores, allowed; /* what bounds them: the process's processors, and the fetches that Python allows */
     unsigned hanging; /* on a disk; these do not count as fetching */
     bool is_starting; /* a thread is being created for all[count] */
@@ -237,7 +272,7 @@ struct map {
 struct engine {
     struct engine_api api; /* first, so that a pointer to it is one to the engine */
     struct mutex lock;
-    pthread_cond_t link_returned;
+    pthread_cond_t none_idle; /* of the workers, once it is closed */
     LIST_ENTRY(engine) in_process;
     atomic_uint users; /* Python's object, and the workers */
     bool is_closed;
@@ -261,6 +296,10 @@ struct engine {
     } shelves[SHELVES];
     size_t pending_bytes;
     uint32_t missed[MISSED_BLOCKS]; /* hashes of the last blocks of which only a part was fetched */
+    struct given {
+        uint64_t key, blocks;
+    } given[GIVEN];
+    uint64_t given_era; /* a part of each key */
     atomic_size_t unit_bytes; /* a read fetches whole ones: blocks, or more */
     uint64_t uses;
     SLIST_HEAD(, run) unused; /* freed by the next engine_unlock() */
@@ -325,7 +364,13 @@ static inline size_t run_weight(const struct run *run)
     return round_up(run->at.length, PAGE_BYTES);
 }
 
-/* Enough to use the cores, and to keep every server busy. Threads are started only when they are needed. */
+/* Such runs share a request. */
+static inline bool is_whole_and_small(const struct run *run)
+{
+    return run->at.length == run->at.chunk_bytes && run->at.length <= GET_MANY_CHUNK_BYTES_MAX;
+}
+
+/* Enough to use the cores, and to keep every server busy. */
 static inline size_t fetching_max(const struct engine *engine)
 {
     size_t wanted = larger(4 * (size_t)engine->workers.cores, 2 * engine->map.servers_count);

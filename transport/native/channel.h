@@ -18,6 +18,7 @@ struct channel {
     atomic_bool is_interrupted;
     int (*send)(struct channel *, struct iovec *parts, size_t count, int64_t deadline_ms);
     int (*receive)(struct channel *, void *buffer, size_t size, int64_t deadline_ms);
+    int (*take)(struct channel *, void *buffer, size_t size, size_t *count);
     int (*watch)(struct channel *); /* a descriptor that becomes readable; -1: there is none */
     bool (*has_news)(struct channel *);
 };

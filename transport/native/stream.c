@@ -19,16 +19,18 @@
 #include <unistd.h>
 
 #define BULK_BYTES (144u << 10) /* eight records and a frame's head; it stays in the processor's cache */
+#define GATHERED_BYTES (64 << 10)
 #define SMALL_BYTES 4096 /* for requests, and for the heads of replies without TLS */
 
 struct stream {
     int fd;
     struct tls_session tls; /* all zero without TLS */
     struct channel *channel;
-    bool expects_wait; /* a request was sent, and nothing received since */
     bool is_server;
+    bool gathers; /* the socket counts as readable only with GATHERED_BYTES */
     /* Of the call under way: */
     int64_t deadline_ms;
+    bool may_wait; /* for input */
     int error;
     unsigned char *output; /* NULL while it receives */
     size_t output_bytes;
@@ -93,8 +95,8 @@ static bool send_raw(struct stream *stream, struct iovec *parts, size_t count)
     return true;
 }
 
-/* Up to ``size`` bytes; 0 on failure. What the socket has beyond them goes into the input buffer, in the same system
- * call. */
+/* Up to ``size`` bytes; 0 on failure, or if it would have to wait and may not. What the socket has beyond them goes
+ * into the input buffer, in the same system call. */
 static size_t receive_raw(struct stream *stream, void *buffer, size_t size)
 {
     struct iovec parts[] = {{buffer, size}, {stream->input, stream->capacity}};
@@ -106,11 +108,8 @@ static size_t receive_raw(struct stream *stream, void *buffer, size_t size)
         stream->start += size;
         return size;
     }
-    if (stream->expects_wait && !wait_for(stream, POLLIN))
-        return 0;
-    stream->expects_wait = false;
     while ((count = recvmsg(stream->fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = 2}, MSG_DONTWAIT)) < 0)
-        if (!may_retry(stream, POLLIN))
+        if ((errno == EAGAIN && !stream->may_wait) || !may_retry(stream, POLLIN))
             return 0;
     if (!count)
         return fail(stream, ECONNRESET);
@@ -130,7 +129,12 @@ static bool flush(struct stream *stream)
 
 static int bio_read(BIO *bio, char *buffer, size_t size, size_t *count)
 {
-    *count = receive_raw(BIO_get_data(bio), buffer, size);
+    struct stream *stream = BIO_get_data(bio);
+
+    BIO_clear_retry_flags(bio);
+    *count = receive_raw(stream, buffer, size);
+    if (!*count && !stream->error)
+        BIO_set_retry_read(bio);
     return *count > 0;
 }
 
@@ -251,7 +255,6 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
     if (stream->channel)
         return stream->channel->send(stream->channel, parts, count, deadline_ms);
     stream->deadline_ms = deadline_ms;
-    stream->expects_wait = !stream->is_server;
     if (!stream->tls.ssl) {
         send_raw(stream, parts, count);
         return stream->error;
@@ -265,18 +268,48 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
     return stream->error;
 }
 
+static size_t receive(struct stream *stream, char *buffer, size_t size)
+{
+    size_t at = 0;
+
+    for (size_t count = 1; at < size && count && !stream->error; at += count) {
+        if (!stream->tls.ssl) {
+            count = receive_raw(stream, buffer + at, size - at);
+        } else if (!SSL_read_ex(stream->tls.ssl, buffer + at, size - at, &count)) {
+            count = 0;
+            if (stream->may_wait || SSL_get_error(stream->tls.ssl, 0) != SSL_ERROR_WANT_READ)
+                fail_tls(stream);
+        }
+    }
+    return at;
+}
+
 int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms)
 {
     if (stream->channel)
         return stream->channel->receive(stream->channel, buffer, size, deadline_ms);
     stream->deadline_ms = deadline_ms;
-    for (size_t at = 0, count = 0; at < size && !stream->error; at += count) {
-        if (!stream->tls.ssl)
-            count = receive_raw(stream, (char *)buffer + at, size - at);
-        else if (!SSL_read_ex(stream->tls.ssl, (char *)buffer + at, size - at, &count))
-            fail_tls(stream);
-    }
+    stream->may_wait = true;
+    receive(stream, buffer, size);
     return stream->error;
+}
+
+int stream_take(struct stream *stream, void *buffer, size_t size, size_t *count)
+{
+    if (stream->channel)
+        return stream->channel->take(stream->channel, buffer, size, count);
+    stream->may_wait = false;
+    *count = receive(stream, buffer, size);
+    return stream->error;
+}
+
+void stream_expect(struct stream *stream, size_t bytes)
+{
+    bool gathers = !stream->channel && bytes >= GATHERED_BYTES + SSL3_RT_MAX_PACKET_SIZE; /* it may have a part */
+
+    if (gathers != stream->gathers &&
+        !setsockopt(stream->fd, SOL_SOCKET, SO_RCVLOWAT, &(int){gathers ? GATHERED_BYTES : 1}, sizeof(int)))
+        stream->gathers = gathers;
 }
 
 int stream_fd(const struct stream *stream)

@@ -38,6 +38,12 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
  */
 int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms);
 
+/* Receives up to ``size`` bytes without waiting for any. If ``count`` is less, no more have come: watch for them. */
+int stream_take(struct stream *stream, void *buffer, size_t size, size_t *count);
+
+/* At least so many bytes will come. If they are many, its watchers are not woken for each packet. */
+void stream_expect(struct stream *stream, size_t bytes);
+
 /* Its socket. */
 int stream_fd(const struct stream *stream);
 

@@ -287,22 +287,46 @@ static void drop_first_arrival(struct verbs_channel *verbs)
     post_again(verbs, first->number);
 }
 
-static int receive(struct channel *channel, void *buffer, size_t size, int64_t deadline_ms)
+static size_t take_arrivals(struct verbs_channel *verbs, char *buffer, size_t size)
 {
-    struct verbs_channel *verbs = (struct verbs_channel *)channel;
+    size_t at = 0;
 
-    for (size_t at = 0; is_alive(verbs) && at < size;) {
+    while (is_alive(verbs) && at < size && verbs->arrival_count) {
         struct arrival *first = &verbs->arrivals[verbs->first_arrival % RDMA_CREDITS];
 
-        if (!verbs->arrival_count) {
-            wait_until(verbs, deadline_ms);
-            continue;
-        }
-        at += take(first->inlined.iov_len ? &first->inlined : &first->bulk, (char *)buffer + at, size - at);
+        at += take(first->inlined.iov_len ? &first->inlined : &first->bulk, buffer + at, size - at);
         if (!first->inlined.iov_len && !first->bulk.iov_len) {
             drop_first_arrival(verbs);
             give_back(verbs);
         }
+    }
+    return at;
+}
+
+static int receive(struct channel *channel, void *buffer, size_t size, int64_t deadline_ms)
+{
+    struct verbs_channel *verbs = (struct verbs_channel *)channel;
+
+    for (size_t at = 0; (at += take_arrivals(verbs, (char *)buffer + at, size - at)) < size && is_alive(verbs);)
+        wait_until(verbs, deadline_ms);
+    return verbs->error;
+}
+
+static int take_arrived(struct channel *channel, void *buffer, size_t size, size_t *count)
+{
+    struct verbs_channel *verbs = (struct verbs_channel *)channel;
+
+    for (*count = 0; (*count += take_arrivals(verbs, (char *)buffer + *count, size - *count)) < size;) {
+        if (!is_alive(verbs))
+            break;
+        if (progress(verbs))
+            continue;
+        wait_for_event(verbs, 0);
+        if (progress(verbs))
+            continue;
+        if (verbs->has_ended)
+            fail(verbs, ECONNRESET);
+        break;
     }
     return verbs->error;
 }
@@ -340,7 +364,12 @@ static int watch(struct channel *channel)
 void verbs_channel_begin(struct verbs_channel *verbs, struct ibv_qp *pair, const struct handover *state)
 {
     *verbs = (struct verbs_channel){
-        .channel = {.socket_fd = -1, .send = send_parts, .receive = receive, .watch = watch, .has_news = has_news},
+        .channel = {.socket_fd = -1,
+                    .send = send_parts,
+                    .receive = receive,
+                    .take = take_arrived,
+                    .watch = watch,
+                    .has_news = has_news},
         .pair = pair,
         .state = *state,
         .epoll_fd = -1,

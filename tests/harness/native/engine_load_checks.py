@@ -5,6 +5,7 @@ import threading
 import time
 from array import array
 from collections import Counter
+from itertools import pairwise
 
 from harness.native.engine_checks import KIB, MIB, until
 from harness.native.engine_rig import RemoteRig, Rig, frame
@@ -105,7 +106,7 @@ def check_late_fragment(module) -> None:
 
 
 def check_pipelining(module) -> None:
-    """One thread has four requests on its link. The replies come in reverse, or the link ends after the first."""
+    """The one link that is allowed has four requests. The replies come in reverse, or the link ends after the first."""
     for is_cut in (False, True):
         with RemoteRig(module, CHUNKS, threads=1) as rig:
             rig.engine.set_map(0, array("I", [1, 0]).tobytes(), array("I", [0, 1, 1]).tobytes())
@@ -122,6 +123,35 @@ def check_pipelining(module) -> None:
             right = [_DATA[chunk * BLOCK :][:BLOCK] for chunk in range(1, 5)]
             assert found == ([b"", b"", b"", right[3]] if is_cut else right)
             assert counted(rig)["gets_pipelined"] == (1 if is_cut else 3)
+
+
+def check_readahead_in_line(module) -> None:
+    """On a slow wire it follows on the one link, in order. A read for which a program waits gets another link."""
+    with RemoteRig(module, CHUNKS, threads=32) as rig:
+        rig.engine.set_map(0, array("I", [1, 0]).tobytes(), array("I", [0, 1, 1]).tobytes())
+        rig.answer = lambda *_: b""
+        rig.submit(1, *[(chunk, 0, MIB) for chunk in range(1, 6)], is_ahead=True)
+        until(lambda: rig.supply() or len(rig.requests) == 3)  # the server's window
+        assert ([one.chunk for one in rig.requests], len(rig.used_links)) == ([1, 2, 3], 1)
+        rig.answer = lambda _, *parts: frame(*parts)
+        assert rig.read((5, 0, BLOCK)) == [_DATA[:BLOCK]]
+        assert len(rig.used_links) > 1
+
+
+def check_replies_in_pieces(module) -> None:
+    """Each ends anywhere in header, control or payload, while other links have theirs."""
+
+    def answer(_, *parts):
+        whole = frame(*parts)
+        ends = sorted({1, 35, 36, 37, 60, len(whole) - len(parts[-1]), *range(70_001, len(whole), 70_001)})
+        for start, end in pairwise([0, *ends, len(whole) - 1, len(whole)]):
+            time.sleep(0.001)
+            yield whole[start:end]
+
+    chunks = {chunk: _DATA[chunk:][: 300_000 if chunk > 3 else MIB] for chunk in range(1, 9)}
+    with RemoteRig(module, chunks, threads=32) as rig:
+        rig.answer = answer
+        assert (rig.read(*zip(chunks)), rig.failures) == ([*chunks.values()], [])
 
 
 def check_window(module) -> None:
@@ -141,5 +171,7 @@ CHECKS = (
     check_hedge_budget,
     check_late_fragment,
     check_pipelining,
+    check_readahead_in_line,
+    check_replies_in_pieces,
     check_window,
 )

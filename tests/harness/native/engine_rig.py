@@ -5,6 +5,7 @@ import select
 import socket
 import struct
 import threading
+import time
 from array import array
 from contextlib import suppress
 
@@ -28,7 +29,8 @@ def frame(kind: int, request_id: int, control: bytes, payload: bytes) -> bytes:
 
 class Rig:
     """Group 0 is on the targets 1 and 2, which have the servers 0 and 1. ``answer`` gets the target and the parts of a
-    right reply, and returns what to send; None closes the connection. ``locations``: of chunks on a local disk."""
+    right reply, and returns what to send, or an iterator of pieces of that; None closes the connection.
+    ``locations``: of chunks on a local disk."""
 
     remote_ms = 0
     sends_exact = True  # False: as a chunkserver of 0.3.0
@@ -53,14 +55,18 @@ class Rig:
         size = len(self.chunks[chunk])
         return chunk, size, offset, length or size - offset, 0, len(PERMIT), chunk_hash(self.hashes[chunk]), PERMIT
 
-    def submit(self, ticket: int, *ranges: tuple) -> None:
-        result = self.engine.submit(ticket, b"".join(RANGE.pack(*self.range(*one)) for one in ranges))
+    def submit(self, ticket: int, *ranges: tuple, is_ahead: bool = False) -> None:
+        result = self.engine.submit(ticket, b"".join(RANGE.pack(*self.range(*one)) for one in ranges), is_ahead)
         if result is not None:
             self.results[ticket] = result
 
     def result(self, ticket: int) -> list[bytes]:
+        give_up = time.monotonic() + 60
         while ticket not in self.results:
-            assert select.select([self.wake], [], [], 60)[0]
+            assert time.monotonic() < give_up
+            if not select.select([self.wake], [], [], 0.025)[0]:
+                self._close_links()
+                continue
             self.supply()
         return [b"".join(views) for views in self.results.pop(ticket)]
 
@@ -73,7 +79,7 @@ class Rig:
         with suppress(BlockingIOError):
             os.eventfd_read(self.wake)
         self.results.update(self.engine.finished())
-        self.failures += [failure for _, failure in self.engine.close_links(60_000) if failure]
+        self._close_links()
         for server in self.engine.wanted_links():
             ours, theirs = socket.socketpair()
             with ours:
@@ -85,6 +91,9 @@ class Rig:
                 if chunk in self.locations:
                     self.engine.set_location(target, chunk, *self.locations[chunk])
             self.engine.located(target, self.remote_ms)
+
+    def _close_links(self) -> None:
+        self.failures += [failure for _, failure in self.engine.close_links(60_000) if failure]
 
     def _serve(self, sock: socket.socket) -> None:
         with sock, suppress(ConnectionError):
@@ -98,7 +107,8 @@ class Rig:
                 sent = self.answer(request.target, REPLY, request_id, msgspec.msgpack.encode(body), payload)
                 if sent is None:
                     return
-                sock.sendall(sent)
+                for piece in [sent] if isinstance(sent, bytes) else sent:
+                    sock.sendall(piece)
 
     def _get(self, request) -> tuple[ChunkRead, bytes]:
         assert request.permit == PERMIT

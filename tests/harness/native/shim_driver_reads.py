@@ -146,6 +146,37 @@ def check_readahead(rig: Mount) -> None:
     assert not rig.offer(node=NODE + 2), "too many extents"
 
 
+def check_stream_that_python_began(rig: Mount) -> None:
+    node = NODE + 3
+    rig.shim.invalidate(None, (), Part.EXTENTS)
+    rig.read(*zip(CHUNKS))  # so that nothing is in flight
+    rig.engine.clear()
+    assert rig.pread(0, MIB, node) is None
+    assert rig.offer(node=node)
+    assert rig.pread(MIB, 64 * KIB, node)
+    until(lambda: rig.supply() or rig.engine.peek(1, 0, 4 * MIB, 5 * MIB))
+    rig.read(*zip(CHUNKS))
+
+
+def check_pages_that_the_kernel_has(rig: Mount) -> None:
+    """Readahead leaves them out, unless the kernel has shown that it does not keep them."""
+    skipped = len(CHUNKS[1]) // 7
+    for node, is_read_again in ((NODE + 4, False), (NODE + 5, True)):
+        rig.shim.invalidate(None, (), Part.EXTENTS)
+        rig.engine.clear()
+        assert rig.offer(node=node)
+        for offset in (3 * MIB, *[2 * MIB] * (1 + is_read_again)):
+            assert rig.pread(offset - skipped, 64 * KIB, node)
+        for chunk in range(100, 170):  # they leave the cache
+            rig.engine.put(chunk, 0, 0, memoryview(CHUNKS[2]), False)
+        assert rig.engine.peek(1, 0, 3 * MIB, 4 * MIB) is None
+        for offset in range(0, 640 * KIB, 64 * KIB):
+            assert rig.pread(offset, 64 * KIB, node)
+        rig.read((1, 0, 3 * MIB), (1, 3 * MIB + 64 * KIB), *zip(range(2, 8)))  # after what is in flight
+        until(lambda: rig.supply() or not rig.engine.review())
+        assert (rig.engine.peek(1, 0, 3 * MIB, 4 * MIB) is not None) == is_read_again
+
+
 def check_exact(rig: Mount, rounds: int) -> None:
     """Small random reads from other machines fetch only their bytes, which count only with both hashes."""
     rng, skipped = random.Random(4), len(CHUNKS[1]) // 7
@@ -455,6 +486,8 @@ def main(path: str, directory: Path, rounds: int) -> None:
     with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)
+        check_stream_that_python_began(rig)
+        check_pages_that_the_kernel_has(rig)
         check_exact(rig, rounds)
         check_packed_replies(rig, rounds)
         check_listings(rig)

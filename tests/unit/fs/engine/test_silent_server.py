@@ -1,8 +1,11 @@
 """A chunkserver that accepts requests and never answers delays only the reads that need it."""
 
 import ctypes
+import os
 import queue
 from array import array
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -41,6 +44,30 @@ def test_cached_read_is_answered_while_every_fetch_waits(threads):
         assert READ.from_address(api)(api, RANGE.pack(*rig.range(HEALTHY, 0, MIB)), 1, answer, None)
         assert answers.get(timeout=20) == CHUNKS[2]
         assert len(rig.used_links) == threads
+
+
+def workers() -> set[str]:
+    found = set()
+    for thread in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # it has ended
+            found |= {thread.name} if (thread / "comm").read_text() == "shoal-read\n" else set()
+    return found
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 20, 30_000])
+def test_no_thread_waits_for_a_reply_or_its_rest(sent_bytes):
+    before, cores = workers(), os.sched_getaffinity(0)
+    os.sched_setaffinity(0, [min(cores)])
+    try:
+        rig = Rig(_read_engine, {1: CHUNKS[1]}, timeout_ms=600_000, threads=32)
+    finally:
+        os.sched_setaffinity(0, cores)
+    with rig:
+        rig.answer = lambda _, *parts: frame(*parts)[:sent_bytes]
+        for ticket in range(8):
+            rig.submit(ticket, (1, ticket * 64 * KIB, 1))
+        until(lambda: rig.supply() or len(rig.used_links) == 8)
+        assert 1 <= len(workers() - before) <= 4
 
 
 def test_other_server_is_read_meanwhile():
