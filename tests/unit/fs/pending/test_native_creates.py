@@ -11,6 +11,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
@@ -76,7 +77,9 @@ async def test_it_is_one_command_soon_after_its_close(cluster):
 
 
 @pytest.mark.parametrize("data", [b"", b"x" * 20_000, b"x" * 100_000], ids=["empty", "in its inode", "in a chunk"])
-async def test_whoever_looks_from_elsewhere_finds_it(cluster, data):
+@pytest.mark.parametrize("is_busy", [False, True], ids=["paused", "busy"])
+async def test_whoever_looks_from_elsewhere_finds_it(cluster, monkeypatch, data, is_busy):
+    monkeypatch.setattr(DirectoryLeases, "is_busy", lambda self, directory: is_busy)
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         make(one, directory, b"closed", data)
@@ -84,8 +87,9 @@ async def test_whoever_looks_from_elsewhere_finds_it(cluster, data):
         assert await two.read_file(b"closed", directory) == data
         assert await two.read_file(b"open", directory) == data
         assert not one.compiled.made
-        assert directory not in one.compiled.granted, "it is not this mount's alone any more"
-        assert one.compiled.create(directory, b"another") is None
+        if not is_busy:
+            assert directory not in one.compiled.granted, "it is not this mount's alone any more"
+            assert one.compiled.create(directory, b"another") is None
 
 
 async def test_whoever_lists_from_elsewhere_finds_it(cluster):
