@@ -6,6 +6,7 @@ its entry there.
 """
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
 from shoalfs.base.ids import InodeId
@@ -37,6 +38,8 @@ class _Handles(Protocol):
     def held(self) -> Collection[InodeId]: ...
 
     def has_waiting_write(self, ino: InodeId) -> bool: ...
+
+    def until_write_waits(self, inos: set[InodeId]) -> AbstractContextManager[None]: ...
 
 
 class Invalidator:
@@ -109,9 +112,13 @@ class Recalls:
             self._on_open_file(ino, before[ino])
         directories = {directory for directory, _ in request.names}.union(request.directories)
         overtaken = self._replies.invalidate(request.inodes, directories)
-        # A write that waits for the leader has pages locked, and may need an acknowledgement like this one.
-        if unlocked := [ino for ino in held if not self._handles.has_waiting_write(ino)]:
-            await self._kernel.wait_for_recalled_pages(unlocked)
+        # A write that waits for the leader has pages locked, and may need an acknowledgement like this one. The kernel
+        # locks them before it sends the write.
+        unlocked = {ino for ino in held if not self._handles.has_waiting_write(ino)}
+        while unlocked:
+            with self._handles.until_write_waits(unlocked):
+                await self._kernel.wait_for_recalled_pages([*unlocked])
+                break
         return overtaken
 
     def drop_all(self) -> list[Overtaken]:

@@ -1,4 +1,4 @@
-"""Handles: what this mount has open: file handles, and the number of handles on each inode. Pure.
+"""Handles: what this mount has open: file handles, and the number of handles on each inode.
 
 Files that were offered to the native extension are opened and closed there, without Python code. Either the extension
 counts the opens of an inode, or this module does: before the number is read here, the extension's count is taken over
@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
+
+import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
@@ -69,6 +71,7 @@ class OpenHandles:
     # Inodes with a write(2) in progress that waits for the leader. Their pages are locked, and a commit of another
     # client may wait until they are dropped. Invariant: no zero entries.
     _waiting_writes: Counter[InodeId] = field(default_factory=Counter)
+    _until_writes: dict[trio.CancelScope, set[InodeId]] = field(default_factory=dict)  # see :meth:`until_write_waits`
     # Open files of which a lock was lost. Invariant: each is in ``_held``.
     _lost: set[InodeId] = field(default_factory=set)
 
@@ -136,12 +139,26 @@ class OpenHandles:
     def waiting_write(self, ino: InodeId) -> Iterator[None]:
         """While the block runs, a write to the inode waits for the leader."""
         self._waiting_writes[ino] += 1
+        for scope, inos in self._until_writes.items():
+            if ino in inos:
+                inos.remove(ino)
+                scope.cancel()
         try:
             yield
         finally:
             self._waiting_writes[ino] -= 1
             if not self._waiting_writes[ino]:
                 del self._waiting_writes[ino]
+
+    @contextmanager
+    def until_write_waits(self, inos: set[InodeId]) -> Iterator[None]:
+        """Cancels the block when a write to one of the inodes begins to wait for the leader, and takes that out."""
+        with trio.CancelScope() as scope:
+            self._until_writes[scope] = inos
+            try:
+                yield
+            finally:
+                del self._until_writes[scope]
 
     def has_waiting_write(self, ino: InodeId) -> bool:
         return ino in self._waiting_writes

@@ -146,6 +146,28 @@ async def test_a_mutation_waits_until_it_is_dropped_elsewhere(cluster):
         assert await names(two) is None
 
 
+async def test_a_recall_stops_waiting_for_the_pages_of_a_write_that_needs_the_leader(cluster):
+    """The kernel has locked them before the mount knew of the write."""
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        ino = await one.write_file(b"f", b"data")
+        await two.open(b"f", os.O_RDONLY)
+        held = trio.Event()
+
+        async def locked(inodes):
+            held.set()
+            await for_ever()
+
+        two.kernel.wait_for_recalled_pages = locked
+        session = two.session.session
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(one.vfs.attributes.setattr, m.SetAttr(ROOT, ino, mode=0o600))
+            await held.wait()
+            with two.handles.waiting_write(ino):
+                pass
+        assert session in await live_sessions(cluster), "it has acknowledged, and was not fenced"
+
+
 async def test_mount_that_never_drops_is_ended_after_its_ttl(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
