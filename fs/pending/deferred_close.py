@@ -52,6 +52,7 @@ _PAUSE_S: Final = CLOSE_MS / 1000
 _LONGER_S: Final = (STEPS_MS - CLOSE_MS) / 1000
 _ENOUGH_FILES: Final = CHANGES_TOGETHER_MAX
 _GROUP_FILES: Final = CLOSED_FILES_MAX // 2  # one group is stored while the other is committed
+_AHEAD_BYTES_MIN: Final = MIB  # less is not worth requests of its own, and is stored with its batch
 _AGAIN_S: Final = 1.0  # between attempts while commits fail
 _TRIED_ALONE: Final = (LayoutConflict, StaleReceipt, ChunkNotReserved)
 """Errors after which a file is committed alone: that commit fetches what has changed, and stores the chunks again."""
@@ -208,7 +209,9 @@ class DeferredCloses:
             return False
         closed.handles += 1
         if self._under_way and ino in self._waiting and ino not in self._filling and not self._failing:
-            self._store_soon([(ino, closed)])
+            self._unstored[ino] = closed
+            if self._waiting_bytes >= _AHEAD_BYTES_MIN:
+                self._has_unstored.set()
         return True
 
     def failed(self, file: FileData) -> None:
@@ -312,7 +315,8 @@ class DeferredCloses:
     async def _commit_all(self, files: Sequence[tuple[InodeId, _Closed]]) -> list[tuple[FileData, ShoalError]]:
         """Commit files in groups, and return the failures."""
         failures: list[tuple[FileData, ShoalError]] = []
-        self._store_soon(files[_GROUP_FILES:])
+        if later := files[_GROUP_FILES:]:
+            self._store_soon(later)
         for start in range(0, len(files), _GROUP_FILES):
             group = dict(files[start : start + _GROUP_FILES])
             for ino in group:

@@ -295,6 +295,7 @@ async def test_a_file_closed_during_a_commit_is_stored_meanwhile(cluster, mount,
         return await mutate(told)
 
     telling(one, monkeypatch, held)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AHEAD_BYTES_MIN", len(LARGE))
     await one.write_file(b"f0", LARGE, directory)
     one.closes.hurry()
     await is_sending.wait()
