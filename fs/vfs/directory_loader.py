@@ -34,6 +34,7 @@ from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
+from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.fs.vfs.tree_loader import TreeLoader
 from shoalfs.mds import messages as m
@@ -81,13 +82,16 @@ class DirectoryLoader(FileScans):
         self._core = core
         self._pending = pending
         self._access_times = attributes.access_times
+        self._repeats = RepeatedAnswers(core.handles, attributes)
         self._native = native
         self._pack = pack
         self._bytes_max = bytes_max
         self._directories: OrderedDict[InodeId, _Directory] = OrderedDict()  # the one that missed last at the end
         self._queued = trio.lowlevel.ParkingLot()
         self._queue: dict[InodeId, _Directory] = {}
-        self._trees = TreeLoader(core, self._load_named, lambda: self._make_room(bytes_max * 15 // 16))
+        self._trees = TreeLoader(
+            core, self._load_named, self._offer_directory, lambda: self._make_room(bytes_max * 15 // 16)
+        )
 
     def brings_names(self, directory: InodeId) -> bool:
         found = self._directories.get(directory)
@@ -127,6 +131,12 @@ class DirectoryLoader(FileScans):
         directories = {node_of(one.directory): one.directory for one in leased}
         with self._core.cache.asking() as asking:
             await self._load(asking, directories, names, [one.ino for one in leased])
+
+    def _offer_directory(self, parent: InodeId, name: bytes, ino: InodeId) -> None:
+        """In a tree of small directories their lookups are as many as those of the files."""
+        if (directory := self._core.metadata.known(ino)) is not None:
+            access_times = self._access_times
+            self._repeats.name(parent, name, directory if access_times is None else access_times.shown(directory))
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:

@@ -28,14 +28,19 @@ _WITHOUT_SUBDIRECTORIES: Final = 2  # links
 
 
 class TreeLoader:
-    """``load`` gets files whose names were just listed, and raises ShoalError. ``has_room``: whether there is memory
-    for more. :meth:`run` must be running."""
+    """``load`` gets files whose names were just listed, and raises ShoalError. ``offer`` gets each subdirectory with
+    its parent and name. ``has_room``: whether there is memory for more. :meth:`run` must be running."""
 
     def __init__(
-        self, core: Core, load: Callable[[Sequence[NamedFile]], Awaitable[None]], has_room: Callable[[], bool]
+        self,
+        core: Core,
+        load: Callable[[Sequence[NamedFile]], Awaitable[None]],
+        offer: Callable[[InodeId, bytes, InodeId], None],
+        has_room: Callable[[], bool],
     ) -> None:
         self._core = core
         self._load = load
+        self._offer = offer
         self._has_room = has_room
         self._misses = TreeMisses(core.cache.inode)
         self._queue: dict[Tree, None] = {}
@@ -89,6 +94,7 @@ class TreeLoader:
                     files.append(NamedFile(inode.ino, directory.ino, entry.name))
                 elif inode.is_dir and (0 < inode.size_bytes <= SMALL_ENTRIES or inode.nlink > _WITHOUT_SUBDIRECTORIES):
                     found.append((inode, 0))
+                    self._offer(directory.ino, entry.name, inode.ino)
             if page.entries and not page.eof:
                 found.append((directory, page.entries[-1].cookie))
         tree.left.extendleft(reversed(found))

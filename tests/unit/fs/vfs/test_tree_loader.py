@@ -66,3 +66,14 @@ async def test_a_few_opens_load_little_and_no_other_tree(cluster):
         await trio.sleep(0.1)
         assert 0 < len(reader.compiled.loaded) <= 64
         assert reader.compiled.loaded.keys().isdisjoint(ino for _, ino in others)
+
+
+async def test_the_extension_answers_for_loaded_directories_until_they_change(cluster):
+    files = await tree(cluster, b"set", (30,))
+    async with cluster.client() as reader, cluster.client() as other:
+        await leased(reader, other)
+        await read(reader, files)
+        top = (await reader.vfs.lookup(ROOT, ROOT_INODE, b"set")).ino
+        assert {(top, b"%d" % number) for number in range(30)} <= reader.compiled.names.keys()
+        await other.vfs.rename(ROOT, top, b"29", top, b"moved", 0)
+        assert (top, b"29") not in reader.compiled.names
