@@ -190,6 +190,14 @@ class PendingChanges:
 
     # --- writing and closing -----------------------------------------------------------------------------------------
 
+    async def before_overwrite(self, file: m.Inode) -> None:
+        """Request the write lease of a small file that is being truncated. A program that replaces one after the other
+        gets those of their neighbours with one request."""
+        self._directories.changed_attributes()
+        if not self._core.metadata.has_write_lease(file.ino):
+            await self._entries.ask_beside(file.parent)
+            await self._core.metadata.request_write_lease(file.ino)
+
     async def before_write(self, ino: InodeId) -> None:
         if ino in self._steps.files and ino in self._steps:
             await self._closes.settle((ino,))  # or the steps would set the ctime of this write back

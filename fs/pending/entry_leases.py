@@ -87,6 +87,12 @@ class EntryLeases:
         likely = chain(self._cache.names(directory).values(), self._entries_ahead())
         await self._request(needed, self._worth(likely, count))
 
+    async def ask_beside(self, directory: InodeId) -> None:
+        """As :meth:`ask`, only for the other entries."""
+        count = self._count() if self.has_room else 0
+        if count and (wanted := self._worth(self._cache.names(directory).values(), count)):
+            await self._request((), wanted)
+
     def _count(self) -> int:
         """How many leases this mount is likely to use before they are released."""
         return min(int(self._directories.changes_per_s() * _HELD_S), m.LEASED_TOGETHER_MAX)
