@@ -5,7 +5,8 @@ then a pending file like any other (`fs/pending/local_create.py`), and is commit
 counts it in the directory's attributes, and recalls it before another client reads or changes the name.
 
 A create or a rename begins with a lookup of the new name. If it is known what that is for, the claim takes its place,
-so each costs one request.
+so each costs one request. A program that has renamed "NAME.tmp" to "NAME" will do so again, so the next file with that
+ending claims both names at once.
 """
 
 import time
@@ -47,6 +48,7 @@ class ClaimedNames:
         self._creates = creates
         self._found: tuple[int, InodeId, InodeId] | None = None  # the last lookup: thread, directory, claimed file
         self._next_name: m.ClaimedName | None = None  # a further name of a claimed file, from the last claim
+        self._suffix = b""  # that the last rename took off a name
 
     async def ahead(self, who: m.Credentials, parent: InodeId, name: bytes, thread: int) -> bool:
         """The thread looks a name up: claim it if it is about to be created, or if a file is probably about to be
@@ -62,14 +64,15 @@ class ClaimedNames:
             await self._native.make_room(parent)
             await self._commits.prepare()
             wanted = m.ClaimedName(parent, name, self._commits.number())
-            if is_claimed := await self._claim(unchecked, wanted, is_rename=False) is not None and self._has_room(
-                wanted
-            ):
+            is_claimed = await self._claim(unchecked, wanted, is_rename=False) is not None and self._has_room(wanted)
+            if is_claimed:
                 self._native.claimed(wanted)
             return is_claimed
         if found is None or found[:2] != (thread, parent):
             return False
         wanted = m.ClaimedName(parent, name, found[2])
+        if self._is_next_name(wanted):
+            return True
         if await self._claim(unchecked, wanted, is_rename=True) is None:
             return False
         self._next_name = wanted
@@ -97,7 +100,7 @@ class ClaimedNames:
         if isinstance(ino, Unknown) or request.new_parent != parent or request.flags & ~m.RenameFlags.NOREPLACE:
             return None
         wanted = m.ClaimedName(parent, request.new_name, ino)
-        is_claimed, self._next_name = self._next_name == wanted and self.rights_of(parent) is not None, None
+        is_claimed, self._next_name = self._is_next_name(wanted), None
         if not is_claimed and (
             not self._is_shared(parent) or not await self._claim(request.who, wanted, is_rename=True)
         ):
@@ -106,7 +109,15 @@ class ClaimedNames:
             return None
         self._cache.own_name(*old, None)
         self._cache.own_name(parent, request.new_name, ino)
+        self._suffix = request.name[len(request.new_name) :] if request.name.startswith(request.new_name) else b""
         return ino
+
+    def _is_next_name(self, wanted: m.ClaimedName) -> bool:
+        """Whether the file has that further name. Its claim ends with a recall, and with the commit of the file."""
+        if wanted != self._next_name or (wanted.parent, wanted.name) in self._steps.named:
+            return False
+        file = self._steps.files.get(wanted.ino)
+        return file is not None and file.is_claimed and self.rights_of(wanted.parent) is not None
 
     def changing(self) -> None:
         """A mutation of this mount may take a name that was claimed ahead."""
@@ -122,14 +133,18 @@ class ClaimedNames:
         if name in self._steps.named:
             return None
         self._next_name = None
+        is_temporary = self._suffix and not is_rename and wanted.name.endswith(self._suffix)
+        following = wanted.parent, wanted.name.removesuffix(self._suffix) if is_temporary else b""
         with self._cache.asking() as asking:
-            request = m.Claim(who, self._session.session, wanted, is_rename)
+            request = m.Claim(who, self._session.session, wanted, is_rename, following[1])
             reply = (await self._metadata.read_in_session(m.CLAIM, request)).body
         self._next_name = None
         self._cache.shared.note(wanted.parent, is_shared=reply.is_shared)
         is_valid = asking.may_learn_write(wanted.parent) and asking.may_learn_name(*name) and self._metadata.left_s()
         if reply.directory is None or not is_valid or self._view.is_changing(name):
             return None
+        if reply.has_next_name and asking.may_learn_name(*following) and not self._view.is_changing(following):
+            self._next_name = m.ClaimedName(*following, wanted.ino)
         self._cache.shared.claimed_in(reply.directory)
         self._native.share(reply.directory)
         return reply.directory

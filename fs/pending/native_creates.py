@@ -285,7 +285,8 @@ class NativeCreates:
 
     def _adopt(self, files: list[tuple[Any, ...]], in_use: int = 0) -> None:
         """``in_use``: the inode that a program asks for. It is not done with that file: rsync opens each again to set
-        its mode, which a pending file takes without a request, and a step does not."""
+        its mode, which a pending file takes without a request, and a step does not. In a shared directory that says
+        nothing: the kernel caches no name there, so it asks also before a rename."""
 
         def may_be_step(made: Made) -> bool:
             fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
@@ -299,7 +300,7 @@ class NativeCreates:
                 _log_loss(some, error)
                 continue
             for made in some:
-                is_done = made.is_closed and made.ino != in_use
+                is_done = made.is_closed and (made.ino != in_use or made.parent_node in self._shared)
                 try:
                     self._adopt_one(made, self._granted[made.parent_node], is_done=is_done)
                 except Exception as error:

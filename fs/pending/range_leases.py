@@ -1,32 +1,27 @@
 """RangeLeases: the write leases of this mount on byte ranges of files that other clients write to as well.
 
 A write that lies in such a range stays in memory, as under the lease of the whole file. One that does not, requests its
-range first. A sequential writer requests twice as much each time, so it soon needs few requests.
+range first, with those that the next writes will probably need (`fs/pending/write_pattern.py`).
 
 **No commit under a lease may wait for another mount**, or two recalls could wait for each other. A write without a
 lease, and a truncation, wait for the other holders. So the mount first commits what it has under its ranges.
 """
 
-from dataclasses import dataclass, field
+from collections import defaultdict
 from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import RANGE_AHEAD_BYTES_MAX, RANGES_PER_SESSION_MAX
+from shoalfs.base.limits import RANGES_PER_SESSION_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.write_pattern import Expected, WritePattern
 from shoalfs.mds import messages as m
 
 _END: Final = 1 << 63
-
-
-@dataclass(slots=True)
-class _Held:
-    """``last``: the newest range, and how far it was meant to reach beyond its write."""
-
-    ranges: RangeMap[bool] = field(default_factory=RangeMap)
-    last: tuple[int, int, int] = (0, -1, 0)
 
 
 class RangeLeases:
@@ -39,10 +34,10 @@ class RangeLeases:
         self._metadata = core.metadata
         self._files = core.files
         self._serials = count(1)
-        self._held: dict[InodeId, _Held] = {}
-        self._owed: dict[
-            InodeId, list[tuple[int, int]]
-        ] = {}  # ranges that are over here, until their bytes are committed
+        self._held: dict[InodeId, RangeMap[bool]] = {}
+        # Ranges that are over here, until their bytes are committed.
+        self._owed: dict[InodeId, list[tuple[int, int]]] = {}
+        self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # of open files
         self._unleased: set[InodeId] = set()  # open files in which all uncommitted bytes were written without a lease
 
     def covers(self, ino: InodeId, start: int, end: int) -> bool:
@@ -50,37 +45,43 @@ class RangeLeases:
         if ino in self._cache.writes:
             return True
         held = self._held.get(ino)
-        return held is not None and not held.ranges.gaps(start, end)
+        return held is not None and not held.gaps(start, end)
+
+    def note_write(self, ino: InodeId, start: int, end: int) -> bool:
+        """A program is about to write these bytes. Returns as :meth:`covers`."""
+        if ino not in self._cache.writes:
+            self._patterns[ino].note(start, end)
+        return self.covers(ino, start, end)
 
     async def before_write(self, file: FileData, start: int, end: int, *, wants_lease: bool) -> None:
         """Request a lease for the write, if it has none. :meth:`covers` says whether it has one then."""
         ino = file.ino
         if wants_lease and start < end and not self.covers(ino, start, end):
-            if sum(len(held.ranges) for held in self._held.values()) >= RANGES_PER_SESSION_MAX:
-                await self.give_up(max(self._held, key=lambda one: len(self._held[one].ranges)))
-            await self._request(file, start, end)
+            expected = self._patterns[ino].expected()
+            if sum(map(len, self._held.values())) >= RANGES_PER_SESSION_MAX:
+                await self.give_up(max(self._held, key=lambda one: len(self._held[one])))
+            await self._request(file, start, end, expected)
         if not self.covers(ino, start, end):
             await self.give_up(ino)
             if not file.is_dirty and ino not in self._held:
                 self._unleased.add(ino)
 
-    async def _request(self, file: FileData, start: int, end: int) -> None:
-        ino = file.ino
-        low, high, ahead_bytes = self._held[ino].last if ino in self._held else _Held().last
-        ahead_bytes = min(2 * max(ahead_bytes, end - start), RANGE_AHEAD_BYTES_MAX) if low <= start <= high else 0
+    async def _request(self, file: FileData, start: int, end: int, expected: Expected) -> None:
+        ino, (ahead_bytes, stride_bytes, repeats) = file.ino, expected
+        asked = m.WantedRange(start, end, ahead_bytes, stride_bytes=stride_bytes, repeats=repeats)
 
         def wanted() -> m.WantedRange | None:
             if not self._is_enabled or not self._session.takes_shared_writes:
                 return None
             is_first = ino not in self._held and ino not in self._owed
-            return m.WantedRange(start, end, ahead_bytes, is_first, next(self._serials))
+            return replace(asked, is_first=is_first, serial=next(self._serials))
 
         def granted(answer: m.WriteLeased) -> None:
             if answer.inode is not None and file.committed_inode.storage is not m.Storage.EXTENTS:
                 file.refresh(answer.inode)
-            held = self._held.setdefault(ino, _Held())
-            held.ranges.set(start, answer.end_bytes, True)
-            held.last = start, answer.end_bytes, ahead_bytes
+            held = self._held.setdefault(ino, RangeMap())
+            for one in (start, answer.end_bytes), *asked.repeated(answer.end_bytes, answer.repeats):
+                held.set(*one, True)
             self._unleased.discard(ino)
 
         await self._metadata.request_write_lease(ino, wanted, granted)
@@ -97,7 +98,7 @@ class RangeLeases:
 
     def recalled(self, ino: InodeId) -> None:
         if (held := self._held.pop(ino, None)) is not None:
-            self._owed.setdefault(ino, []).extend((start, end) for start, end, _ in held.ranges.pieces(0, _END))
+            self._owed.setdefault(ino, []).extend((start, end) for start, end, _ in held.pieces(0, _END))
 
     def committed(self, ino: InodeId) -> None:
         """What was written under ranges that are over is committed, or the leader does not wait for it any longer."""
@@ -110,6 +111,7 @@ class RangeLeases:
     def closed(self, ino: InodeId) -> None:
         self._held.pop(ino, None)
         self._owed.pop(ino, None)
+        self._patterns.pop(ino, None)
         self._unleased.discard(ino)
 
     def session_lost(self) -> None:
@@ -122,6 +124,6 @@ class RangeLeases:
 
     def reported(self) -> list[m.LeasedRange]:
         """For a new leader."""
-        held = [(ino, start, end) for ino, one in self._held.items() for start, end, _ in one.ranges.pieces(0, _END)]
+        held = [(ino, start, end) for ino, one in self._held.items() for start, end, _ in one.pieces(0, _END)]
         owed = [(ino, *one) for ino, ranges in self._owed.items() if self._files.is_dirty(ino) for one in ranges]
         return [m.LeasedRange(*one) for one in (*held, *owed)]

@@ -156,6 +156,9 @@ class Attributes:
 
     def seen(self, inode: m.Inode) -> m.Inode:
         """Take over an inode from a reply of the metadata service, if the file has data here."""
+        plain = self._plain.dirty.get(inode.ino)
+        if plain is not None and plain.inode.data_version == inode.data_version and inode.ino not in self._changing:
+            return self.view(inode)  # there is nothing new, so it stays without a FileData
         file = self._file_table.file(inode) if inode.ino in self._changing else self._file_table.find(inode.ino)
         if file is None:
             return inode

@@ -134,14 +134,15 @@ class OpenFiles:
         await self._pending.ranges.give_up(ino)
         may_wait = session.takes_shared_writes and session.takes_steps and inode.storage is m.Storage.INLINE
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
-        if may_wait and not self._metadata.has_write_lease(ino):
-            await self._metadata.request_write_lease(ino)
+        if may_wait:
+            await self._pending.before_overwrite(inode)
         known = self._metadata.known(ino) if may_wait and self._metadata.has_write_lease(ino) else None
         is_plain = known is not None and not (known.mode & _SET_ID or known.xattr_bytes or known.is_sealed)
         may_wait = is_plain and self._handles.holders(ino) == 1 and not self._pending.has_changed(ino)
         if known is not None and may_wait and ino not in self._pending:
             file.refresh(known)
             self._handles.invalidator.invalidate((ino,))
+            self._metadata.offer_bare(ino)  # the kernel asks before the first write
             self._pending.written(ino)
         else:
             may_wait = False
@@ -318,7 +319,7 @@ class OpenFiles:
         """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""
         file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
         end_bytes = offset_bytes + len(data)
-        needs_leader = handle.sync or not leases.covers(ino, offset_bytes, end_bytes)
+        needs_leader = not leases.note_write(ino, offset_bytes, end_bytes) or handle.sync
         with self._handles.waiting_write(ino) if needs_leader else nullcontext():
             if needs_leader:
                 await leases.before_write(file, offset_bytes, end_bytes, wants_lease=not handle.sync)

@@ -10,7 +10,13 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage, NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, NEW_FILES_MAX, RANGE_AHEAD_BYTES_MAX, RANGES_PER_SESSION_MAX
+from shoalfs.base.limits import (
+    FILE_SIZE_BYTES_MAX,
+    NEW_FILES_MAX,
+    RANGE_AHEAD_BYTES_MAX,
+    RANGE_REPEATS_MAX,
+    RANGES_PER_SESSION_MAX,
+)
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.base.versions import SHARED_WRITES
 from shoalfs.mds import messages as m
@@ -69,7 +75,7 @@ class WriteLeases:
             return m.Claimed(None, is_shared=False)
         shared.used(session, self._now_ms(), changes=True)
         may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
-        if not may_grant or self._coherence.table.blocked(WriteSet({(wanted.parent, wanted.name)})):
+        if not may_grant or self._is_changing(wanted.parent, wanted.name):
             return m.Claimed(None)
         if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
             return m.Claimed(None)
@@ -77,7 +83,14 @@ class WriteLeases:
         times = self._now_ms(), time.time_ns()
         if directory is None or not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
             return m.Claimed(None)
+        name = request.next_name
+        is_free = bool(name) and not claims.holders(name) and not self._is_changing(wanted.parent, name)
+        if is_free and _with_room_for(txn, request.who, replace(wanted, name=name)) is not None:
+            return m.Claimed(directory, has_next_name=claims.add(session, wanted.ino, name, *times, is_rename=True))
         return m.Claimed(directory)
+
+    def _is_changing(self, directory: InodeId, name: bytes) -> bool:
+        return self._coherence.table.blocked(WriteSet({(directory, name)}))
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
@@ -150,7 +163,10 @@ class WriteLeases:
         if self._state.sessions.in_grace(session):
             return None
         if ino not in coherence.sharing.inodes:
-            is_written = coherence.table.writer(ino) not in (None, session)
+            # Writers that begin together prevent each other's leases, so that none of them ever holds one.
+            is_written = coherence.table.writer(ino) not in (None, session) or coherence.table.others_change(
+                session, ino
+            )
             if not is_written and not coherence.table.written_by_many(ino, self._now_ms()):
                 return None
             await coherence.settle(session, ino)
@@ -168,7 +184,11 @@ class WriteLeases:
             return m.WriteLeased(granted=False)
         end = min(wanted.end_bytes + min(wanted.ahead_bytes, RANGE_AHEAD_BYTES_MAX), FILE_SIZE_BYTES_MAX)
         end = ranges.add(session, start, end, wanted.serial)
-        return m.WriteLeased(granted=False, end_bytes=end if end > start else 0, inode=inode)
+        if end <= start:
+            return m.WriteLeased(granted=False, inode=inode)
+        repeats = min(wanted.repeats, RANGE_REPEATS_MAX) if wanted.stride_bytes > end - start else 0
+        within = [one for one in wanted.repeated(end, repeats) if one[1] <= FILE_SIZE_BYTES_MAX]
+        return m.WriteLeased(granted=False, end_bytes=end, inode=inode, repeats=ranges.add_while_free(session, within))
 
     def _stored(self, ino: InodeId) -> m.Inode:
         with self._view() as txn:

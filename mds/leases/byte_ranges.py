@@ -4,7 +4,7 @@ Each byte has at most one holder, who may keep what it writes there uncommitted.
 and loses them all at once.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from shoalfs.base.ids import SessionId
@@ -45,6 +45,14 @@ class ByteRanges:
         if session in self._by_session:
             self._serials[session] = max(serial, self._serials.get(session, 0))
         return end
+
+    def add_while_free(self, session: SessionId, ranges: Sequence[tuple[int, int]]) -> int:
+        """Lease whole ranges, up to the first in which another session holds a byte. Returns how many."""
+        for count, one in enumerate(ranges):
+            if self.is_full or self.holders_in([one]) - {session}:
+                return count
+            self.add(session, *one)
+        return len(ranges)
 
     def drop(self, session: SessionId) -> None:
         self._serials.pop(session, None)

@@ -183,7 +183,7 @@ class LeaseTable:
     def lease_write(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease on ``ino``, unless another session holds a lease on it, or is changing it. Changes of
         the session itself do not matter: one that creates file after file can have its directory."""
-        if ino in self._changing_inodes and self._changing_inodes[ino] > self._changing_by.get((ino, session), 0):
+        if self.others_change(session, ino):
             return False
         if ino in self._writers:
             return self._writers[ino] == session
@@ -196,6 +196,10 @@ class LeaseTable:
         held.writes.add(ino)
         self._writers[ino] = session
         return True
+
+    def others_change(self, session: SessionId, ino: InodeId) -> bool:
+        """Whether the inode is marked for a change that is not the session's."""
+        return ino in self._changing_inodes and self._changing_inodes[ino] > self._changing_by.get((ino, session), 0)
 
     def holders(self, ino: InodeId) -> Set[SessionId]:
         """The sessions that may cache the inode."""

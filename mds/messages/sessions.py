@@ -175,13 +175,21 @@ class Invalidated(Message, frozen=True):
 class WantedRange(Message, frozen=True):
     """A write is about to change [start, end), and the next ones probably the ``ahead_bytes`` behind. ``is_first``: the
     session has committed all that it wrote under earlier ranges, which end. ``serial`` rises with each request,
-    so that one which arrives late ends none."""
+    so that one which arrives late ends none. Later writes probably change as many bytes again every ``stride_bytes``,
+    ``repeats`` times."""
 
     start_bytes: int
     end_bytes: int
     ahead_bytes: int = 0
     is_first: bool = False
     serial: int = 0
+    stride_bytes: int = 0
+    repeats: int = 0
+
+    def repeated(self, end_bytes: int, repeats: int) -> list[tuple[int, int]]:
+        """The ranges that follow [start_bytes, ``end_bytes``)."""
+        shifts = (number * self.stride_bytes for number in range(1, repeats + 1))
+        return [(self.start_bytes + shift, end_bytes + shift) for shift in shifts]
 
 
 class LeaseWrite(Message, frozen=True):
@@ -198,8 +206,8 @@ class LeaseWrite(Message, frozen=True):
 class WriteLeased(Message, frozen=True):
     """``granted`` False: commit each write before write(2) returns. ``through_ms``: do so for that many milliseconds,
     without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts.
-    ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there;
-    then ``inode`` is the file, which may not be cached."""
+    ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there,
+    and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached."""
 
     granted: bool
     through_ms: int = 0
@@ -207,17 +215,20 @@ class WriteLeased(Message, frozen=True):
     is_shared: bool = False
     end_bytes: int = 0
     inode: Inode | None = None
+    repeats: int = 0
 
 
 class Claim(Message, frozen=True):
     """Request the right to a name that does not exist in a shared directory, for a file that the session creates
     locally or, with ``is_rename``, has created under another claim there. The leader never waits for this. The claim
-    ends when the file is committed, or with a WRITE_BACK of the directory."""
+    ends when the file is committed, or with a WRITE_BACK of the directory. ``next_name``: the file will probably be
+    renamed to it, so it is claimed too if it is free."""
 
     who: Credentials
     session: SessionId
     claimed: ClaimedName
     is_rename: bool = False
+    next_name: bytes = b""
 
 
 class Claimed(Message, frozen=True):
@@ -226,6 +237,7 @@ class Claimed(Message, frozen=True):
 
     directory: Inode | None
     is_shared: bool = True
+    has_next_name: bool = False
 
 
 LEASED_TOGETHER_MAX: Final = 2_048

@@ -96,6 +96,18 @@ async def _recall_overtakes_a_claim(world):
     assert recalled.is_set()
 
 
+async def _take_the_name_that_a_rename_will_want(world):
+    one, two = await _claimed(world)
+    await one.publish("b")
+    await one.publish("c", meanwhile=lambda: two.make("c", may_close=False))
+
+
+@mistake(SharedNameWorld, _take_the_name_that_a_rename_will_want)
+def the_next_name_is_not_claimed(patch):
+    real = Claims.add
+    patch.setattr(Claims, "add", lambda self, *rest, is_rename: is_rename or real(self, *rest, is_rename=False))
+
+
 @mistake(SharedNameWorld, _look)
 def a_lookup_does_not_wait_for_a_claim(patch):
     patch.setattr(Sharing, "others", lambda self, session, ino, name: [])

@@ -30,6 +30,7 @@ class SharedNameWorld(NameWorld):
         self.is_exact = True  # nothing breaks
         self.added, self.removed = [0, 0], [0, 0]
         self.locks = defaultdict(trio.Lock)  # a kernel lets one call at a time change a name
+        self.temporaries = set()  # names that were used
         super().__init__(seed, calm_s)
 
     async def run(self, seconds, kinds) -> None:
@@ -76,13 +77,17 @@ class SharingProgram(NameProgram):
         self.world.removed[0] -= kind == "absent"
         self.world.removed[1] += kind == "remove"
 
-    async def publish(self, name: str) -> None:
+    async def publish(self, name: str, meanwhile=trio.lowlevel.checkpoint) -> None:
         """Create a file under a name of its own, and rename it unless the other name exists."""
-        world, vfs, own = self.world, self.mount.vfs, b"own%d" % next(self.world.numbers)
+        world, vfs, own = self.world, self.mount.vfs, b"%s.tmp%d" % (name.encode(), self.mount.number)
+        if own in world.temporaries:
+            own = b"own%d" % next(world.numbers)
+        world.temporaries.add(own)
         world.added[0] += 1
         ino, number = await self._programs.create(world.directory, own, os.O_RDWR)
         world.added[1] += 1
         await self._programs.close(number)
+        await meanwhile()
         call = world.begin_name(self.mount, name, "make")
         world.added[0] -= 1
         for one in (own, name.encode()):

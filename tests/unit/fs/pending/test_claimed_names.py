@@ -9,16 +9,20 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
+from harness.native.compiled_part import CREATING_THREAD
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import step_list
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.vfs.name_scans import NameScans
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_directory_leases import changes, listed
 from unit.fs.pending.test_write_leases import counted
+
+RENAMING_THREAD = CREATING_THREAD + 1
 
 
 @pytest.fixture
@@ -46,7 +50,9 @@ async def share(directory, *clients):
 
 @asynccontextmanager
 async def shared(cluster, monkeypatch):
-    """Two mounts and a directory that stays shared. Files that stay open are not committed for their age."""
+    """Two mounts and a directory that stays shared. Files that stay open are not committed for their age, nor for a
+    listing in the background."""
+    monkeypatch.setattr(NameScans, "looked_up", lambda *_: None)
     monkeypatch.setattr(sharing, "CONTENDED_MS", 600_000)
     monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)
     monkeypatch.setattr(step_list, "_OPEN_S", 600.0)
@@ -107,6 +113,46 @@ async def test_a_claimed_file_is_renamed_without_a_commit(cluster, monkeypatch):
         assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 2
         assert await two.vfs.lookup_or_none(ROOT, directory, b"tmp") is None
         assert [(await two.vfs.lookup(ROOT, directory, name)).ino for name in (b"a", b"b")] == inos
+
+
+async def published(client, directory, name):
+    """As the kernel does it. Returns the file."""
+    ino, _ = await client.make(name + b".tmp", directory)
+    found = [await client.vfs.lookup_or_none(ROOT, directory, one, RENAMING_THREAD) for one in (name + b".tmp", name)]
+    await client.vfs.rename(ROOT, directory, name + b".tmp", directory, name, 0)
+    return ino, found[1]
+
+
+async def test_a_program_that_keeps_renaming_claims_both_names_at_once(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        await published(one, directory, b"first")
+        sent = counted(one)
+        made = [await published(one, directory, b"%d" % number) for number in range(5)]
+        assert (sent.count("mds.claim"), sent.count("mds.lookup"), changes(sent)) == (5, 0, [])
+        for number, (ino, before) in enumerate(made):
+            assert (before, (await two.vfs.lookup(ROOT, directory, b"%d" % number)).ino) == (None, ino)
+
+
+@pytest.mark.parametrize("holder", [0, 1], ids=["here", "elsewhere"])
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_name_that_exists_is_not_claimed_ahead(cluster, monkeypatch, holder, is_committed):
+    async with shared(cluster, monkeypatch) as (*clients, directory):
+        await published(clients[0], directory, b"first")
+        older, number = await clients[holder].make(b"taken", directory)
+        if is_committed:
+            await clients[holder].vfs.files.fsync(number)
+        newer, before = await published(clients[0], directory, b"taken")
+        assert before.ino == older
+        assert (await clients[1].vfs.lookup(ROOT, directory, b"taken")).ino == newer
+
+
+async def test_a_name_that_was_claimed_ahead_is_lost_to_who_creates_it_first(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        await published(one, directory, b"first")
+        await one.make(b"next.tmp", directory)
+        theirs, _ = await two.make(b"next", directory, os.O_RDWR | os.O_EXCL)
+        await one.vfs.lookup_or_none(ROOT, directory, b"next.tmp", RENAMING_THREAD)
+        assert (await one.vfs.lookup_or_none(ROOT, directory, b"next", RENAMING_THREAD)).ino == theirs
 
 
 async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monkeypatch):

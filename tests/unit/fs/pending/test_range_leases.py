@@ -43,19 +43,53 @@ def record(number):
     return b"%04d" % number * (RECORD // 4)
 
 
-@pytest.mark.parametrize(("layout", "requests_max"), [("parts", 8), ("interleaved", 100)])
+@pytest.mark.parametrize(("layout", "requests_max"), [("parts", 10), ("interleaved", 12)])
 async def test_writers_of_different_bytes_commit_once(cluster, layout, requests_max):
     async with writers(cluster) as handles:
         sent = [counted(client) for client, _ in handles]
         for step in range(100):
             for rank, (client, number) in enumerate(handles):
                 at = 100 * rank + step if layout == "parts" else 2 * step + rank
-                await client.vfs.files.write(number, len(FIRST) + at * RECORD, record(at))
+                for start, end in ((0, 7 + step), (7 + step, RECORD)):  # as the kernel splits an unaligned write
+                    await client.vfs.files.write(number, len(FIRST) + at * RECORD + start, record(at)[start:end])
         for each in sent:
             assert len(changes(each)) <= 1
             assert each.count("mds.lease_write") <= requests_max
         for client, number in handles:
             assert await client.vfs.files.read(number, 0, 1 << 20) == FIRST + b"".join(map(record, range(200)))
+
+
+async def test_ranges_at_a_stride_end_before_the_bytes_of_another_writer(cluster):
+    async with writers(cluster) as ((one, first), (two, second)):
+        await two.vfs.files.write(second, 1_602, b"older")
+        for at in range(1_000, 2_000, 100):
+            await one.vfs.files.write(first, at, b"newer")
+        await two.vfs.files.write(second, 2_002, b"later")
+        await one.close(first)
+        await two.close(second)
+        data = await one.read_file(b"f")
+        assert (data[1_600:1_607], data[2_000:2_007]) == (b"newerer", b"\0\0later")
+
+
+async def test_writers_that_begin_together_get_ranges(cluster):
+    async with cluster.client() as one, cluster.client() as two, cluster.client() as slow:
+        await leased(one, two, slow)
+        await one.write_file(b"f", FIRST)
+        await one.releases.send_all()
+        handles = [(client, (await client.open(b"f", os.O_RDONLY))[0]) for client in (slow, one, two)]
+        handles = [(client, (await client.open(b"f", os.O_RDWR))[0]) for client, _ in handles[1:]]
+        sent = [counted(client) for client, _ in handles]
+
+        async def until_both_have_asked(inodes):
+            while not all("mds.lease_write" in each for each in sent):
+                await trio.sleep(0.01)
+            await trio.sleep(0.1)
+
+        slow.kernel.wait_for_recalled_pages = until_both_have_asked
+        async with trio.open_nursery() as nursery:
+            for at, (client, number) in enumerate(handles):
+                nursery.start_soon(client.vfs.files.write, number, 100 * at, b"data")
+        assert any(client.pending.ranges.reported() for client, _ in handles)
 
 
 async def test_the_later_write_of_the_same_bytes_wins(cluster):
