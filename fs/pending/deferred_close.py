@@ -42,7 +42,7 @@ from shoalfs.fs.data.plain_files import PlainFile
 from shoalfs.fs.pending.step_list import STEPS_MS, StepList
 from shoalfs.mds.messages import Created, Inode
 
-CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
+CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for a batch
 CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second
 
 log = logging.getLogger("shoal.fs.deferred_close")
@@ -161,13 +161,18 @@ class DeferredCloses:
         self._hurry.set()
 
     async def add(self, file: FileData) -> None:
-        """The file is closed: commit it soon. Returns at once, or after the commit if too many files wait already.
-        Raises the error of that commit."""
+        """The file is closed: commit it soon. If too many files wait already, this waits until a batch has made
+        room: waiting for its own, behind all others, would leave the chunkservers without work. If that batch fails,
+        this waits for its own commit after all, and raises its error."""
         was_full = self._is_full
         self._put(file)
         if self._is_full:
             self._hurry.set()
-        if was_full and (error := await self.settle((file.ino,))) is not None:
+        if not was_full:
+            return
+        closed = self._waiting[file.ino]
+        await self.landed.wait()
+        if self._failing and (error := closed.error or await self.settle((file.ino,))) is not None:
             raise error
 
     def adopt(self, file: FileData) -> None:

@@ -268,10 +268,40 @@ async def test_so_many_wait_and_no_more(cluster, nothing_by_itself, monkeypatch)
             await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(0.3) as scope:
             await one.write_file(b"more", b"x", directory)
-        assert scope.cancelled_caught, "its close waits for its commit"
+        assert scope.cancelled_caught, "its close waits for a batch"
         gate.set()
         await one.closes.settle()
         assert await listed(one, directory)
+
+
+async def test_a_close_that_waits_for_room_does_not_wait_for_its_own_commit(cluster, nothing_by_itself, monkeypatch):
+    async with alone(cluster) as (one, directory), trio.open_nursery() as nursery:
+        monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 5)
+        mutate, gate, closed = one.sender._mutate, trio.Semaphore(0), trio.Event()
+
+        async def held(op, requests, reply):
+            await gate.acquire()
+            return await mutate(op, requests, reply)
+
+        async def write_more():
+            await one.write_file(b"more", b"x", directory)
+            closed.set()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(one.sender, "_mutate", held)
+            for number in range(10):  # five are under way, and five wait
+                await one.write_file(b"f%d" % number, b"x", directory)
+                await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(write_more)
+            await trio.testing.wait_all_tasks_blocked()
+            assert not closed.is_set()
+            gate.release()
+            with trio.fail_after(30):
+                await closed.wait()
+            assert len(one.new_files) == 6
+        gate.release()
+        await one.closes.settle()
+        assert not one.new_files
 
 
 async def test_with_durable_closes_each_waits(cluster, nothing_by_itself):
