@@ -247,7 +247,7 @@ class ChunkReader:
     async def _read(self, piece: Piece, start: int, end: int, is_ahead: bool) -> list[memoryview]:
         """The bytes [start, end) of a piece."""
         which = piece.id
-        view = self.cache.span(which, start, end, keep=piece.place is None)  # see :meth:`cached` for the last use
+        view = self.cache.span(which, start, end, keep=is_ahead or piece.place is None)  # last use: see `cached`
         if view is not None:
             return [view]
         if self._engine is not None and (

@@ -69,7 +69,7 @@ class FileTable:
         self.counters: Counter[str] = Counter() if engine is None else engine.counters
         self._write_back = WriteBack(budget.dirty_bytes)
         self.pressed = self._write_back.pressed
-        self._readahead = Readahead(self.counters, budget.cache_bytes, engine)
+        self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
@@ -93,7 +93,7 @@ class FileTable:
             wrote=self._wrote,
             cleaned=self._write_back.cleaned,
             inline_kept=self._inline_kept,
-            read_ahead=self._readahead.note,
+            read_ahead=self.readahead.note,
             merge=self._merger.ask,
             watch_tail=self._merger.watch_tail,
         )
@@ -194,7 +194,7 @@ class FileTable:
         the end."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_back.run)
-            nursery.start_soon(self._readahead.run)
+            nursery.start_soon(self.readahead.run)
             nursery.start_soon(self._merger.run)
             nursery.start_soon(self._bad_replicas.run)
             nursery.start_soon(self._forget_files)

@@ -5,6 +5,7 @@ more requests. Ranges in an object store have a queue and a bound of their own: 
 """
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Final, NoReturn, TypeAlias
 
 import trio
@@ -18,9 +19,11 @@ from shoalfs.fs.data.file_data import FileData
 PREFETCHES_QUEUED_MAX: Final = 128
 PREFETCHES_IN_FLIGHT_MAX: Final = 64  # with the engine, which lets other reads go first; fewer with a small cache
 _IN_FLIGHT_MIN: Final = 8
+_FOLLOWED_MAX: Final = 64  # files
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
 
 _Range: TypeAlias = tuple[FileData, int, int]
+_NativeEnd: TypeAlias = Callable[[int, int], int]  # `read_ahead_end` of a mount's extension
 
 
 class Readahead:
@@ -30,6 +33,8 @@ class Readahead:
         self._counters = counters
         self._cache_bytes = cache_bytes
         self._engine = engine
+        self.native_end: _NativeEnd | None = None
+        self._followed: dict[int, int] = {}  # by inode, how far
         self._send, self._receive = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
         self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
 
@@ -45,6 +50,8 @@ class Readahead:
             start, until, step = self._streams.advise(
                 file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end)
             )
+        if start >= until and not cold_bytes:
+            start, until = self._follow(file.ino, offset, end)
         try:
             for at in range(start - start % step, until, step) if start < until else ():
                 (self._send_cold if cold_bytes else self._send).send_nowait(
@@ -52,6 +59,18 @@ class Readahead:
                 )
         except trio.WouldBlock:
             self._counters["prefetches_dropped"] += 1
+
+    def _follow(self, ino: int, offset: int, end: int) -> tuple[int, int]:
+        """A mount's extension leaves single reads of a stream to Python, such as those of a slow or lost fragment. Its
+        window has more of these, so Python goes through that too."""
+        until = 0 if self.native_end is None else self.native_end(ino, offset)
+        if not until:
+            return end, end
+        before = self._followed.pop(ino, 0)
+        self._followed[ino] = until
+        if len(self._followed) > _FOLLOWED_MAX:
+            del self._followed[next(iter(self._followed))]
+        return before if end < before <= until else end, until
 
     async def run(self) -> NoReturn:
         """Fetch queued ranges until cancelled."""

@@ -33,6 +33,9 @@ class Reads(Protocol):
     def is_reading(self, node: int, /) -> bool:
         """Whether a READ of the file is in progress here. The kernel has its pages locked."""
 
+    def read_ahead_end(self, node: int, offset_bytes: int, /) -> int:
+        """How far the stream with a recent READ at this offset is read ahead here; 0 if not at all."""
+
     def seen_reads(self) -> list[tuple[int, int, int, int, bool]]:
         """READs of large files since the last call: read_log.h."""
 

@@ -139,6 +139,7 @@ bool request_decide(struct session *session, struct request *request, struct sec
 bool request_complete(struct session *session, struct request *request)
 {
     struct reply *reply = &request->reply;
+    bool is_taken;
 
     assert_not_held(&session->records.lock);
     if (reply->entry_node && !asker_gets(&session->askers, request, reply->entry_node)) {
@@ -152,10 +153,9 @@ bool request_complete(struct session *session, struct request *request)
     blob_put(reply->blob);
     if (request->wake >= 0)
         eventfd_write(request->wake, 1);
-    if (request->wanted.count && !in_flight_add(&session->reads.in_flight, request))
-        return false;
+    is_taken = !request->wanted.count || in_flight_add(&session->reads.in_flight, request);
     ranges_prefetch(&request->ahead, request->engine);
-    return true;
+    return is_taken;
 }
 
 bool answer_concurrently(struct session *session, struct request *request)

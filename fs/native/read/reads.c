@@ -177,6 +177,26 @@ static PyObject *is_reading(PyObject *module, PyObject *args)
     return PyBool_FromLong(in_flight_has(&session->reads.in_flight, node));
 }
 
+static PyObject *read_ahead_end(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    const struct stream_of_reads *bucket;
+    unsigned long long node, offset, end = 0;
+
+    if (!PyArg_ParseTuple(args, "KK", &node, &offset))
+        return NULL;
+    bucket = session->reads.streams.buckets[node % STREAM_BUCKETS];
+    mutex_lock(&session->records.lock);
+    for (const struct stream_of_reads *stream = bucket; stream < bucket + STREAMS; stream++) {
+        if (stream->node == node && stream->first <= offset && offset < stream->next) {
+            end = stream->asked > stream->next ? stream->asked : 0;
+            break;
+        }
+    }
+    mutex_unlock(&session->records.lock);
+    return PyLong_FromUnsignedLongLong(end);
+}
+
 static PyObject *seen_reads(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct session *session = session_of(module);
@@ -192,11 +212,8 @@ static PyObject *read_counts(PyObject *module, PyObject *Py_UNUSED(args))
 }
 
 PyMethodDef reads_methods[] = {
-    {"begin_reads", begin_reads, METH_VARARGS, NULL},
-    {"end_reads", end_reads, METH_NOARGS, NULL},
-    {"offer_pieces", offer_pieces, METH_VARARGS, NULL},
-    {"is_reading", is_reading, METH_VARARGS, NULL},
-    {"seen_reads", seen_reads, METH_NOARGS, NULL},
-    {"read_counts", read_counts, METH_NOARGS, NULL},
-    {0},
+    {"begin_reads", begin_reads, METH_VARARGS, NULL},       {"end_reads", end_reads, METH_NOARGS, NULL},
+    {"offer_pieces", offer_pieces, METH_VARARGS, NULL},     {"is_reading", is_reading, METH_VARARGS, NULL},
+    {"read_ahead_end", read_ahead_end, METH_VARARGS, NULL}, {"seen_reads", seen_reads, METH_NOARGS, NULL},
+    {"read_counts", read_counts, METH_NOARGS, NULL},        {0},
 };

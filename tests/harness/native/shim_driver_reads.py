@@ -155,6 +155,7 @@ def check_stream_that_python_began(rig: Mount) -> None:
     assert rig.offer(node=node)
     assert rig.pread(MIB, 64 * KIB, node)
     until(lambda: rig.supply() or rig.engine.peek(1, 0, 4 * MIB, 5 * MIB))
+    assert [rig.shim.read_ahead_end(node, at) for at in (MIB, 2 * MIB)] == [len(rig.content), 0]
     rig.read(*zip(CHUNKS))
 
 

@@ -133,6 +133,16 @@ async def test_who_failed_is_left_alone_and_what_was_rebuilt_is_kept(autojump_cl
     assert world.servers.gets == [], "all of it had to be fetched for the first bytes"
 
 
+async def test_readahead_does_not_count_as_the_last_use_of_a_fragment(autojump_clock, monkeypatch) -> None:
+    world = fragmented()
+    file, _ = await stored(world, world.mount(), 128 * KIB)
+    reader, keeps = file.committed._reader, []
+    span = reader.cache.span
+    monkeypatch.setattr(reader.cache, "span", lambda *where, keep: keeps.append(keep) or span(*where, keep=keep))
+    await reader.fetch(extents(world, file)[0], is_ahead=True)
+    assert keeps == [True] * DATA
+
+
 async def test_readers_of_a_lost_fragment_rebuild_it_once(autojump_clock, monkeypatch) -> None:
     world = fragmented()
     file, data = await stored(world, world.mount(), MIB)

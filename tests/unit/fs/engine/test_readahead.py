@@ -113,3 +113,19 @@ async def test_python_fetches_in_the_order_of_the_file(nursery):
         readahead.note(SimpleNamespace(ino=1, committed_inode=inode, committed=committed), at, at + MIB, 0, 0)
     await trio.testing.wait_all_tasks_blocked()
     assert starts == [*range(2, 98, 2)]
+
+
+async def test_python_goes_once_through_the_window_of_a_stream_whose_reads_it_gets(nursery):
+    fetched, ends = [], {9 * MIB: 14 * MIB, 12 * MIB: 18 * MIB, 40 * MIB: 0, 5 * MIB: 8 * MIB}
+
+    async def prefetch(start, end):
+        fetched.append((start // MIB, end // MIB))
+
+    inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch)
+    readahead = Readahead(Counter(), 256 * MIB, None)
+    readahead.native_end = lambda _, offset: ends[offset]
+    nursery.start_soon(readahead.run)
+    for at in ends:
+        readahead.note(SimpleNamespace(ino=1, committed_inode=inode, committed=committed), at, at + MIB, 0, 0)
+    await trio.testing.wait_all_tasks_blocked()
+    assert fetched == [(10, 12), (12, 14), (14, 16), (16, 18), (6, 8)]
