@@ -57,6 +57,7 @@ _PAGES_S: Final = 1.0
 _POLL_S: Final = 0.002
 _BLOCKED_POLLS: Final = 2  # a single one may meet the thread at another lock
 _QUIET_S: Final = 0.1
+_PRUNE_AGAIN_S: Final = 1.0
 _QUIET_POLLS: Final = 3  # without a READ: the delayed call has ended. One may pass while this process is stopped
 _QUIET_POLLS_MAX: Final = 20  # a program may read a mapped file for ever
 _THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
@@ -134,6 +135,7 @@ class KernelCache:
         self._idle = trio.lowlevel.ParkingLot()
         self._reads: dict[InodeId, set[Reading]] = {}  # READs in progress, by file
         self._unneeded: dict[InodeId, None] = {}
+        self._recalled: set[InodeId] = set()  # see :meth:`prune_again`
         self._can_prune = True
         self._to_prune = trio.Event()
         self._node_of: Callable[[InodeId], int] = int
@@ -191,8 +193,17 @@ class KernelCache:
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here. If the kernel reports no opens and closes, they
         count as closed when it has dropped them."""
-        if not self._reports_opens:
+        if not self._reports_opens and self._can_prune:
+            self._recalled.update(inodes)
             self.prune(inodes)
+
+    async def prune_again(self, may_be_removed: Callable[[InodeId], bool]) -> None:
+        """The kernel keeps a recalled inode that is in use, and does not report its close. So it is asked again, or a
+        removed file would take room until this machine needs the memory."""
+        while self._can_prune:
+            await trio.sleep(_PRUNE_AGAIN_S)
+            self._recalled = set(filter(may_be_removed, self._recalled))
+            self.prune(self._recalled)
 
     def prune(self, inodes: Iterable[InodeId]) -> None:
         """Make the kernel drop these inodes completely, soon, unless they are in use. Needs Linux 6.18."""

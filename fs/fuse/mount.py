@@ -286,6 +286,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(parts.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
+        if known is not None:
+            nursery.start_soon(kernel.prune_again, vfs.attributes.may_be_removed)
         nursery.start_soon(nfs_exports.watch, options.mountpoint)
         if budget.ceiling_bytes:
             nursery.start_soon(MemoryGuard(budget.ceiling_bytes, core.cache, core.files).run)

@@ -7,6 +7,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -129,14 +130,19 @@ def test_files_that_were_loaded_in_bulk_stay_current_and_open(
         assert removed.read() == bytes(size)
 
 
-def test_what_nobody_uses_is_released(cluster: Cluster, mnt: Path, ro: Path):
+@pytest.mark.parametrize("is_open_at_removal", [False, True])
+def test_what_nobody_uses_is_released(cluster: Cluster, mnt: Path, ro: Path, is_open_at_removal: bool):
     """Else a removed file would take room as long as some machine remembers that it was there."""
     for n in range(20):
         (mnt / f"f{n}").write_bytes(bytes(100_000))
         (ro / f"f{n}").read_bytes()
     inos = [path.stat().st_ino for path in mnt.iterdir()]
-    for n in range(20):
-        (mnt / f"f{n}").unlink()
+    with ExitStack() as held:
+        for n in range(20):
+            if is_open_at_removal:
+                held.enter_context(open(ro / f"f{n}", "rb"))
+            (mnt / f"f{n}").unlink()
+        os.listdir(ro)  # the removals are committed
 
     def are_gone() -> bool:
         if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 18):
