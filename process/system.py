@@ -4,10 +4,15 @@ import ctypes
 import fcntl
 import os
 import time
+from collections.abc import Sequence
 from typing import Final
+
+from shoalfs.base.buffers import Buffer
 
 _BOOT_ID: Final = "/proc/sys/kernel/random/boot_id"
 _POLL_S: Final = 0.01
+_RWF_NOWAIT: Final = 8
+_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def boot_id() -> str:
@@ -18,10 +23,25 @@ def boot_id() -> str:
 
 def memory_file(name: str) -> int:
     """As memfd_create(2) with MFD_CLOEXEC, for which conda's Pythons have no function. Raises OSError."""
-    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), 1)
+    descriptor: int = _libc.memfd_create(name.encode(), 1)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
+
+
+def read_from_memory(descriptor: int, buffers: Sequence[Buffer], offset: int) -> int:
+    """As preadv2(2) with RWF_NOWAIT. Raises OSError."""
+    if hasattr(os, "RWF_NOWAIT"):
+        return os.preadv(descriptor, buffers, offset, os.RWF_NOWAIT)
+    # conda's Pythons lack it. The call by ctypes takes a few microseconds more.
+    vector: list[int] = []
+    for buffer in filter(len, buffers):
+        vector += ctypes.addressof(ctypes.c_char.from_buffer(buffer)), memoryview(buffer).nbytes
+    parts = (ctypes.c_size_t * len(vector))(*vector)
+    count: int = _libc.preadv2(descriptor, parts, len(vector) // 2, ctypes.c_int64(offset), _RWF_NOWAIT)
+    if count < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return count
 
 
 def lock(descriptor: int) -> bool:

@@ -235,10 +235,8 @@ class RealDisk:
         return done
 
     def preadv_nowait(self, fd: int, buffers: Sequence[Buffer], offset: int) -> bool:
-        if not hasattr(os, "RWF_NOWAIT"):
-            return False  # a Python that was built for an old C library, as conda's are
         try:
-            count = os.preadv(fd, buffers, offset, os.RWF_NOWAIT)
+            count = system.read_from_memory(fd, buffers, offset)
         except OSError as error:
             if error.errno in (errno.EAGAIN, errno.EOPNOTSUPP):
                 return False

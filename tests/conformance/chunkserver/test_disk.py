@@ -1,6 +1,7 @@
 """One suite for all implementations of the Disk port."""
 
 import errno
+import os
 import random
 from dataclasses import dataclass
 
@@ -68,6 +69,22 @@ def test_reading_past_the_end_is_short(place, file):
 def test_read_without_waiting_returns_false_if_the_file_is_short(place, file):
     place.disk.pwritev(file, [b"abc"], 0)
     assert not place.disk.preadv_nowait(file, [bytearray(4)], 0)
+
+
+def test_read_without_waiting_works_in_a_python_that_lacks_the_flag(place, file, monkeypatch):
+    """As conda's and that of the ready-made packages do."""
+    monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    place.disk.pwritev(file, [b"abcdefgh"], 0)
+    left, right = bytearray(2), bytearray(b"......")
+    assert place.disk.preadv_nowait(file, [left, bytearray(), memoryview(right)[1:5]], 1)
+    assert (left, right) == (b"bc", b".defg.")
+    assert not place.disk.preadv_nowait(file, [left], 2**32)
+
+
+def test_read_without_waiting_reports_errors_in_a_python_that_lacks_the_flag(monkeypatch):
+    monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    with pytest.raises(OSError, match=os.strerror(errno.EBADF)):
+        RealDisk().preadv_nowait(-1, [bytearray(1)], 0)
 
 
 def test_a_missing_file_is_not_made_unless_asked(place):
