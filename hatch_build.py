@@ -5,9 +5,12 @@ without them a mount's locks hold on its own machine only. ``SHOAL_WITHOUT_NATIV
 out.
 """
 
+from __future__ import annotations  # an older Python must get as far as the message for it
+
 import os
 import runpy
 import subprocess
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -21,6 +24,11 @@ class ShimHook(BuildHookInterface[Any]):
     _made: TemporaryDirectory[str] | None = None
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if sys.version_info < (3, 11):  # noqa: UP036 - pip builds first, and reads requires-python afterwards
+            self.app.abort(
+                f"shoalfs: needs Python 3.11 or newer, and {sys.executable} is {sys.version.split()[0]}: make an "
+                "environment with `uv venv --python 3.12` or `conda create -n shoalfs python=3.12 pip`"
+            )
         if self.target_name != "wheel" or os.environ.get(WITHOUT):
             return
         sources = Path(self.root, "src", "shoalfs")

@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 from release.inputs import CLIENT_PYTHONS
 
-from harness.machine.clean_trees import package
+from harness.machine.clean_trees import CHECKOUT, package
+from shoalfs.version import __version__
 
 pytestmark = pytest.mark.timeout(1800)
 USER = 65534
+CONDA = (shutil.which("micromamba"), "create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge")
 OWN = "{}.{}".format(*sys.version_info)
 CLIENT = """
 import random, shoalfs, shoalfs.fs.engine._read_engine, fsspec
@@ -57,16 +59,31 @@ def test_client_needs_no_compiler(python: str, home: Path):
     def run(*command):
         subprocess.run(command, cwd=home, env=env, user=USER, group=USER, extra_groups=[], check=True)
 
-    conda = (shutil.which("micromamba"), "create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge")
     if python == OWN:
         run(os.path.realpath(sys.executable), "-m", "venv", "env")
         run("env/bin/pip", "install", wheel)
     elif python == CLIENT_PYTHONS[-1]:
-        run(*conda, "--prefix", home / "env", f"python={python}", "pip")
+        run(*CONDA, "--prefix", home / "env", f"python={python}", "pip")
         run("env/bin/pip", "install", wheel)
     else:
-        run(*conda, "--prefix", home / "conda", f"python={python}", "uv")
+        run(*CONDA, "--prefix", home / "conda", f"python={python}", "uv")
         run("conda/bin/uv", "venv", "--python", "conda/bin/python", "env")
         run("conda/bin/uv", "pip", "install", "--python", "env/bin/python", wheel)
     namespaces = ("unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")
     subprocess.run([*namespaces, "sh", "-ec", JOB, CLIENT], cwd=home, env=env, check=True)
+
+
+@pytest.mark.parametrize("python", ["3.9", "3.10"])
+def test_older_python_is_refused_as_the_manual_says(python: str, tmp_path: Path):
+    subprocess.run([*CONDA, "--prefix", tmp_path / "env", f"python={python}", "pip"], check=True)
+    manual = (CHECKOUT / "docs/guide/install.md").read_text()
+    for pattern, refusal in {
+        "*-cp313-*_x86_64.whl": "is not a supported wheel on this platform",
+        f"shoalfs-{__version__}.tar.gz": "needs Python 3.11 or newer",
+    }.items():
+        command = [tmp_path / "env/bin/pip", "install", package(pattern)]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 1
+        assert refusal in done.stderr
+        assert refusal in manual
+        assert "Traceback" not in done.stderr
