@@ -2,17 +2,19 @@
 
 import json
 import lzma
+import random
 import shutil
 import subprocess
 import tarfile
 from pathlib import Path
 
 import pytest
-from release.inputs import PROCESSORS
+from release.inputs import PROCESSORS, PYTHON
 from release.pinning import private_apt
 
 from harness.machine.clean_trees import KEPT, package
 from harness.workloads import races
+from shoalfs.base import erasure
 
 GUESTS = {
     "Linux 5.10": ("x86_64", "bullseye", "linux-image-amd64", "-cpu max,-pclmulqdq", "ttyS0"),
@@ -56,6 +58,14 @@ def add_modules(unpacked: Path, place: Path) -> None:
         (place / f"{number:02}.ko").write_bytes(lzma.decompress(content) if file.suffix == ".xz" else content)
 
 
+def add_client(processor: str, root: Path) -> None:
+    shutil.unpack_archive(package(f"*-cp{PYTHON.replace('.', '')}-*_{processor}.whl"), root / "wheel", "zip")
+    shutil.copy(Path(__file__).with_name("guest_client.py"), root)
+    (root / "fragments").mkdir()
+    for place, fragment in enumerate(erasure.encode([random.Random(1).randbytes(4 * 10_001)], 4, 2)):
+        (root / "fragments" / str(place)).write_bytes(fragment)
+
+
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("guest", GUESTS)
 def test_job_in_guest(guest: str, tmp_path: Path):
@@ -67,6 +77,7 @@ def test_job_in_guest(guest: str, tmp_path: Path):
     output("sh", "-c", 'tar -xOf "$0" "$1" | tar -xz', image, layer, cwd=root)
     add_modules(unpacked, root / "modules")
     shutil.copy(next(unpacked.glob("**/bin/busybox")), root / "usr/bin")
+    add_client(processor, root)
     shutil.copy(races.__file__, root)
     shutil.copy(Path(__file__).with_name("guest_init"), root / "init")
     output("sh", "-c", "find . | cpio -o -H newc --quiet >../initramfs", cwd=root)

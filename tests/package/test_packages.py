@@ -19,6 +19,20 @@ for module in pkgutil.walk_packages(shoalfs.__path__, "shoalfs.", onerror=__impo
     if not any(word in module.name for word in ("torch", "tensorflow", "fsspec", "adapters")):
         __import__(module.name)
 """
+# The tests' own packages come after those of the bundle.
+PYTEST = f"""
+import sys
+sys.path.append({str(Path(pytest.__file__).parents[1])!r})
+import pytest
+assert pytest.main() == 0
+"""
+PYTEST_WITH_VERBS = f"""{PYTEST}
+import os
+mapped = [line.split()[-1] for line in open("/proc/self/maps")]
+for name in ("libibverbs", "librxe", "pyverbs", "_verbs_channel"):
+    inside = {{path.startswith(os.path.dirname(sys.executable)) for path in mapped if name in path}}
+    assert inside == {{True}}, f"{{name}} is not that of the bundle"
+"""
 
 
 def test_checksums_cover_all_files():
@@ -62,12 +76,21 @@ def test_all_modules_load_with_the_oldest_glibc(unpacked: Path):
     subprocess.run([*loader, unpacked / "python", "-c", IMPORT_ALL], check=True)
 
 
-def test_bundled_verbs_carry_calls(unpacked: Path):
-    """The tests' own packages come after those of the bundle."""
-    site = Path(pytest.__file__).parents[1]
-    script = f"import sys; sys.path.append('{site}'); import pytest; sys.exit(pytest.main())"
-    tests = ["-q", "-p", "no:cacheprovider", "tests/conformance/transport", "-k", "rdma"]
-    subprocess.run([CHECKOUT / "tests/rdma/run", "--", unpacked / "python", "-c", script, *tests], check=True)
+def bundled_pytest(unpacked: Path, *tests: str) -> list[str | Path]:
+    return [unpacked / "python", "-c", PYTEST, "-q", "-p", "no:cacheprovider", *tests]
+
+
+def test_bundled_python_reads_from_the_page_cache(unpacked: Path):
+    subprocess.run(bundled_pytest(unpacked, "tests/conformance/chunkserver/test_disk.py"), cwd=CHECKOUT, check=True)
+
+
+def test_bundled_verbs_carry_traffic(unpacked: Path):
+    """Reads by the native threads, and a cluster whose bytes the device counts."""
+    command = bundled_pytest(unpacked, "tests/rdma/test_mount.py", "tests/rdma/test_native_reads.py")
+    # This compiles the tests for that Python, which would take the guest minutes.
+    subprocess.run([*command, "--collect-only"], cwd=CHECKOUT, check=True)
+    command[2] = PYTEST_WITH_VERBS
+    subprocess.run([CHECKOUT / "tests/rdma/run", "--", *command], check=True)
 
 
 def test_bundled_python_has_the_names_that_are_used(unpacked: Path):
