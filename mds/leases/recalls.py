@@ -23,7 +23,16 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.messages import ALL_WRITES, INVALIDATE, WRITE_BACK, Invalidate, Look, WriteBack, WrittenBack
+from shoalfs.mds.messages import (
+    ALL_WRITES,
+    INVALIDATE,
+    WRITE_BACK,
+    Invalidate,
+    Invalidated,
+    Look,
+    WriteBack,
+    WrittenBack,
+)
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.transport.rpc.server import Connection
 
@@ -111,10 +120,14 @@ class Recalls:
             any(recall.everything for recall in batch),
         )
         self.items_recalled += len(request.names) + len(request.inodes) + len(request.directories)
-        reply = await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS)
-        for ino in () if reply is None else what.inodes.intersection(reply.opens):  # others may be beyond its grants
-            if not self._sessions.hold(session, ino):
-                log.warning("session %d has too many files open", session)
+
+        def hold_opens(reply: Invalidated) -> None:
+            """As soon as the reply arrives: the RELEASE of one of them may be next."""
+            for ino in what.inodes.intersection(reply.opens):  # others may be beyond its grants
+                if not self._sessions.hold(session, ino):
+                    log.warning("session %d has too many files open", session)
+
+        await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens)
 
     def write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
         """Have the session commit its written bytes of ``ino``. ``done`` is called once it has or cannot, or once it or
@@ -154,7 +167,14 @@ class Recalls:
             log.debug("session %d did not report on directory %d: %s", session, directory, error)
             return None
 
-    async def _call(self, session: SessionId, method: Method[Q, A], request: Q, attempt_ms: int) -> A | None:
+    async def _call(
+        self,
+        session: SessionId,
+        method: Method[Q, A],
+        request: Q,
+        attempt_ms: int,
+        on_answer: Callable[[A], None] | None = None,
+    ) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended."""
         give_up = trio.current_time() + self._sessions.ttl_ms * RECALL_TIMEOUT_TTLS / 1000
         while self._is_current() and self._sessions.knows(session):
@@ -169,7 +189,7 @@ class Recalls:
             if link is not None:
                 try:
                     self.sent += 1
-                    return (await link.call(method, request, timeout_ms=attempt_ms)).body
+                    return (await link.call(method, request, timeout_ms=attempt_ms, on_answer=on_answer)).body
                 except ShoalError as error:
                     log.debug("session %d did not acknowledge: %s", session, error)
             await trio.sleep(_PAUSE_S)

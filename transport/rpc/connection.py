@@ -94,6 +94,7 @@ class Connection:
         self._fault: ShoalError | None = None  # why sending failed; this ends the connection
         # Calls:
         self._waiters = Waiters(self._session.abandon)
+        self._on_answers: dict[int, Callable[[Any], None]] = {}  # by request
         self._want_credit = trio.lowlevel.ParkingLot()
         self._outbox = Outbox(link, self._broken)
         # Receiving: the part of the payload budget that is reserved for the large frame being received.
@@ -147,8 +148,10 @@ class Connection:
         payload: Payload = b"",
         *,
         timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
+        on_answer: Callable[[A], None] | None = None,
     ) -> Reply[A]:
         """Send a request and wait for its answer. If too many requests are outstanding, wait for credit first.
+        ``on_answer`` gets the answer before any request that the peer sent after it is served; this call returns later.
 
         Raises the error that the peer answered; DeadlineExceeded; PeerUnreachable if the connection is or gets closed;
         BadMessage if the request is too large or the answer does not fit its schema.
@@ -164,7 +167,12 @@ class Connection:
                 while not self._session.may_request and self._ended is None:
                     await self._want_credit.park()
         request_id = self._ask(method, request, payload, deadline)
-        answer = await self._waiters.answer_to(request_id, deadline)
+        if on_answer is not None:
+            self._on_answers[request_id] = on_answer
+        try:
+            answer = await self._waiters.answer_to(request_id, deadline)
+        finally:
+            self._on_answers.pop(request_id, None)
         if REGISTRY.is_timing:
             took_s = trio.current_time() - (deadline - timeout_ms / 1000)
             failed, received_bytes = (
@@ -369,6 +377,9 @@ class Connection:
     async def _dispatch(self, frame: Frame, nursery: trio.Nursery) -> None:
         event = self._session.receive(frame, trio.current_time())
         if isinstance(event, Answered):
+            on_answer = self._on_answers.get(event.request_id)
+            if on_answer is not None and not isinstance(event.outcome, ShoalError):
+                on_answer(event.outcome)
             self._waiters.wake(event.request_id, event)
             self._want_credit.unpark()
         elif isinstance(event, Asked):

@@ -26,7 +26,7 @@ class Leader:
         for session in (WRITER, READER):
             self.coherence.recalls.heard(session, self)
 
-    async def call(self, method, request, *, timeout_ms):
+    async def call(self, method, request, *, timeout_ms, on_answer):
         self.asked.append((request.session, request.ino))
         return SimpleNamespace(body=m.WrittenBack(self.is_done))
 
