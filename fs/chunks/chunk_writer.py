@@ -54,7 +54,6 @@ _ROOM_WAIT_S: Final = 5.0  # for busy servers; if all hang, the chunks must not 
 _SPLIT_SERVERS_MIN: Final = 3  # with fewer, consecutive batches keep all of them busy
 _PART_BYTES: Final = 256 * KIB  # a part of a batch is worth its own requests with this much,
 _PART_CHUNKS: Final = 32  # or with this many chunks
-_IDLE_PART_BYTES: Final = 1024 * KIB  # while the servers keep up, more requests would only cost processor time
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
@@ -206,8 +205,7 @@ class ChunkWriter:
             return [batch]
         sizes = [sum(map(len, write.payload)) for write in batch.values()]
         total_bytes, before_bytes = max(1, sum(sizes)), 0
-        part_bytes = _PART_BYTES if self._loads[pool.id].is_busy else _IDLE_PART_BYTES
-        wanted = min(ceil(servers / pool.replicas), max(1, total_bytes // part_bytes, len(batch) // _PART_CHUNKS))
+        wanted = min(ceil(servers / pool.replicas), max(1, total_bytes // _PART_BYTES, len(batch) // _PART_CHUNKS))
         parts: dict[int, dict[int, Write]] = {}
         for (at, write), size_bytes in zip(batch.items(), sizes, strict=True):
             parts.setdefault((before_bytes + size_bytes // 2) * wanted // total_bytes, {})[at] = write

@@ -38,14 +38,8 @@ async def test_another_group_takes_what_a_target_refuses(error, min_ack):
     assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
 
 
-async def test_a_short_batch_is_not_split_for_idle_servers():
-    world = World()
-    await store(world, [noise(128 * KIB, seed) for seed in range(8)])
-    assert [len(sizes) for _, sizes in world.servers.batches] == [8, 8]
-
-
 async def test_only_the_failed_part_of_a_batch_is_sent_again():
-    world, contents = World(), [noise(256 * KIB, seed) for seed in range(8)]
+    world, contents = World(), [noise(128 * KIB, seed) for seed in range(8)]
     world.servers.on_put = lambda target, chunk: PeerUnreachable() if target == 1 else None
     assert copies(world, await store(world, contents)) == [[data] * 2 for data in contents]
     assert len(world.servers.puts) == 2 * (8 + 4)
