@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from math import ceil, inf
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
@@ -33,13 +33,14 @@ from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
+from shoalfs.fs.chunks.batch_parts import BatchParts
 from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, Run
 from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
 from shoalfs.fs.chunks.slowness import Done
-from shoalfs.fs.chunks.write_load import LOOK_S, Owed, Turns, WriteLoad
+from shoalfs.fs.chunks.write_load import LOOK_S, Owed, WriteLoad
 from shoalfs.mds.messages import OBJECT_STORE, Inode, PlacementGroup, Receipt, Target, TargetState
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
@@ -51,9 +52,6 @@ SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
 _ROOM_WAIT_S: Final = 5.0  # for busy servers; if all hang, the chunks must not meet their timeouts one after the other
-_SPLIT_SERVERS_MIN: Final = 3  # with fewer, consecutive batches keep all of them busy
-_PART_BYTES: Final = 256 * KIB  # a part of a batch is worth its own requests with this much,
-_PART_CHUNKS: Final = 32  # or with this many chunks
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
@@ -105,7 +103,7 @@ class ChunkWriter:
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
         self._placement = Placement(metadata.map)
         self._loads: defaultdict[PoolId, WriteLoad] = defaultdict(WriteLoad)
-        self._batch_turns: dict[PoolId, tuple[InodeId, Turns]] = {}
+        self._batch_parts: dict[PoolId, BatchParts] = {}
 
     async def min_ack(self, pool: PoolId) -> int:
         """Receipts that a commit needs for each chunk of ``pool``. Fetches the cluster map if the pool is unknown.
@@ -197,19 +195,14 @@ class ChunkWriter:
         return [results[at] for at in range(len(writes))]
 
     def _parts(self, batch: Mapping[int, Write]) -> Collection[Mapping[int, Write]]:
-        """Runs of about equal size, as many as it takes groups to reach every server. Neighbours stay together, because
-        they are often read with one request. Raises TargetDown if the map does not have the pool."""
-        pool = self._current().pool(next(iter(batch.values())).inode.pool)
-        servers = self._current().servers[pool.id]
-        if servers < _SPLIT_SERVERS_MIN:
-            return [batch]
-        sizes = [sum(map(len, write.payload)) for write in batch.values()]
-        total_bytes, before_bytes = max(1, sum(sizes)), 0
-        wanted = min(ceil(servers / pool.replicas), max(1, total_bytes // _PART_BYTES, len(batch) // _PART_CHUNKS))
+        """Raises TargetDown if the map does not have the pool."""
+        first = next(iter(batch.values())).inode
+        if first.pool not in self._batch_parts:
+            self._batch_parts[first.pool] = BatchParts(first.pool, first.ino, self._loads[first.pool])
+        sizes_bytes = [sum(map(len, write.payload)) for write in batch.values()]
         parts: dict[int, dict[int, Write]] = {}
-        for (at, write), size_bytes in zip(batch.items(), sizes, strict=True):
-            parts.setdefault((before_bytes + size_bytes // 2) * wanted // total_bytes, {})[at] = write
-            before_bytes += size_bytes
+        for at, part in zip(batch, self._batch_parts[first.pool].split(self._current(), sizes_bytes), strict=True):
+            parts.setdefault(part, {})[at] = batch[at]
         return parts.values()
 
     async def _store_together(self, batch: Mapping[int, Write], *, durable: bool) -> dict[int, Stored]:
@@ -221,7 +214,8 @@ class ChunkWriter:
         digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
         size_bytes = sum([len(part) for write in batch.values() for part in write.payload])
         sequences = [await self._metadata.chunk_sequence() for _ in batch]
-        group, owed = await self._admit(pool.id, *self._batch_turn(first.inode), size_bytes)
+        parts = self._batch_parts[pool.id]
+        group, owed = await self._admit(pool.id, parts.ino, parts.take_turn(self._current(), size_bytes), size_bytes)
         chunks = [chunk_id(group.id, sequence) for sequence in sequences]
 
         async def put(target: Target) -> list[Outcome]:
@@ -252,21 +246,6 @@ class ChunkWriter:
                     self._keep(chunk, write.offset_bytes, pieces)
         self._counters["chunks_stored_together"] += len(stored)
         return stored
-
-    def _batch_turn(self, first: Inode) -> tuple[InodeId, int]:
-        """All parts of all batches share the turns of one file. A batch is as late as its last part, so these go to
-        servers that owe least."""
-        if first.pool not in self._batch_turns:
-            self._batch_turns[first.pool] = first.ino, Turns()
-        (ino, turns), placement, load = self._batch_turns[first.pool], self._current(), self._loads[first.pool]
-        has_choice = placement.servers[first.pool] >= _SPLIT_SERVERS_MIN and load.is_busy
-
-        def owed_bytes(turn: int) -> int:
-            group = placement.group_for(first.pool, ino, turn, ()) if has_choice else None
-            owed = [] if group is None else [load.owed_bytes(target) for _, target in placement.targets(group)]
-            return sum(owed) + max(owed, default=0)  # a part is as late as its busiest server
-
-        return ino, turns.take(owed_bytes)
 
     def cache(self, stored: Stored, data: bytes) -> None:
         """Cache the chunk of a write without ``is_cached`` after all. Fragments are cached in any case."""

@@ -184,10 +184,10 @@ class Turns:
     def __init__(self) -> None:
         self._open = list(range(_TURNS_COMPARED))
 
-    def take(self, owed_bytes: Callable[[int], int]) -> int:
-        """The earliest of the turns whose groups owe least, unless one has been passed over too often."""
+    def take(self, cost: Callable[[int], tuple[float, ...]]) -> int:
+        """The earliest of the turns that cost least, unless one has been passed over too often."""
         following = self._open[-1] + 1
-        turn = self._open[0] if following - self._open[0] > _TURNS_LATE_MAX else min(self._open, key=owed_bytes)
+        turn = self._open[0] if following - self._open[0] > _TURNS_LATE_MAX else min(self._open, key=cost)
         self._open.remove(turn)
         self._open.append(following)
         return turn

@@ -38,8 +38,17 @@ async def test_another_group_takes_what_a_target_refuses(error, min_ack):
     assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
 
 
+async def test_parts_for_idle_servers_grow_with_what_was_stored():
+    world = World()
+    writer, writes = world.mount().writer, [Write(world.service.create(), 0, [memoryview(bytes(128 * KIB))])] * 8
+    for _ in range(20):
+        await writer.store_many(writes, durable=False)
+    counts = [len(sizes) for _, sizes in world.servers.batches]
+    assert (counts[:4], counts[-4:]) == ([4] * 4, [8] * 4)
+
+
 async def test_only_the_failed_part_of_a_batch_is_sent_again():
-    world, contents = World(), [noise(128 * KIB, seed) for seed in range(8)]
+    world, contents = World(), [noise(256 * KIB, seed) for seed in range(8)]
     world.servers.on_put = lambda target, chunk: PeerUnreachable() if target == 1 else None
     assert copies(world, await store(world, contents)) == [[data] * 2 for data in contents]
     assert len(world.servers.puts) == 2 * (8 + 4)

@@ -155,6 +155,6 @@ async def test_a_small_chunk_does_not_wait_until_batches_end(autojump_clock):
 
 def test_no_turn_is_skipped():
     turns = Turns()
-    taken = [turns.take(lambda turn: turn % 3) for _ in range(1_000)]
+    taken = [turns.take(lambda turn: (turn % 3,)) for _ in range(1_000)]
     assert len(set(taken)) == 1_000
     assert set(range(880)) <= set(taken)
