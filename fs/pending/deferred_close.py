@@ -116,6 +116,7 @@ class DeferredCloses:
         self._filling_bytes = 0
         self._work = trio.Event()
         self._hurry = trio.Event()
+        self.before_batch: Callable[[], None] = lambda: None  # may add files
         self.ended = False
         """No more commits here: each close waits for its own, and the end of the mount commits the rest."""
         # A commit failed, and none has succeeded since. Closes wait for their commits, so that they can return the
@@ -135,6 +136,11 @@ class DeferredCloses:
     def is_failing(self) -> bool:
         """Whether closes wait for their commits and return the errors."""
         return self._failing or self.ended
+
+    @property
+    def has_files(self) -> bool:
+        """Whether a batch is under way, or will be."""
+        return bool(self._waiting or self._under_way)
 
     @property
     def room(self) -> int:
@@ -288,6 +294,7 @@ class DeferredCloses:
                 await self._commit_waiting()
 
     async def _commit_waiting(self) -> None:
+        self.before_batch()
         self._hurry = trio.Event()
         if self._waiting_bytes <= PUT_MANY_BYTES_MAX:  # else programs are quick, and will fill the last request soon
             self._filling, self._filling_bytes = {}, 0

@@ -43,7 +43,9 @@ log = logging.getLogger("shoal.fs.native_creates")
 _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
+_BATCH_S: Final = 0.25  # a longer one does not keep open files from being taken over
 _SHARED_IDLE_S: Final = 2.0
+_CLAIMS_TOGETHER: Final = 16  # so many of its largest files fit into the native extension
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
@@ -95,11 +97,13 @@ class NativeCreates:
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
         self._shared: dict[int, float] = {}  # those of them that are shared, with the time of the last claim
+        self._claims = 0
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
+            closes.before_batch = self._fill_batch
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
@@ -107,13 +111,26 @@ class NativeCreates:
             await self._work.wait()
             self._work = trio.Event()
             while self._granted:
-                await trio.sleep(_TICK_S)
+                await self._pause()
                 await self._give_numbers()
                 self._revoke_shared(trio.current_time() - _SHARED_IDLE_S)
                 if self._closes.is_failing:
                     self.revoke(None)  # a close has to return the error
                 else:
                     self._take_due()
+
+    async def _pause(self) -> None:
+        """Waking up costs a third of a claimed create, and those are too slow to fill the native extension. So between
+        two batches of them there is nothing to look for."""
+        if len(self._shared) < len(self._granted) or not self._closes.has_files:
+            await trio.sleep(_TICK_S)
+        else:
+            with trio.move_on_after(_BATCH_S):
+                await self._closes.landed.wait()
+
+    def _fill_batch(self) -> None:
+        if self._shared and not self._closes.is_failing:
+            self._take_due()
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
@@ -126,8 +143,13 @@ class NativeCreates:
     async def make_room(self, directory: InodeId) -> bool:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
         is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
-        if self._handles.node_of(directory) not in self._granted or self._closes.is_failing:
+        node = self._handles.node_of(directory)
+        if node not in self._granted or self._closes.is_failing:
             return False
+        if node in self._shared:  # each create comes here, and taking files over one by one costs twice as much
+            self._claims += 1
+            if self._claims % _CLAIMS_TOGETHER and self._closes.room:
+                return False
         waits = not self._closes.room and self._awaited is not self._closes.landed
         if waits:
             landed = self._closes.landed
