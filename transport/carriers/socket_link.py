@@ -80,7 +80,7 @@ class SocketLink:
             sent = 0
         except OSError as error:
             raise self._broken(error) from error
-        self._unsent = unsent_part(buffers, sent)
+        self._unsent = [] if sent == size_of(buffers) else unsent_part(buffers, sent)
         return not self._unsent
 
     async def drain(self) -> None:

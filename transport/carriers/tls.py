@@ -23,7 +23,7 @@ from shoalfs.transport.carriers.payloads import JOB_BYTES_MIN, Kind, extension, 
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls_fallback import PythonContext
 from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, NativeContext, PeerCertificate, Settings
-from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
+from shoalfs.transport.wire.link import Link, LinkInfo, size_of, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
 _PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
@@ -270,8 +270,10 @@ class TlsLink:
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._plain
+        if (size_bytes := size_of(buffers)) <= _PORTION_BYTES:
+            return self._below.send_now([self._encrypted(memoryview(one).cast("B")) for one in buffers if len(one)])
         self._plain = list(buffers)
-        return self._below_for_job(sum(map(len, buffers))) is None and self._encrypt()
+        return self._below_for_job(size_bytes) is None and self._encrypt()
 
     async def drain(self) -> None:
         await self._below.drain()

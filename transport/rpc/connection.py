@@ -54,6 +54,7 @@ NOTIFIES_QUEUED_MAX: Final = 1_024  # notifications of a connection that wait fo
 
 log = logging.getLogger("shoal.transport.rpc")
 _NAME_CHARS_MAX: Final = 100  # of a peer's name, where it is shown
+_FEW_IN_FLIGHT: Final = 3  # the calls of one program, beside two of the background
 _numbers: Final = itertools.count(1)
 _CARRY_REQUESTS: Final = frozenset({Kind.REQUEST, Kind.NOTIFY})
 
@@ -487,7 +488,7 @@ class Connection:
     # --- sending -----------------------------------------------------------------------------------------------------
     def _send(self, frame: list[Buffer], *, answer: bool = False) -> None:
         """Send or queue a frame. Never raises: a broken link ends the connection."""
-        self._outbox.send(frame, alone=self._session.in_flight <= 1, answer=answer)
+        self._outbox.send(frame, alone=self._session.in_flight <= _FEW_IN_FLIGHT, answer=answer)
 
     def _broken(self, error: ShoalError) -> None:
         """End the connection because its link does not send. The reader closes it: the caller may not be parked for its

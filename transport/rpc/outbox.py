@@ -1,6 +1,6 @@
 """Queues the frames of one connection, and sends them with few system calls.
 
-If no other request is in flight, a task hands its frame to the link itself, which saves a task switch. Otherwise the
+If few requests are in flight, a task hands its frame to the link itself, which saves a task switch. Otherwise the
 frame is queued, and the writer task hands over all frames of one turn of the scheduler with one system call.
 """
 
@@ -46,8 +46,8 @@ class Outbox:
         return self._queued_answer_bytes > SEND_QUEUED_BYTES_MAX
 
     def send(self, frame: list[Buffer], *, alone: bool, answer: bool = False) -> None:
-        """Send a frame, or queue it. ``alone``: no other request is in flight, so no frame will join this one. The
-        buffers must not be changed afterwards."""
+        """Send a frame, or queue it. ``alone``: few requests are in flight, so hardly a frame would join this one.
+        The buffers must not be changed afterwards."""
         if self._queued_bytes or not alone:
             self._queue += frame
             self._count(size_of(frame), answer)

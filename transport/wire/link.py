@@ -120,7 +120,10 @@ def buffers_of(payload: Payload) -> list[Buffer]:
 
 def size_of(buffers: Sequence[Buffer]) -> int:
     """How many bytes these buffers hold."""
-    return sum(b.nbytes if isinstance(b, memoryview) else len(b) for b in buffers)
+    size_bytes = 0
+    for buffer in buffers:  # every message comes here with one or two, for which a generator costs twice as much
+        size_bytes += buffer.nbytes if isinstance(buffer, memoryview) else len(buffer)
+    return size_bytes
 
 
 def unsent_part(buffers: Sequence[Buffer], sent_bytes: int) -> list[Buffer]:
