@@ -22,6 +22,7 @@ import trio
 
 from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, Retry, ShoalError
 from shoalfs.base.method import Method
+from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.server import Reply
@@ -198,6 +199,8 @@ class LeaderFinder:
         except ShoalError:
             return None
         members = reply.body.members
+        if members:
+            heard_members().note(members if len(members) > 1 else (address,))
         if len(members) > 1:  # a single one may be known by another address only
             self._addresses += [one for one in members if one not in self._addresses and not is_everywhere(one)]
         return reply.body

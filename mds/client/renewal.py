@@ -13,6 +13,7 @@ import trio
 
 from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.mds.client import enrolment
+from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import CLIENT
 from shoalfs.process.machine_files import MachineFiles
@@ -77,7 +78,8 @@ async def run(files: MachineFiles, *, task_status: "trio.TaskStatus[None]") -> N
     task_status.started()
     last_error, pause_s = "", _FIRST_LOOK_S
     while True:
-        await trio.sleep(pause_s)
+        with trio.move_on_after(pause_s):
+            await heard_members().changed.wait()
         try:
             own = own_certificate(files)
             is_alone = len(files.read_lines(files.nodes)) == 1
@@ -95,7 +97,8 @@ async def _look(files: MachineFiles, own: signing.Certificate) -> None:
     left_s = own.ends_s - time.time()
     if left_s <= 0:
         await _revive(files)
-    await note_nodes(files)
+    if not heard_members().are(files.read_lines(files.nodes)):  # a TLS handshake costs a node as much as 20 requests
+        await note_nodes(files)
     if 0 < left_s <= own.life_s / _DUE_SHARE:
         await renew(files)
         log.info("renewed the certificate %s", files.cert)
