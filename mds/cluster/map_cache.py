@@ -3,7 +3,7 @@
 With thousands of targets, it takes a tenth of a second to read the whole map, and after the loss of a disk the map
 changes several times a second. So everything that is written to the store passes through here, and only the written
 rows are read again, or sent to clients that know an earlier epoch. Followers note them, too, for when they lead.
-The few other rows that each renewal and heartbeat needs are kept in the same way.
+The few other rows that each renewal, heartbeat or request of a client needs are kept in the same way.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -24,7 +24,7 @@ from shoalfs.mds.store.write_batch import WriteBatch
 _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")
 _SINGLE: Final = keys.MAP_EPOCH[0]  # of the rows that exist once
-_OF_SETTINGS: Final = frozenset({keys.FORMAT, keys.MAP_EPOCH, keys.MEMBERS, keys.UPKEEP})
+_OF_SETTINGS: Final = frozenset({keys.FORMAT, keys.GRANT_POLICY, keys.MAP_EPOCH, keys.MEMBERS, keys.UPKEEP})
 _UPDATES_KEPT_MAX: Final = 8
 
 T = TypeVar("T")
@@ -90,6 +90,10 @@ class MapCache:
             self._settings[load] = load(txn)
         found: T = self._settings[load]
         return found
+
+    def known_setting(self, load: Callable[[ReadTxn], T]) -> T | None:
+        """As :meth:`setting`, if that is in memory."""
+        return self._settings.get(load)
 
     def index(self, txn: ReadTxn) -> MapIndex:
         """The present map, including changes of the transaction that is open."""

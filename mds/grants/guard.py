@@ -1,7 +1,7 @@
 """Guard: wraps every method that clients may call, and enforces the grants of restricted clients.
 
 A client can be restricted if its certificate is for the role `client` and no other: with another role its holder could
-claim that role in its hello. Its grants are read from the store for each request, so a change holds from the next one
+claim that role in its hello. Each request checks whether grants have changed, so a change holds from the next one
 on. Other peers pay one comparison.
 """
 
@@ -18,7 +18,7 @@ from shoalfs.mds.grants import commands, replies
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered
 from shoalfs.mds.leader.background_plan import Readable
-from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
 from shoalfs.mds.store.txn import ReadTxn
@@ -34,10 +34,11 @@ class Guard:
     """``leading`` returns when this node may answer; ``leads`` says whether it may now."""
 
     def __init__(
-        self, store: Readable, sessions: SessionTable, leading: Callable[[], Awaitable[None]], leads: Callable[[], bool]
+        self, store: Readable, state: LeaderState, leading: Callable[[], Awaitable[None]], leads: Callable[[], bool]
     ) -> None:
         self._store = store
-        self._sessions = sessions
+        self._state = state
+        self._sessions = state.sessions
         self._leading = leading
         self._leads = leads
         self._used: dict[SessionId, set[int]] = {}
@@ -80,6 +81,8 @@ class Guard:
             return prompt(call, request, payload, done)
         if not self._leads():
             return False
+        if self._is_known_unrestricted(call.connection.client_name):
+            return prompt(call, request, payload, done)
         request, finish = self._admit(method, call, request)
         if isinstance(request, Answered):
             done(finish(request.reply))
@@ -94,8 +97,13 @@ class Guard:
 
         return prompt(call, request, payload, finished)
 
+    def _is_known_unrestricted(self, name: str) -> bool:
+        rows = self._state.map_rows
+        policy = None if rows is None else rows.known_setting(grants.load_policy)
+        return policy is not None and policy.changes == self._changes and self._known.get(name, False) is None
+
     def _restricted(self, txn: ReadTxn, name: str) -> RestrictedClient | None:
-        changes = grants.load_policy(txn).changes
+        changes = self._state.setting(txn, grants.load_policy).changes
         if changes != self._changes:
             self._known, self._changes = {}, changes
         if name not in self._known:
