@@ -5,7 +5,7 @@ records are never cut off; a log that has lost such bytes refuses to open.
 
 The event loop appends in memory, and takes a batch of all that is new. One worker thread writes and syncs it, and the
 loop then records that it is durable. One batch at a time is in flight; what is appended meanwhile is in the next one.
-The loop waits for the disk a millisecond at most (`process/short_call.py`).
+The loop waits for the disk two milliseconds at most (`process/short_call.py`).
 
 Durable steps, and what a crash between them leaves:
 

@@ -14,7 +14,7 @@ from shoalfs.process.short_call import ShortCall
 
 LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: the node ends, and another can lead
 
-_SHORT_SYNC_SECONDS: Final = 0.001
+_SHORT_SYNC_SECONDS: Final = 0.002
 
 
 @dataclass(slots=True)
