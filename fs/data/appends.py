@@ -20,12 +20,13 @@ APPENDED_BYTES_MAX: Final = 4 * MIB  # of one file; one commit links them all, s
 class Appends:
     """Invariant: these bytes are older than all other uncommitted bytes of the file, and are committed first."""
 
-    __slots__ = ("_committer", "_contents", "_data", "_sent_at_bytes")
+    __slots__ = ("_committer", "_contents", "_data", "_sent_at_bytes", "cost_bytes")
 
     def __init__(self, contents: CommittedState, committer: Committer) -> None:
         self._contents = contents
         self._committer = committer
         self._data = bytearray()
+        self.cost_bytes = 0
         # Their offset during a commit: another reply may show the new size before that of the commit comes.
         self._sent_at_bytes: int | None = None
 
@@ -35,10 +36,6 @@ class Appends:
     @property
     def is_committing(self) -> bool:
         return self._sent_at_bytes is not None
-
-    @property
-    def cost_bytes(self) -> int:
-        return len(self._data) + DIRTY_RUN_COST_BYTES if self._data else 0
 
     @property
     def _offset_bytes(self) -> int:
@@ -51,9 +48,14 @@ class Appends:
 
     def add(self, data: Buffer) -> None:
         self._data += data
+        self._count()
 
     def clear(self) -> None:
         self._data = bytearray()  # a commit in progress keeps the old one
+        self._count()
+
+    def _count(self) -> None:
+        self.cost_bytes = len(self._data) + DIRTY_RUN_COST_BYTES if self._data else 0
 
     def read(self, start: int, end: int) -> Iterator[tuple[int, Buffer]]:
         """The part of [start, end) that is here, if any, as (file offset, bytes)."""
@@ -79,3 +81,4 @@ class Appends:
         finally:
             self._sent_at_bytes = None
         del data[:count]
+        self._count()

@@ -34,30 +34,19 @@ class DirtyRanges:
         self._runs: dict[int, bytearray | memoryview] = {}  # a memoryview: of bytes, which never change
         self._offsets: list[int] = []
         self._window_bytes: dict[int, int] = {}
-        self._bytes = 0  # sum of all runs
+        self.cost_bytes = 0  # the memory that is used: the bytes, and a fixed cost for each run
+        self.end_bytes = 0  # of the last dirty byte; 0 if there is none
         self.full: set[int] = set()
 
     def __bool__(self) -> bool:
         return bool(self._runs)
-
-    @property
-    def cost_bytes(self) -> int:
-        """The memory that is used: the bytes, and a fixed cost for each run."""
-        return self._bytes + len(self._runs) * DIRTY_RUN_COST_BYTES
-
-    @property
-    def end_bytes(self) -> int:
-        """The end of the last dirty byte; 0 if there is none."""
-        if not self._runs:
-            return 0
-        offset = self._offsets[-1]
-        return offset + len(self._runs[offset])
 
     def write(self, offset_bytes: int, data: Buffer) -> None:
         view = memoryview(data).cast("B")
         while view:
             room = self._size - offset_bytes % self._size
             self._write_in_window(offset_bytes, view[:room])
+            self.end_bytes = max(self.end_bytes, offset_bytes + min(room, len(view)))
             offset_bytes, view = offset_bytes + room, view[room:]
 
     def read(self, start: int, end: int) -> Iterator[tuple[int, Buffer]]:
@@ -78,6 +67,7 @@ class DirtyRanges:
                 run = self._runs[offset]
                 self._count(offset, size_bytes - offset - len(run))
                 self._runs[offset] = run[: size_bytes - offset]
+        self._find_end()
 
     def take_full(self) -> list[Unit]:
         """Return the complete windows, one unit each."""
@@ -100,7 +90,7 @@ class DirtyRanges:
         self._runs.clear()
         self._offsets.clear()
         self._window_bytes.clear()
-        self._bytes = 0
+        self.cost_bytes = self.end_bytes = 0
         return units
 
     def _take_window(self, window: int) -> Unit:
@@ -110,7 +100,12 @@ class DirtyRanges:
         del self._offsets[first:end]
         for offset, run in runs:
             self._count(offset, -len(run))
+        self.cost_bytes -= len(runs) * DIRTY_RUN_COST_BYTES
+        self._find_end()
         return Unit(runs)
+
+    def _find_end(self) -> None:
+        self.end_bytes = self._offsets[-1] + len(self._runs[self._offsets[-1]]) if self._offsets else 0
 
     def _write_in_window(self, start: int, view: memoryview) -> None:
         at, end = start, start + len(view)
@@ -141,6 +136,7 @@ class DirtyRanges:
                 return
         self._runs[offset] = data if is_kept else bytearray(data)
         insort(self._offsets, offset)
+        self.cost_bytes += DIRTY_RUN_COST_BYTES
 
     def _touching(self, start: int, end: int) -> list[int]:
         """Offsets of the runs that reach into [start, end), in order."""
@@ -152,9 +148,10 @@ class DirtyRanges:
     def _remove(self, offset: int) -> None:
         self._count(offset, -len(self._runs.pop(offset)))
         del self._offsets[bisect_left(self._offsets, offset)]
+        self.cost_bytes -= DIRTY_RUN_COST_BYTES
 
     def _count(self, offset: int, change: int) -> None:
-        self._bytes += change
+        self.cost_bytes += change
         window = offset // self._size
         count = self._window_bytes.get(window, 0) + change
         assert 0 <= count <= self._size

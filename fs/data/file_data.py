@@ -173,6 +173,8 @@ class FileData:
 
     @property
     def _uncommitted_end_bytes(self) -> int:
+        if not (self._backlog.cost_bytes or self._appends.cost_bytes):
+            return self._dirty.end_bytes
         return max(self._dirty.end_bytes, self._backlog.end_bytes, self._appends.end_bytes)
 
     @property
@@ -184,7 +186,8 @@ class FileData:
     @property
     def is_dirty(self) -> bool:
         """Whether there are uncommitted bytes here, or an uncommitted truncation."""
-        return bool(self._dirty or self._backlog or self._appends or self._committer.truncation)
+        has_bytes = self._dirty.cost_bytes or self._backlog.cost_bytes or self._appends.cost_bytes
+        return bool(has_bytes or self._committer.truncation)
 
     @property
     def has_backlog(self) -> bool:
