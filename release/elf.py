@@ -12,6 +12,8 @@ from release.toolchain import Toolchain
 
 # Every distribution has these, and a wheel of manylinux may rely on them.
 _OF_SYSTEM: Final = re.compile(r"(lib(c|m|dl|rt|util|pthread|resolv|gcc_s|stdc\+\+)|ld-linux-[\w-]+)\.so\.\d")
+# The newest symbol versions that they have on RHEL 8 and Debian 10, which come with GCC 8.
+_NEWEST: Final = {"GLIBC": GLIBC, "GLIBCXX": (3, 4, 25), "CXXABI": (1, 3, 11), "GCC": (7, 0, 0)}
 
 
 def programs(tree: Path) -> Iterator[Path]:
@@ -34,16 +36,21 @@ def look_in(tools: Toolchain, program: Path, libraries: Path) -> None:
     tools.run("patchelf", "--force-rpath", "--set-rpath", f"$ORIGIN/{relative}", program)
 
 
+def too_new(shown: str) -> list[str]:
+    """The symbol versions in readelf's output that the oldest supported system lacks."""
+    found = re.findall(rf"\b({'|'.join(_NEWEST)})_(\d+(?:\.\d+)*)", shown)
+    return [f"{name}_{version}" for name, version in found if tuple(map(int, version.split("."))) > _NEWEST[name]]
+
+
 def check(tools: Toolchain, tree: Path) -> None:
-    """Raises Failed unless all programs run with the oldest glibc and the libraries in the tree."""
+    """Raises Failed unless all programs run with the libraries of the oldest system and those in the tree."""
     found = list(programs(tree))
     bundled = {path.name for path in found}
     for program in found:
         shown = tools.run(tools.program("readelf"), "--version-info", "--dynamic", program)
-        newest = max(((int(a), int(b)) for a, b in re.findall(r"\bGLIBC_(\d+)\.(\d+)", shown)), default=GLIBC)
         paths = ":".join(re.findall(r"Library r\w*path: \[(.*)\]", shown)).split(":")
         faults = [f"needs {name}" for name in needed(tools, program) if name not in bundled]
-        faults += [f"needs glibc {newest[0]}.{newest[1]}"] * (newest > GLIBC)
+        faults += [f"needs {version}" for version in too_new(shown)]
         faults += [f"looks for libraries in {path}" for path in paths if path and not path.startswith("$ORIGIN")]
         if faults:
             raise Failed(f"package: {program}: {faults[0]}: pin another release of it, or bundle what it needs")

@@ -45,7 +45,7 @@ def pin() -> None:
         name, target = processor.name, processor.conda
         sysroot = f"sysroot_{target}={GLIBC[0]}.{GLIBC[1]}"
         _write(f"{name}-compiler.conda", _conda(BUILDER, f"gcc_impl_{target}={_GCC}", sysroot))
-        _write(f"{name}-runtime.conda", _conda(processor, _python(PYTHON), "openssl<4"))
+        _write(f"{name}-runtime.conda", _conda(processor, _python(PYTHON), "openssl<4", without="icu"))
         others = [python for python in CLIENT_PYTHONS if python != PYTHON]
         _write(f"{name}-headers.conda", (_conda(processor, "--no-deps", _python(python))[0] for python in others))
         _write(f"{name}-wheels.pip", _pip(*inputs.pip_for(processor), *(one for one in needed if one not in compiled)))
@@ -67,10 +67,12 @@ def _python(release: str) -> str:
     return f"python={release}.*=*_{'cpython' if release in ('3.11', '3.12') else 'cp' + release.replace('.', '')}"
 
 
-def _conda(processor: Processor, *wanted: str) -> list[str]:
+def _conda(processor: Processor, *wanted: str, without: str = "") -> list[str]:
+    """``without``: some builds of SQLite bring ICU, which needs a newer libstdc++ than users' systems have."""
     options = ("--dry-run", "--json", "--override-channels", "--channel=conda-forge", f"--platform={processor.conda}")
-    glibc = {"CONDA_OVERRIDE_GLIBC": f"{GLIBC[0]}.{GLIBC[1]}"}
-    chosen = json.loads(run("micromamba", "create", "--prefix", WORK / "unused", *options, *wanted, env=glibc))
+    limits = {"CONDA_OVERRIDE_GLIBC": f"{GLIBC[0]}.{GLIBC[1]}"}
+    limits |= {"MAMBA_PINNED_PACKAGES": f"{without}<0a0"} if without else {}
+    chosen = json.loads(run("micromamba", "create", "--prefix", WORK / "unused", *options, *wanted, env=limits))
     return [f"{one['subdir']}/{one['fn']} {one['sha256']}" for one in chosen["actions"]["LINK"]]
 
 
