@@ -17,8 +17,7 @@ from harness.programs import ROOT
 
 PAGE = ROOT / "docs/reference/performance.md"
 RECIPES = {
-    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --seconds 1.5 --scale 0.5 --rounds 3"
-    " --once moosefs,shoalfs-3",
+    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --seconds 3 --scale 0.5 --rounds 3 --once shoalfs-3",
     "leader": "--only conditions,leader --systems shoalfs,shoalfs-3 --seconds 2 --servers 2 --scale 0.5",
     "servers": "--only links,slow,layouts --systems shoalfs --seconds 3 --rounds 3",
     "scaling": "--only scaling --systems shoalfs --seconds 3 --rounds 3",

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -159,28 +160,31 @@ class Run:
                     for key in own[name]:
                         self._measure(name, system, key, ".")
             return
-        with ExitStack() as stack:
-            systems = {
-                name: stack.enter_context(running(self.systems[name], self.directory, *setups))
-                for name, number in turns
-                if not number
-            }
-            for name, number in turns:
-                self._turn(name, systems[name], own[name], number)
+        # An idle cluster takes a tenth of two cores, so those with a single turn do not run beside the others.
+        for is_once in (False, True):
+            names = [name for name in self.systems if own[name] and (name in self.arguments.once) == is_once]
+            with ExitStack() as stack:
+                up = {name: stack.enter_context(running(self.systems[name], self.directory, *setups)) for name in names}
+                self._take_turns(up, chosen, 1 if is_once else self.arguments.rounds)
 
-    def _turn(self, name: str, system: System, chosen: Rows, number: int) -> None:
-        setups, links = [*dict.fromkeys(row.setup for row in chosen.values())], None
-        for key, row in chosen.items():
-            if number and key in self.once:
+    def _take_turns(self, systems: dict[str, System], chosen: Rows, rounds: int) -> None:
+        """Row by row, so that the systems meet a machine of the same speed: that of a virtual one changes by half."""
+        setups, links = [*dict.fromkeys(row.setup for row in chosen.values())], {}
+        for number, (key, row), (name, system) in product(range(rounds), chosen.items(), systems.items()):
+            if not can_run(name, row) or (number and key in self.once):
                 continue
-            directory = f"round{0 if self.once.intersection(row.needs) else number}-{setups.index(row.setup)}"
-            if not (system.point / directory).exists():
-                (system.point / directory).mkdir()
-                os.chown(system.point / directory, USER, USER)
-                system.set_redundancy(system.point / directory, row.setup)
-            if links != (links := (row.setup.mbit, row.one_is_slow)):
+            if links.get(name) != (row.setup.mbit, row.one_is_slow):
+                links[name] = row.setup.mbit, row.one_is_slow
                 system.limit_links(row.setup.mbit, one_is_slow=row.one_is_slow)
-            self._measure(name, system, key, directory)
+            directory = f"round{0 if self.once.intersection(row.needs) else number}-{setups.index(row.setup)}"
+            self._measure_in(directory, name, system, key)
+
+    def _measure_in(self, directory: str, name: str, system: System, key: str) -> None:
+        if not (system.point / directory).exists():
+            (system.point / directory).mkdir()
+            os.chown(system.point / directory, USER, USER)
+            system.set_redundancy(system.point / directory, self.rows[key].setup)
+        self._measure(name, system, key, directory)
 
     def _measure(self, name: str, system: System, key: str, directory: str) -> None:
         row, profile = self.rows[key], self.arguments.profile

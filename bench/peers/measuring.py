@@ -37,13 +37,12 @@ def measure(system: System, row: Row, seconds: float, samples: Path | None = Non
     others = [system.clients_for(row.setup)[1]] * row.beside.ranks if row.beside else []
     if row.is_cold:
         system.remount(set(hosts + others))
-    # With a cluster that is spread, links or the leader are the limit, whatever the servers have in memory.
-    if not row.setup.is_spread:
-        os.sync()  # a row does not pay for the writes of the one before it
+    os.sync()  # a row does not pay for the writes of the one before it
     with ExitStack() as stack:
         ranks = stack.enter_context(_started(system, row, hosts, seconds, directory))
         beside = stack.enter_context(_started(system, row.beside, others, seconds, directory)) if row.beside else []
         _hear(ranks + beside, row)
+        # With a cluster that is spread, links or the leader are the limit, whatever the servers have in memory.
         if row.is_cold and not row.setup.is_spread:
             drop_kernel_caches()
         profile = stack.enter_context(sampling(system.hosts, [rank.pid for rank in ranks], samples)) if samples else {}
