@@ -138,11 +138,6 @@ class DeferredCloses:
         return self._failing or self.ended
 
     @property
-    def has_files(self) -> bool:
-        """Whether a batch is under way, or will be."""
-        return bool(self._waiting or self._under_way)
-
-    @property
     def room(self) -> int:
         """The number of closes that need not wait."""
         return 0 if self._is_full else CLOSED_FILES_MAX - len(self._waiting)

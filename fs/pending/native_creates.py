@@ -31,7 +31,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NOT_INHERITED, Creates, Made, Part
-from shoalfs.fs.pending.deferred_close import DeferredCloses
+from shoalfs.fs.pending.deferred_close import CLOSED_FILES_MAX, DeferredCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.step_list import StepList
@@ -122,7 +122,8 @@ class NativeCreates:
     async def _pause(self) -> None:
         """Waking up costs a third of a claimed create, and those are too slow to fill the native extension. So between
         two batches of them there is nothing to look for."""
-        if len(self._shared) < len(self._granted) or not self._closes.has_files:
+        is_batch_due = self._closes.room < CLOSED_FILES_MAX
+        if len(self._shared) < len(self._granted) or not is_batch_due:
             await trio.sleep(_TICK_S)
         else:
             with trio.move_on_after(_BATCH_S):
