@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, wait_until
 from harness.users import run_as
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
@@ -95,3 +95,12 @@ def test_an_open_that_creates_nothing_leaves_the_size_of_a_shared_directory(mnt:
     with pytest.raises(PermissionError):
         run_as((directory / "denied").touch)
     assert (there / "team").stat().st_size == 100
+
+
+def test_claimed_files_are_committed_although_nobody_asks_for_them():
+    with Cluster() as cluster:
+        cluster.up()
+        there = cluster.mount("there")
+        directory, before = for_the_team(cluster.point), cluster.status()["inodes"]
+        create([directory, there / "team"], range(FILES))
+        wait_until(lambda: cluster.status()["inodes"] == before + FILES, "the leader has all files", 10)
