@@ -39,7 +39,7 @@ STATIC = (
 )
 ONLY_IN_ALL = {
     "rdma": Step("rdma", ("tests/rdma/run",), is_urgent=True),
-    "package": Step("package", ("tests/package/all", sys.executable), needs_fuse=True),
+    "package": Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
     "clients": Step("clients", workers=2, needs_fuse=True),
     "system": Step("system", workers=2, needs_fuse=True),
 }
