@@ -120,8 +120,8 @@ class NativeCreates:
                     self._take_due()
 
     async def _pause(self) -> None:
-        """Waking up costs a third of a claimed create, and those are too slow to fill the native extension. So between
-        two batches of them there is nothing to look for."""
+        """Claimed creates are too slow to fill the native extension, so between two batches of them there is nothing
+        to wake up for."""
         is_batch_due = self._closes.room < CLOSED_FILES_MAX
         if len(self._shared) < len(self._granted) or not is_batch_due:
             await trio.sleep(_TICK_S)
@@ -147,7 +147,7 @@ class NativeCreates:
         node = self._handles.node_of(directory)
         if node not in self._granted or self._closes.is_failing:
             return False
-        if node in self._shared:  # each create comes here, and taking files over one by one costs twice as much
+        if node in self._shared:  # each create comes here, and files are cheaper to take over together
             self._claims += 1
             if self._claims % _CLAIMS_TOGETHER and self._closes.room:
                 return False

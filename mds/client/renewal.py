@@ -97,7 +97,7 @@ async def _look(files: MachineFiles, own: signing.Certificate) -> None:
     left_s = own.ends_s - time.time()
     if left_s <= 0:
         await _revive(files)
-    if not heard_members().are(files.read_lines(files.nodes)):  # a TLS handshake costs a node as much as 20 requests
+    if not heard_members().are(files.read_lines(files.nodes)):  # asking costs a TLS handshake
         await note_nodes(files)
     if 0 < left_s <= own.life_s / _DUE_SHARE:
         await renew(files)

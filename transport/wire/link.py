@@ -121,7 +121,7 @@ def buffers_of(payload: Payload) -> list[Buffer]:
 def size_of(buffers: Sequence[Buffer]) -> int:
     """How many bytes these buffers hold."""
     size_bytes = 0
-    for buffer in buffers:  # every message comes here with one or two, for which a generator costs twice as much
+    for buffer in buffers:  # every message comes here with one or two, too few to pay for a generator
         size_bytes += buffer.nbytes if isinstance(buffer, memoryview) else len(buffer)
     return size_bytes
 
