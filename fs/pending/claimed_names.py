@@ -7,9 +7,13 @@ counts it in the directory's attributes, and recalls it before another client re
 A create or a rename begins with a lookup of the new name. If it is known what that is for, the claim takes its place,
 so each costs one request. A program that has renamed "NAME.tmp" to "NAME" will do so again, so the next file with that
 ending claims both names at once.
+
+The leader counts each claim as a file. So a create that does not use a claim gives it up before it makes the file in
+another way.
 """
 
 import time
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -24,6 +28,8 @@ from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
+
+_CLAIMED_MAX: Final = 1_024  # far more than creates that are under way
 
 
 class ClaimedNames:
@@ -48,6 +54,7 @@ class ClaimedNames:
         self._creates = creates
         self._found: tuple[int, InodeId, InodeId] | None = None  # the last lookup: thread, directory, claimed file
         self._next_name: m.ClaimedName | None = None  # a further name of a claimed file, from the last claim
+        self._claimed: dict[tuple[InodeId, bytes], InodeId] = {}  # the last claims for creates, used or not
         self._suffix = b""  # that the last rename took off a name
 
     async def ahead(self, who: m.Credentials, parent: InodeId, name: bytes, thread: int) -> bool:
@@ -80,6 +87,16 @@ class ClaimedNames:
 
     async def create(self, request: m.Create) -> m.Inode | None:
         """None: the leader has to create the file."""
+        made = await self._create(request)
+        unused = self._unused(request.parent, request.name)
+        if unused:
+            given_up = m.ClaimedName(request.parent, request.name, unused)
+            await self._metadata.read_in_session(
+                m.CLAIM, m.Claim(request.who, self._session.session, given_up, unused=unused)
+            )
+        return made
+
+    async def _create(self, request: m.Create) -> m.Inode | None:
         if not self._is_shared(request.parent) or len(self._steps.files) >= NEW_FILES_MAX:
             return None
         await self._commits.prepare()
@@ -89,6 +106,16 @@ class ClaimedNames:
         if directory is None or not can_be_made(directory, request.mode, self._session.map):
             return None
         return self._creates.add(directory, request, time.time_ns(), has_claim=True) if self._has_room(wanted) else None
+
+    def _unused(self, directory: InodeId, name: bytes) -> InodeId:
+        """The number of the last claim for creating that name, unless a pending file has it; else 0. No file can get
+        it afterwards."""
+        ino = self._claimed.pop((directory, name), None)
+        if ino is None:
+            return InodeId(0)
+        self._native.may_exist(directory, name)
+        self._native.take(directory)
+        return InodeId(0) if ino in self._steps.files else ino
 
     def _has_room(self, claimed: m.ClaimedName) -> bool:
         return self._commits.is_usable(claimed.ino) and len(self._steps.files) < NEW_FILES_MAX
@@ -135,9 +162,14 @@ class ClaimedNames:
         self._next_name = None
         is_temporary = self._suffix and not is_rename and wanted.name.endswith(self._suffix)
         following = wanted.parent, wanted.name.removesuffix(self._suffix) if is_temporary else b""
+        unused = InodeId(0) if is_rename else self._unused(*name)
         with self._cache.asking() as asking:
-            request = m.Claim(who, self._session.session, wanted, is_rename, following[1])
+            request = m.Claim(who, self._session.session, wanted, is_rename, following[1], unused)
             reply = (await self._metadata.read_in_session(m.CLAIM, request)).body
+        if reply.directory is not None and not is_rename:
+            self._claimed[name] = wanted.ino
+            if len(self._claimed) > _CLAIMED_MAX:
+                del self._claimed[next(iter(self._claimed))]
         self._next_name = None
         self._cache.shared.note(wanted.parent, is_shared=reply.is_shared)
         is_valid = asking.may_learn_write(wanted.parent) and asking.may_learn_name(*name) and self._metadata.left_s()

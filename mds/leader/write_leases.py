@@ -74,8 +74,10 @@ class WriteLeases:
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return m.Claimed(None, is_shared=False)
         shared.used(session, self._now_ms(), changes=True)
+        if request.unused:
+            claims.end(session, request.unused)
         may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
-        if not may_grant or self._is_changing(wanted.parent, wanted.name):
+        if not may_grant or wanted.ino == request.unused or self._is_changing(wanted.parent, wanted.name):
             return m.Claimed(None)
         if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
             return m.Claimed(None)

@@ -90,7 +90,11 @@ class Claims:
 
     def drop(self, session: SessionId) -> None:
         self.members.discard(session)
-        for claim in tuple(self._by_session.get(session, {}).values()):
+        for ino in tuple(self._by_session.get(session, ())):
+            self.end(session, ino)
+
+    def end(self, session: SessionId, ino: InodeId) -> None:
+        if (claim := self._by_session.get(session, {}).get(ino)) is not None:
             for name in tuple(claim.names):
                 self._free(claim, name)
 

@@ -222,13 +222,15 @@ class Claim(Message, frozen=True):
     """Request the right to a name that does not exist in a shared directory, for a file that the session creates
     locally or, with ``is_rename``, has created under another claim there. The leader never waits for this. The claim
     ends when the file is committed, or with a WRITE_BACK of the directory. ``next_name``: the file will probably be
-    renamed to it, so it is claimed too if it is free."""
+    renamed to it, so it is claimed too if it is free. ``unused``: no file will get that number, so its claim in the
+    directory ends first. If it is the number in ``claimed``, that is all."""
 
     who: Credentials
     session: SessionId
     claimed: ClaimedName
     is_rename: bool = False
     next_name: bytes = b""
+    unused: InodeId = InodeId(0)
 
 
 class Claimed(Message, frozen=True):

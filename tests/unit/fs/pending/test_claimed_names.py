@@ -133,6 +133,22 @@ async def test_a_program_that_keeps_renaming_claims_both_names_at_once(cluster, 
             assert (before, (await two.vfs.lookup(ROOT, directory, b"%d" % number)).ino) == (None, ino)
 
 
+@pytest.mark.parametrize("is_ahead", [False, True], ids=["at the create", "at the lookup"])
+@pytest.mark.parametrize("usable", [(True, True), (False, True), (True, False), (False, False)])
+async def test_a_claim_that_no_file_uses_is_not_counted(cluster, monkeypatch, is_ahead, usable):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        await published(one, directory, b"first")
+        size, claims = (await two.vfs.attributes.getattr(directory)).size_bytes, one.pending.claims
+        monkeypatch.setattr(claims._native, "is_creating", lambda *_: True)
+        monkeypatch.setattr(claims, "_has_room", lambda _: usable[0])
+        if is_ahead:
+            assert await one.vfs.lookup_or_none(ROOT, directory, b"next.tmp", CREATING_THREAD) is None
+        monkeypatch.setattr(claims, "_has_room", lambda _: usable[1])
+        await one.make(b"next.tmp", directory)
+        assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 1
+        assert len(await listed(two, directory)) == size + 1
+
+
 @pytest.mark.parametrize("holder", [0, 1], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("is_committed", [False, True])
 async def test_a_name_that_exists_is_not_claimed_ahead(cluster, monkeypatch, holder, is_committed):
