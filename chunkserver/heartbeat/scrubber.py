@@ -22,6 +22,7 @@ from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubOrder, ScrubReport
+from shoalfs.process.shared_timer import next_period
 
 _log: Final = logging.getLogger("shoal.chunkserver.scrubber")
 _CHUNKS_PER_STEP: Final = 64
@@ -88,7 +89,7 @@ class Scrubber:
                 except (TargetDown, TargetFull) as error:
                     _log.warning("%s: scrub paused: %s", self._target.path, error)
                     await trio.sleep(_PAUSE_S)
-            await trio.sleep(_LOOK_S)
+            await next_period(_LOOK_S)
 
     async def _scrub(self, order: ScrubOrder) -> None:
         """Begin a round if one is due, and continue the one that is under way."""

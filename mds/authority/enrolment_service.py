@@ -20,6 +20,7 @@ from shoalfs.base.method import AnyMethod, Nothing
 from shoalfs.base.metrics.families import Family
 from shoalfs.mds.authority import admission
 from shoalfs.mds.client.enrolment import ANSWER_MS, enrolment_address, host_of
+from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.client.roster import RosterClient, open_roster, read_roster
 from shoalfs.mds.messages.grants import LIST_GRANTS, ListGrants
 from shoalfs.mds.messages.roster import (
@@ -92,7 +93,10 @@ class EnrolmentService:
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, Carriers(TcpCarrier(contexts)), enrolment_address(listen), service, self._hello)
             task_status.started()
-            await _close_lingering(service)
+            nursery.start_soon(_close_lingering, service)
+            while True:
+                heard_members().note(self._nodes())  # or this process would dial itself to ask for them
+                await next_period(_SWEEP_S)
 
     async def _about(self, call: Call, request: Nothing, payload: memoryview) -> About:
         return About(self._authority, int(time.time()), self._nodes())

@@ -11,6 +11,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.roster import GET_REVOKED, REVOCATION_MS
 from shoalfs.process.machine_files import MachineFiles
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Service
 
 log: Final = logging.getLogger("shoal.mds.machine_upkeep")
@@ -54,4 +55,4 @@ async def follow_revocations(
             is_failing = True
         else:
             is_failing = False
-        await trio.sleep(REVOCATION_MS / 1000)
+        await next_period(REVOCATION_MS / 1000)
