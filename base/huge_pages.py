@@ -11,11 +11,11 @@ import weakref
 from contextlib import suppress
 from typing import Final
 
-from shoalfs.base.limits import MIB
+from shoalfs.base.limits import MIB, PUT_LARGE_BYTES_MAX
 
 HUGE_PAGE_BYTES: Final = 2 * MIB
-KEPT_BYTES_MAX: Final = 64 * MIB  # of buffers of one size that are not in use
-SIZE_BYTES_MAX: Final = 12 * MIB  # a PUT_MANY with the heads of its records; so there are few sizes
+KEPT_BYTES_MAX: Final = 64 * MIB  # of buffers of one size that are not in use; twice that of all sizes
+SIZE_BYTES_MAX: Final = PUT_LARGE_BYTES_MAX  # so there are few sizes
 
 _kept_bytes_max: Final = [KEPT_BYTES_MAX]
 _unused: Final[dict[int, list[mmap.mmap]]] = {}  # by their number of huge pages; any thread appends and pops
@@ -58,3 +58,6 @@ def _first_huge(mapping: mmap.mmap) -> int:
 def _keep(pages: int, mapping: mmap.mmap) -> None:
     if (len(_unused[pages]) + 1) * pages * HUGE_PAGE_BYTES <= _kept_bytes_max[0]:
         _unused[pages].append(mapping)
+    sizes = _unused.copy()
+    if sum([size * len(kept) for size, kept in sizes.items()]) * HUGE_PAGE_BYTES > 2 * _kept_bytes_max[0]:
+        sizes[max(sizes, key=lambda size: (size != pages) * size * len(sizes[size]))].clear()

@@ -175,6 +175,7 @@ DIRTY_RUN_COST_BYTES: Final = 256  # what a range of dirty bytes takes besides t
 UNITS_EXTENTS_MAX: Final = 512  # packed into one chunk; at least two such chunks fit one commit
 GET_MANY_BYTES_MAX: Final = 2 * MIB  # of one GET_MANY: a reader that needs one of its chunks waits some milliseconds
 PUT_MANY_BYTES_MAX: Final = 11 * MIB  # a request costs a chunkserver as much Python as 100 chunks in it
+PUT_LARGE_BYTES_MAX: Final = 32 * MIB  # of a PUT_MANY of large chunks, which need no copy there
 GET_MANY_CHUNKS_MAX: Final = 256  # likewise; as many as the files of one FETCH_FILES
 GET_MANY_CHUNK_BYTES_MAX: Final = 512 * KIB  # fetching larger chunks together gains nothing
 FETCH_BYTES_MAX: Final = 1 * MIB  # of one GET of readahead: a reader of one block does not wait for a whole chunk
@@ -196,7 +197,7 @@ assert CREDITS_DEFAULT <= CREDITS_MAX
 assert RDMA_BULK_SLOTS + RDMA_CREDITS_KEPT < RDMA_CREDITS
 assert RDMA_SIGNAL_EVERY < RDMA_CREDITS
 assert BLOCK_BYTES <= CHUNK_BYTES_MIN <= CHUNK_BYTES_DEFAULT <= CHUNK_BYTES_MAX
-assert GET_MANY_CHUNK_BYTES_MAX <= GET_MANY_BYTES_MAX <= PUT_MANY_BYTES_MAX <= PAYLOAD_BYTES_MAX
+assert GET_MANY_CHUNK_BYTES_MAX <= GET_MANY_BYTES_MAX <= PUT_MANY_BYTES_MAX <= PUT_LARGE_BYTES_MAX <= PAYLOAD_BYTES_MAX
 assert CHUNK_BYTES_MAX <= PAYLOAD_BYTES_MAX <= PAYLOAD_IN_FLIGHT_BYTES_MAX
 assert FORWARDED_BYTES_MAX + CHUNK_BYTES_MAX <= PAYLOAD_IN_FLIGHT_BYTES_MAX  # or servers could wait for each other
 assert INLINE_BYTES_DEFAULT <= INLINE_BYTES_MAX < COMMAND_BYTES_MAX <= ENTRY_BYTES_MAX < CONTROL_BYTES_MAX

@@ -89,6 +89,5 @@ class RangeMap(Generic[V]):
                 pieces = [(self._starts[first], start, self._values[first]), *pieces]
             if self._ends[stop - 1] > end:
                 pieces = [*pieces, (end, self._ends[stop - 1], self._values[stop - 1])]
-        self._starts[first:stop] = [piece[0] for piece in pieces]
-        self._ends[first:stop] = [piece[1] for piece in pieces]
-        self._values[first:stop] = [piece[2] for piece in pieces]
+        columns = zip(*pieces, strict=True) if pieces else ((), (), ())
+        self._starts[first:stop], self._ends[first:stop], self._values[first:stop] = columns

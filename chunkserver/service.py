@@ -20,7 +20,7 @@ from shoalfs.base.limits import (
     CHUNK_LIST_MAX,
     CONDITION_TIMEOUT_MS,
     GET_MANY_CHUNKS_MAX,
-    PUT_MANY_BYTES_MAX,
+    PUT_LARGE_BYTES_MAX,
     REPLICAS_MAX,
 )
 from shoalfs.base.method import Nothing
@@ -117,7 +117,7 @@ class ChunkService:
         return target
 
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
-        return ChunkStored(await self._store(request.target, request, payload))
+        return ChunkStored(await self._store(request.target, request, payload), PUT_LARGE_BYTES_MAX)
 
     async def _put_many(self, call: Call, request: PutChunks, payload: memoryview) -> ChunksStored:
         sizes_bytes = request.sizes_bytes
@@ -129,7 +129,7 @@ class ChunkService:
         with suppress(ShoalError):  # then each chunk gets a result of its own below
             if receipts := await self._store_together(request.puts, parts):
                 return ChunksStored(
-                    tuple([ChainLink(receipt.target, receipt) for receipt in receipts]), PUT_MANY_BYTES_MAX
+                    tuple([ChainLink(receipt.target, receipt) for receipt in receipts]), PUT_LARGE_BYTES_MAX
                 )
         results: dict[int, ChainLink] = {}
 
@@ -139,7 +139,7 @@ class ChunkService:
         async with trio.open_nursery() as nursery:
             for at, put in enumerate(request.puts):
                 nursery.start_soon(store, at, put, parts[at])
-        return ChunksStored(tuple(results[at] for at in range(len(results))), PUT_MANY_BYTES_MAX)
+        return ChunksStored(tuple(results[at] for at in range(len(results))), PUT_LARGE_BYTES_MAX)
 
     async def _store_together(self, puts: Sequence[PutChunk], parts: Sequence[memoryview]) -> list[Receipt] | None:
         """In one write, one commit of the index and one sync. None: they do not go together."""

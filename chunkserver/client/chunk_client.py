@@ -30,7 +30,7 @@ from shoalfs.base.limits import (
     COLD_GET_TIMEOUT_MS,
     GET_MANY_BYTES_MAX,
     GET_MANY_CHUNK_BYTES_MAX,
-    PUT_MANY_BYTES_MAX,
+    PUT_LARGE_BYTES_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
 from shoalfs.base.method import A, Method, Q
@@ -105,8 +105,8 @@ class ChunkClient:
         self.node_cache = node_cache  # readers ask it before a target
         self._permits = permits or Permits()
         self._network = network
+        self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from the last reply
         self._batcher = PutBatcher(self._put_many)
-        self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from its last reply
 
     def dial_for_reads(self, address: str) -> AbstractAsyncContextManager[Bare | None]:
         return self._network.dial_for_reads(address)
@@ -148,7 +148,7 @@ class ChunkClient:
         if size_of(buffers) <= GET_MANY_CHUNK_BYTES_MAX and timeout_ms == REQUEST_TIMEOUT_MS_DEFAULT:
             result = await self._batcher.put(target, request, buffers)
         if result is None:
-            receipt = (await self.call(target.address, PUT, request, buffers, timeout_ms=timeout_ms)).body.receipt
+            receipt = await self._put_one(target, request, buffers, timeout_ms)
         elif result.receipt is None:
             raise error_of(result)
         else:
@@ -167,9 +167,16 @@ class ChunkClient:
                 _check_receipt(target, put, result.receipt)
         return [result.receipt or error_of(result) for result in results]
 
+    async def _put_one(
+        self, target: Target, request: PutChunk, payload: Payload, timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT
+    ) -> Receipt:
+        stored = (await self.call(target.address, PUT, request, payload, timeout_ms=timeout_ms)).body
+        self._put_bytes_max[target.id] = min(stored.bytes_max, PUT_LARGE_BYTES_MAX)
+        return stored.receipt
+
     async def _put_many(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
         if len(puts) == 1:
-            return [ChainLink(target.id, (await self.call(target.address, PUT, *puts[0])).body.receipt)]
+            return [ChainLink(target.id, await self._put_one(target, *puts[0]))]
         request = PutChunks(tuple([put for put, _ in puts]), tuple([sum(map(len, buffers)) for _, buffers in puts]))
         if sum(request.sizes_bytes) > self._put_bytes_max.get(target.id, GET_MANY_BYTES_MAX):
             half = len(puts) // 2
@@ -180,7 +187,7 @@ class ChunkClient:
         except ShoalError:
             self._put_bytes_max.pop(target.id, None)  # its server may have gone back to an older release
             raise
-        results, self._put_bytes_max[target.id] = stored.results, min(stored.bytes_max, PUT_MANY_BYTES_MAX)
+        results, self._put_bytes_max[target.id] = stored.results, min(stored.bytes_max, PUT_LARGE_BYTES_MAX)
         if len(results) != len(puts):
             raise ProtocolViolation(f"{target.address} answered for {len(results)} chunks of {len(puts)}")
         return results

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX, PUT_MANY_BYTES_MAX
+from shoalfs.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX, PUT_LARGE_BYTES_MAX
 from shoalfs.base.method import Message, Method
 from shoalfs.mds.messages import Receipt
 
@@ -31,6 +31,7 @@ Put = tuple[PutChunk, Sequence[Buffer]]
 
 class ChunkStored(Message, frozen=True):
     receipt: Receipt
+    bytes_max: int = GET_MANY_BYTES_MAX  # as in ChunksStored
 
 
 class PutChain(Message, frozen=True):
@@ -252,4 +253,4 @@ SERVER_STATUS: Final = Method(205, "chunk.status", GetServerStatus, ServerStatus
 PUT_CHAIN: Final = Method(206, "chunk.put_chain", PutChain, ChainStored, CHUNK_BYTES_MAX, 0, _CLIENTS_AND_PEERS)
 ADD_TARGET: Final = Method(207, "chunk.add_target", AddTarget, TargetAdded, roles=_ADMIN)
 GET_MANY: Final = Method(208, "chunk.get_many", GetChunks, ChunksRead, 0, GET_MANY_BYTES_MAX, _CLIENTS)
-PUT_MANY: Final = Method(211, "chunk.put_many", PutChunks, ChunksStored, PUT_MANY_BYTES_MAX, 0, _CLIENTS)
+PUT_MANY: Final = Method(211, "chunk.put_many", PutChunks, ChunksStored, PUT_LARGE_BYTES_MAX, 0, _CLIENTS)

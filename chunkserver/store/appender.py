@@ -17,7 +17,7 @@ from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, RECORD_ALIGN_BYTES
 from shoalfs.chunkserver.store import record
-from shoalfs.chunkserver.store.direct_io import in_one_buffer
+from shoalfs.chunkserver.store.direct_io import in_one_buffer, lie_in_pages
 from shoalfs.chunkserver.store.index import Addition, Index, IndexDamaged, Row, pack_key, pack_row
 from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import RecordSlot, Segments
@@ -128,5 +128,6 @@ class Appender:
                 (pack_key(new.chunk), pack_row(segment, position_bytes, new.chunk_bytes, stored_ns, new.chunk_hash))
             )
             position_bytes += new.record_bytes
-        self.segments.write(place, [in_one_buffer(buffers)] if place.direct and len(chunks) > 1 else buffers)
+        is_copied = place.direct and len(chunks) > 1 and not lie_in_pages([new.chunk_bytes for new in chunks])
+        self.segments.write(place, [in_one_buffer(buffers)] if is_copied else buffers)
         return rows

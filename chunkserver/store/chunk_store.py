@@ -189,7 +189,7 @@ class ChunkStore:
         return not reason
 
     def put_new(self, chunks: Sequence[NewChunk]) -> set[int]:
-        """Store several small chunks together. Returns the segments to sync. Raises as :meth:`put` if that would for
+        """Store several chunks together. Returns the segments to sync. Raises as :meth:`put` if that would for
         any of them, and ChunkConflict if one is here already: then put each by itself, to learn its own result."""
         for new, hashes in zip(chunks, hash_blocks([new.data for new in chunks]), strict=True):
             new.verify(hashes)

@@ -2,18 +2,18 @@
 
 The kernel then takes the bytes from the caller's memory. Each buffer must begin at a page boundary, in memory and in
 the file, and be whole pages long. A received chunk lies so (base/buffers.py). The head of its record and the
-end of its last page do not, and are copied. So are the chunks of a batch, which arrive without gaps.
+end of its last page do not, and are copied. So are the small chunks of a batch, which arrive without gaps.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
 from shoalfs.base.buffers import Buffer, aligned, is_aligned
-from shoalfs.base.huge_pages import SIZE_BYTES_MAX
-from shoalfs.base.limits import KIB, PAGE_BYTES
+from shoalfs.base.limits import DIRECT_BYTES_MIN, KIB, MIB, PAGE_BYTES, PUT_MANY_BYTES_MAX
 from shoalfs.transport.carriers.payloads import gather
 
-_COPIED_BYTES_MAX: Final = 64 * KIB  # of one record; beyond, a write through the page cache is cheaper
+_COPIED_BYTES_MAX: Final = 128 * KIB  # of one write; beyond, one through the page cache is cheaper
+_BATCH_BYTES: Final = PUT_MANY_BYTES_MAX + MIB  # with the heads of its records
 
 
 def in_pages(buffers: Sequence[Buffer]) -> list[memoryview] | None:
@@ -37,10 +37,15 @@ def in_pages(buffers: Sequence[Buffer]) -> list[memoryview] | None:
     return [*pieces, *_joined(loose, loose_bytes)]
 
 
+def lie_in_pages(sizes_bytes: Sequence[int]) -> bool:
+    """Whether chunks that have arrived without gaps can be written from where they are."""
+    return min(sizes_bytes) >= DIRECT_BYTES_MIN and not any(size % PAGE_BYTES for size in sizes_bytes)
+
+
 def in_one_buffer(buffers: Sequence[Buffer]) -> memoryview:
     """A copy in huge pages. The page cache would copy them too, and into memory that it has to allocate first."""
     size_bytes = sum(map(len, buffers))
-    return gather(buffers, aligned(max(size_bytes, SIZE_BYTES_MAX))[:size_bytes])  # one size, so that it is reused
+    return gather(buffers, aligned(max(size_bytes, _BATCH_BYTES))[:size_bytes])  # one size, so that it is reused
 
 
 def _joined(loose: Sequence[memoryview], size_bytes: int) -> list[memoryview]:

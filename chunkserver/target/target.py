@@ -279,7 +279,8 @@ class Target:
             return None
         self._check_changing()
         size_bytes = sum([len(part) for new in chunks for part in new.data])
-        await self._write(partial(self._store.put_new, chunks), size_bytes, durable=durable)
+        is_streamed = size_bytes >= len(chunks) * DIRECT_BYTES_MIN
+        await self._write(partial(self._store.put_new, chunks), size_bytes, durable=durable, is_streamed=is_streamed)
         self._check_changing()  # as for a single receipt
         return [Receipt(new.chunk, self.id, self.epoch, durable, new.chunk_hash) for new in chunks]
 

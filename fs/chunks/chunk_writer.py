@@ -6,12 +6,13 @@ So that those stay few, a target that was full gets a chunk before the others of
 
 At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
 ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_many`) counts as one large chunk, unless it
-is larger than that.
+is larger than that. Rounds (:meth:`ChunkWriter.store_round`) are beside these.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
@@ -28,7 +29,7 @@ from shoalfs.base.limits import (
     KIB,
     PUT_MANY_BYTES_MAX,
 )
-from shoalfs.chunkserver.client.messages import PutChunk
+from shoalfs.chunkserver.client.messages import Put, PutChunk
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
@@ -52,6 +53,7 @@ SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
 _ROOM_WAIT_S: Final = 5.0  # for busy servers; if all hang, the chunks must not meet their timeouts one after the other
+_NO_CHUNK: Final = ChunkId(0)
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
@@ -69,6 +71,27 @@ class Write(NamedTuple):
     offset_bytes: int
     payload: Sequence[memoryview]
     is_cached: bool = True
+
+
+Ended = Callable[[Stored | ShoalError], None]
+
+
+@dataclass(slots=True)
+class _InRound:
+    """A chunk in :meth:`ChunkWriter.store_round`. Without ``targets`` it is not placed."""
+
+    write: Write
+    ended: Ended
+    pieces: Pieces | None = None
+    chunk: ChunkId = _NO_CHUNK
+    targets: Sequence[Target] = ()
+    owed: Owed | None = None
+    outcomes: dict[TargetId, Outcome] = field(default_factory=dict)
+
+    def put(self, target: TargetId) -> Put:
+        assert self.pieces is not None
+        inode, offset_bytes, payload, _ = self.write
+        return PutChunk(target, self.chunk, inode.ino, offset_bytes, self.pieces.chunk_hash, False), payload
 
 
 class ChunkWriter:
@@ -134,36 +157,106 @@ class ChunkWriter:
         stores it for other reasons. Cancelled: some targets may have the chunk; no file will use it.
         """
         async with self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots:
-            pieces: Pieces | None = None
-            index = offset_bytes // inode.chunk_bytes
-            pauses = Backoff()
-            errors: list[ShoalError] = []
-            for attempt in range(STORE_ATTEMPTS_MAX):
-                if attempt >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
-                    break
-                try:
-                    if pieces is None:
-                        await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
-                        pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
-                    sequence = await self._metadata.chunk_sequence()
-                    group, owed = await self._admit(inode.pool, inode.ino, index, sum(map(len, pieces.at(0)[0])))
-                except TargetDown as error:  # all chunkservers may just be starting
-                    errors = [error]
-                    await self._recover(errors, pauses)
-                    continue
-                with owed:
-                    chunk, need = chunk_id(group.id, sequence), self._current().min_ack(inode.pool)
-                    copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, need, owed)
-                    receipts, errors = await self._put(group, copies)
-                has_room = not any(isinstance(error, TargetFull) for error in errors)
-                if has_room and len(receipts) >= need:
-                    self._outages.pop(inode.pool, None)
-                    self._keep(chunk, offset_bytes, pieces)
-                    return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
+            return await self._store(Write(inode, offset_bytes, payload), None, durable=durable)
+
+    async def _store(self, write: Write, pieces: Pieces | None, *, durable: bool) -> Stored:
+        """The caller has a slot. ``pieces``: of the payload, if they are known."""
+        inode, offset_bytes, payload, _ = write
+        index = offset_bytes // inode.chunk_bytes
+        pauses = Backoff()
+        errors: list[ShoalError] = []
+        for attempt in range(STORE_ATTEMPTS_MAX):
+            if attempt >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
+                break
+            try:
+                if pieces is None:
+                    await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
+                    pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
+                sequence = await self._metadata.chunk_sequence()
+                group, owed = await self._admit(inode.pool, inode.ino, index, sum(map(len, pieces.at(0)[0])))
+            except TargetDown as error:  # all chunkservers may just be starting
+                errors = [error]
                 await self._recover(errors, pauses)
+                continue
+            with owed:
+                chunk, need = chunk_id(group.id, sequence), self._current().min_ack(inode.pool)
+                copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, need, owed)
+                receipts, errors = await self._put(group, copies)
+            if _is_stored(receipts, errors, need):
+                self._outages.pop(inode.pool, None)
+                self._keep(chunk, offset_bytes, pieces)
+                return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
+            await self._recover(errors, pauses)
         if not any(isinstance(error, TargetFull) for error in errors):
             self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
+
+    async def store_round(self, writes: Sequence[tuple[Write, Ended]]) -> None:
+        """As :meth:`store` without a sync, for large chunks of one pool. They are hashed together, and those for the
+        same target share a request. A chunk for which the servers have no room, or that this has not stored, is stored
+        by itself, with the usual retries. The caller bounds how many are in rounds."""
+        each, pool = [_InRound(*one) for one in writes], writes[0][0].inode.pool
+        by_target: dict[TargetId, tuple[Target, list[_InRound]]] = {}
+        with ExitStack() as owing:
+            placement = self._current()
+            if len(each) > 1 and self._fans_out and placement.knows(pool) and placement.pool(pool).data == 1:
+                with suppress(ShoalError):  # each meets it again below
+                    await self._place(each, owing)
+            async with trio.open_nursery() as nursery:
+                for one in each:
+                    if not one.targets:
+                        nursery.start_soon(self._store_alone, one)
+                    for target in one.targets:
+                        by_target.setdefault(target.id, (target, []))[1].append(one)
+                await settle_all([partial(self._put_round, nursery, *share) for share in by_target.values()])
+
+    async def _place(self, each: Sequence[_InRound], owing: ExitStack) -> None:
+        """Give targets to those whose group takes them now."""
+        pool = self._current().pool(each[0].write.inode.pool)
+        digests = await hash_chunks([one.write.payload for one in each], natively=self._natively)
+        sequences = [await self._metadata.chunk_sequence() for _ in each]
+        for one, digest, sequence in zip(each, digests, sequences, strict=True):
+            inode, offset_bytes, payload, _ = one.write
+            size_bytes = sum(map(len, payload))
+            one.pieces = Pieces(digest, b"", ((payload, digest),), pool, size_bytes)
+            index = offset_bytes // inode.chunk_bytes
+            group, targets, has_room, is_rerouted = await self._choose(pool.id, inode.ino, index, size_bytes)
+            if has_room and targets[0].media != OBJECT_STORE and self._was_full.isdisjoint(group.targets):
+                if is_rerouted:
+                    self._counters["puts_rerouted"] += 1
+                one.chunk, one.targets = chunk_id(group.id, sequence), targets
+                one.owed = owing.enter_context(Owed(self._loads[pool.id], targets, size_bytes))
+
+    async def _put_round(self, nursery: trio.Nursery, target: Target, own: Sequence[_InRound]) -> None:
+        """Send these chunks to the target, and end those for which it is the last to answer."""
+        try:
+            outcomes = await self._chunks.put_many(target, [one.put(target.id) for one in own])
+        except ShoalError as error:
+            outcomes = [error] * len(own)
+        for one, outcome in zip(own, outcomes, strict=True):
+            assert one.owed is not None and one.pieces is not None  # noqa: PT018 - it was placed
+            one.owed.end(target.id, is_stored=isinstance(outcome, Receipt))
+            one.outcomes[target.id] = outcome
+            if len(one.outcomes) < len(one.targets):
+                continue
+            answers = [one.outcomes[member.id] for member in one.targets]
+            receipts = tuple([answer for answer in answers if isinstance(answer, Receipt)])
+            errors = self._note_errors(one.targets, answers) if len(receipts) < len(answers) else []
+            if _is_stored(receipts, errors, one.pieces.pool.min_ack):
+                self._outages.pop(one.pieces.pool.id, None)
+                self._keep(one.chunk, one.write.offset_bytes, one.pieces)
+                self._counters["chunks_stored_together"] += 1
+                one.ended(Stored(one.chunk, one.pieces.chunk_hash, receipts))
+            else:
+                nursery.start_soon(self._store_alone, one)
+
+    async def _store_alone(self, one: _InRound) -> None:
+        try:
+            async with self._slots:
+                result: Stored | ShoalError = await self._store(one.write, one.pieces, durable=False)
+        except ShoalError as error:
+            result = error
+        one.ended(result)
 
     async def store_many(self, writes: Sequence[Write], *, durable: bool) -> list[Stored | ShoalError]:
         """As :meth:`store` for each, all at once. Small chunks go in batches, which are split among the servers: each
@@ -239,7 +332,7 @@ class ChunkWriter:
         for (at, write), chunk, digest, *outcomes in zip(batch.items(), chunks, digests, *by_target, strict=True):
             receipts = tuple([outcome for outcome in outcomes if isinstance(outcome, Receipt)])
             errors = self._note_errors(targets, outcomes) if len(receipts) < len(outcomes) else ()
-            if len(receipts) >= need and not any(isinstance(error, TargetFull) for error in errors):
+            if _is_stored(receipts, errors, need):
                 stored[at] = Stored(chunk, digest, receipts)
                 if write.is_cached:
                     pieces = Pieces(digest, b"", ((write.payload, digest),), pool, sum(map(len, write.payload)))
@@ -356,35 +449,38 @@ class ChunkWriter:
         raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
     async def _admit(self, pool: PoolId, ino: InodeId, index: int, size_bytes: int) -> tuple[PlacementGroup, Owed]:
-        """The group whose turn it is, once its servers have room; or the least busy of the next ones, if it has a slow
-        member. Raises as :meth:`_group`."""
+        """The group of :meth:`_choose`, once its servers have room. Raises as :meth:`_group`."""
         load, until_s = self._loads[pool], trio.current_time() + _ROOM_WAIT_S
         while True:
-            group, placement = await self._group(pool, ino, index), self._current()
-            targets = [target for _, target in placement.targets(group)]
-            if targets[0].media == OBJECT_STORE:
-                return group, Owed(None, targets, size_bytes)
-            if len(placement.takers[pool]) <= len(group.targets):  # there is no choice
-                break
-            is_rerouted = False
-            if not (slow := load.slow(placement.takers[pool])).isdisjoint(group.targets):
-                avoid = {*slow, *self._full.now(placement.target), *self._failed.now(placement.target)}
-                others = {
-                    one: [t for _, t in placement.targets(one)]
-                    for one in placement.instead_of(group, ino, index, avoid)
-                }
-                if is_rerouted := bool(others):
-                    group, targets = min(others.items(), key=lambda other: sum(map(load.owed_bytes, other[1])))
-            # Batches need the windows of large chunks. With a smaller one, a chunk beside them would never find room.
-            usual_bytes = CHUNK_BYTES_DEFAULT if self._parts_under_way else 0
-            has_room = all(load.has_room(target, max(size_bytes, usual_bytes)) for target in targets)
-            if has_room or placement.servers[pool] <= len(targets) or trio.current_time() >= until_s:
+            group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
+            if has_room or trio.current_time() >= until_s:
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1
-                break
+                return group, Owed(None if targets[0].media == OBJECT_STORE else load, targets, size_bytes)
             with trio.move_on_after(LOOK_S):
                 await load.changed.wait()
-        return group, Owed(load, targets, size_bytes)
+
+    async def _choose(
+        self, pool: PoolId, ino: InodeId, index: int, size_bytes: int
+    ) -> tuple[PlacementGroup, list[Target], bool, bool]:
+        """The group whose turn it is; or the least busy of the next ones, if it has a slow member. Returns it with its
+        targets, whether they have room, and whether it is another. Raises as :meth:`_group`."""
+        group, placement, load = await self._group(pool, ino, index), self._current(), self._loads[pool]
+        targets, is_rerouted = [target for _, target in placement.targets(group)], False
+        if targets[0].media == OBJECT_STORE or len(placement.takers[pool]) <= len(group.targets):  # there is no choice
+            return group, targets, all(map(load.is_in_time, targets)), False
+        if not (slow := load.slow(placement.takers[pool])).isdisjoint(group.targets):
+            avoid = {*slow, *self._full.now(placement.target), *self._failed.now(placement.target)}
+            others = {
+                one: [t for _, t in placement.targets(one)] for one in placement.instead_of(group, ino, index, avoid)
+            }
+            if is_rerouted := bool(others):
+                group, targets = min(others.items(), key=lambda other: sum(map(load.owed_bytes, other[1])))
+        if placement.servers[pool] <= len(targets):
+            return group, targets, all(map(load.is_in_time, targets)), is_rerouted
+        # Batches need the windows of large chunks. With a smaller one, a chunk beside them would never find room.
+        usual_bytes = CHUNK_BYTES_DEFAULT if self._parts_under_way else 0
+        return group, targets, all(load.has_room(one, max(size_bytes, usual_bytes)) for one in targets), is_rerouted
 
     async def _put(self, group: PlacementGroup, copies: Copies) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
         """Store one chunk on all targets of a group. Returns receipts and errors."""
@@ -443,6 +539,11 @@ class ChunkWriter:
                 *await self._sync_batch(target, chunks[:half]),
                 *await self._sync_batch(target, chunks[half:]),
             ]
+
+
+def _is_stored(receipts: Sequence[Receipt], errors: Sequence[ShoalError], need: int) -> bool:
+    """A full target would stay without its copy, so its group takes no chunk."""
+    return len(receipts) >= need and not (errors and any(isinstance(error, TargetFull) for error in errors))
 
 
 def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:

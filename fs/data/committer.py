@@ -42,6 +42,7 @@ from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced, Write
 from shoalfs.fs.chunks.refused_chunks import discarded_if_refused
+from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.merging.merger import Merger
@@ -137,13 +138,29 @@ class Committer:
             del self._in_flight[unit]
             landed.set()
 
-    async def commit(self, *, durable: bool) -> None:
-        """Commit everything that is in the backlog now. If ``durable``, everything that this mount committed before is
-        also on disk afterwards. Raises ShoalError: then the uncommitted bytes are still in the backlog."""
+    def store_later(self, unit: Unit, queue: StoreQueue, failed: Callable[[Exception], None]) -> None:
+        """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
+        self._in_flight[unit] = landed = trio.Event()
+
+        def done(result: Stored | Exception | None) -> None:
+            del self._in_flight[unit]
+            landed.set()
+            if isinstance(result, Exception):
+                failed(result)
+            else:
+                unit.stored = result
+
+        queue.add(Write(self._contents.inode, unit.offset_bytes, unit.payload), unit.payload_bytes, done)
+
+    async def commit(self, *, durable: bool, is_stored: bool = False) -> None:
+        """Commit everything that is in the backlog now; ``is_stored``: only its first units that are stored, if there
+        are any. If ``durable``, everything that this mount committed before is also on disk afterwards. Raises
+        ShoalError: then the uncommitted bytes are still in the backlog."""
         failure: ShoalError | None = None
         for _ in range(COMMIT_ATTEMPTS_MAX):
             try:
-                await self._commit_backlog(durable=durable)
+                units = self._backlog.stored if is_stored else ()
+                await self._commit_backlog(units or self._backlog.units, durable=durable)
                 break
             except (LayoutConflict, StaleReceipt, ChunkNotReserved) as error:
                 failure = error
@@ -240,8 +257,8 @@ class Committer:
         inode = self._contents.inode
         return self._contents.is_inline and max(inode.size_bytes, end_bytes) <= inode.inline_bytes_max
 
-    async def _commit_backlog(self, *, durable: bool) -> None:
-        units = self._backlog.units
+    async def _commit_backlog(self, units: tuple[Unit, ...], *, durable: bool) -> None:
+        """``units``: the first ones of the backlog."""
         for unit in units:
             # It was truncated away while being stored, or will be committed inline: wait only for its memory.
             if unit in self._in_flight and (not unit.parts or self._contents.is_inline):
@@ -411,7 +428,17 @@ class Committer:
     async def _store_all(self, units: list[Unit], *, durable: bool, shift_bytes: int = 0) -> None:
         """Store all units, durably if requested, whatever was stored before. The writer bounds how many at a time."""
         store = partial(self.store, durable=durable, shift_bytes=shift_bytes)
-        await all_of([partial(store, unit) for unit in units])
+        begun = [unit for unit in units if unit in self._in_flight]
+
+        async def store_begun() -> None:
+            """One task waits for all. The last is likely to end last."""
+            for unit in reversed(begun):
+                if (landed := self._in_flight.get(unit)) is not None:
+                    await landed.wait()
+            await all_of([partial(store, unit) for unit in begun if unit.stored is None])
+
+        others = [partial(store, unit) for unit in units if unit.stored is None and unit not in self._in_flight]
+        await all_of([store_begun, *others] if begun else others)
         if not durable or not units:
             return
         need = await self._writer.min_ack(self._contents.inode.pool)

@@ -42,6 +42,10 @@ class DirtyThrottle:
         return self._counted_bytes < self.limit_bytes
 
     @property
+    def room_bytes(self) -> int:
+        return self.limit_bytes - self._counted_bytes
+
+    @property
     def is_pressed(self) -> bool:
         """Whether more than half is used: write-back should work."""
         return 2 * self._counted_bytes > self.limit_bytes

@@ -63,9 +63,11 @@ class ExtentMap:
 
     def overlay(self, extent: Extent) -> None:
         """Put a newer extent over what was there; its range is known from now on."""
-        self._count(len(extent.data) - self._inline_in(extent.offset_bytes, extent.end_bytes))
-        self._extents.set(extent.offset_bytes, extent.end_bytes, extent)
-        self.know(extent.offset_bytes, extent.end_bytes)
+        start, end = extent.offset_bytes, extent.end_bytes
+        if extent.data or self._inline_bytes:
+            self._count(len(extent.data) - self._inline_in(start, end))
+        self._extents.set(start, end, extent)
+        self.know(start, end)
 
     def know(self, start: int, end: int) -> None:
         """Mark [start, end) as known: what no extent covers there is a hole."""

@@ -32,6 +32,7 @@ from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.appends import APPENDED_BYTES_MAX, Appends
 from shoalfs.fs.data.commit_lock import CommitLock, Fault, concerns_one_file
 from shoalfs.fs.data.committed_reads import CommittedReads
@@ -190,8 +191,8 @@ class FileData:
         return bool(has_bytes or self._committer.truncation)
 
     @property
-    def has_backlog(self) -> bool:
-        return bool(self._backlog)
+    def backlog(self) -> Backlog:
+        return self._backlog
 
     @property
     def has_full_window(self) -> bool:
@@ -380,10 +381,10 @@ class FileData:
         if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
             self._services.metadata.keep_times(self.inode)
 
-    def fill(self, data: bytes, written_ns: int) -> None:
-        """Take over what the native extension accepted for an empty file, with the time of the write (0: the
-        inode has it). The extension bounds its memory, so this waits for none."""
-        self._put(0, data, written_ns)
+    def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
+        """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
+        extension bounds its memory, so this waits for none."""
+        self._put(offset_bytes, data, written_ns)
 
     def append_in_memory(self, data: Buffer) -> bool:
         """Accept ``data`` for the end of the file, whose write lease the caller holds. False: use :meth:`append`."""
@@ -504,11 +505,12 @@ class FileData:
         except ShoalError:
             log.debug("inode %d: commit before a stat failed", self.ino)  # writers get the error
 
-    async def commit_backlog(self) -> None:
-        """Commit what is already taken for chunks, but not the window that is still being filled."""
+    async def commit_backlog(self, *, is_stored: bool = False) -> None:
+        """Commit what is already taken for chunks, but not the window that is still being filled. ``is_stored``: only
+        as far as it is stored, if any is."""
         async with self._committing():
             await self._commit_appends(durable=self._syncs_long)
-            await self._committer.commit(durable=self._syncs_long)
+            await self._committer.commit(durable=self._syncs_long, is_stored=is_stored)
             self._look_at_pieces()
 
     async def merge(self, start: int, end: int) -> int:
@@ -521,19 +523,21 @@ class FileData:
         if around is not None:
             self._services.merge(self, *around)
 
-    async def store_full_windows(self) -> None:
-        """Store complete windows on the chunkservers before the commit."""
+    def store_full_windows(self, queue: StoreQueue) -> None:
+        """Have complete windows stored on the chunkservers before the commit."""
+
+        def failed(error: Exception) -> None:
+            if isinstance(error, SessionGone):
+                self.lose(error)
+            else:  # the bytes stay in the backlog, and the next commit tries again
+                self._note_failure(error if isinstance(error, ShoalError) else self._fault(error))
+                self._recharge()
+
         try:
-            units = self._take(self._dirty.take_full)
-            await all_of([partial(self._committer.store, unit, durable=False) for unit in units])
-        except SessionGone as error:
-            self.lose(error)
-        except ShoalError as error:
-            # The bytes stay in the backlog, and the next commit tries again.
-            self._note_failure(error)
-            self._recharge()
-        except Exception as error:
-            self._note_failure(self._fault(error))
+            for unit in self._take(self._dirty.take_full):
+                self._committer.store_later(unit, queue, failed)
+        except PosixError as error:
+            failed(error)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:
         """Change attributes, including the size. Bytes beyond a smaller size are dropped, committed or not. Before any

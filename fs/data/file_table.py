@@ -67,8 +67,6 @@ class FileTable:
         self._share = budget.share
         self._make = make
         self.counters: Counter[str] = Counter() if engine is None else engine.counters
-        self._write_back = WriteBack(budget.dirty_bytes)
-        self.pressed = self._write_back.pressed
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
@@ -82,11 +80,16 @@ class FileTable:
         self._cache = BlockCache(budget.cache_bytes, spent_runs_max) if engine is None else engine.cache
         written = self._cache if has_page_cache else None
         self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache, engine)
+        natively = engine is not None
+        writer = ChunkWriter(
+            metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively
+        )
+        self._write_back = WriteBack(budget.dirty_bytes, writer)
+        self.pressed = self._write_back.pressed
+        self.budget = self._write_back.budget
         self._services = Services(
             metadata=metadata,
-            writer=ChunkWriter(
-                metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=engine is not None
-            ),
+            writer=writer,
             reader=self.reader,
             budget=self._write_back.budget,
             counters=self.counters,

@@ -9,6 +9,8 @@ The main rule: units are committed in the order in which they were taken, so tha
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
@@ -122,6 +124,11 @@ class Backlog:
     @property
     def units(self) -> tuple[Unit, ...]:
         return tuple(self._units)
+
+    @property
+    def stored(self) -> tuple[Unit, ...]:
+        """The units before the first that is not stored."""
+        return tuple(takewhile(attrgetter("stored"), self._units))
 
     @property
     def end_bytes(self) -> int:

@@ -4,9 +4,8 @@ It has three tasks:
 
 * **stream** stores complete windows on the chunkservers at once, so that storing overlaps with writing;
 * **age** commits a file WRITE_BACK_MS after it became dirty, and again after that time if the commit failed;
-* **relieve** commits the files that have been dirty for longest when half of the budget is used. It begins with bytes
-  that are on chunkservers already, which frees much memory for little work, and commits everything else if that is not
-  enough.
+* **relieve** commits when half of the budget is used. It begins with bytes that are on chunkservers already, which
+  frees much memory for little work. If that is not enough it commits the files that have been dirty for longest.
 
 Each file records its own failures. If no memory could be freed, the waiting writers get the error.
 """
@@ -20,6 +19,8 @@ import trio
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
 from shoalfs.fs.base.gather import settle_all
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
+from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.file_data import FileData
 
@@ -28,13 +29,15 @@ WRITE_BACK_MS: Final = 5_000  # written data is committed after this time at the
 log = logging.getLogger("shoal.fs.writeback")
 
 _PERIOD_S: Final = WRITE_BACK_MS / 1000
+_STREAMED_S: Final = 1.0  # how long a commit waits for chunks that are on their way
 _RELIEF_PAUSE_S: Final = 0.1  # after an attempt that failed
 
 
 class WriteBack:
     """Bound: every file here has at least one run of dirty bytes, so the budget bounds their number."""
 
-    def __init__(self, dirty_bytes: int) -> None:
+    def __init__(self, dirty_bytes: int, writer: ChunkWriter) -> None:
+        self._queue = StoreQueue(writer)
         self.budget = DirtyThrottle(dirty_bytes, self._press)
         # The time at which each file became dirty, the oldest first.
         self._since: dict[FileData, float] = {}
@@ -61,7 +64,8 @@ class WriteBack:
     async def run(self) -> NoReturn:
         """Work until cancelled. Bytes that are dirty then stay dirty."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._stream, nursery)
+            nursery.start_soon(self._queue.run)
+            nursery.start_soon(self._stream)
             nursery.start_soon(self._age, nursery)
             nursery.start_soon(self._relieve)
         raise AssertionError("the duties never end")
@@ -73,13 +77,13 @@ class WriteBack:
     def _press(self) -> None:
         self._pressed.set()
 
-    async def _stream(self, nursery: trio.Nursery) -> None:
+    async def _stream(self) -> None:
         while True:
             await self._streaming.wait()
             self._streaming = trio.Event()
             files, self._full = self._full, {}
             for file in files:
-                nursery.start_soon(file.store_full_windows)
+                file.store_full_windows(self._queue)
 
     async def _age(self, nursery: trio.Nursery) -> None:
         while True:
@@ -106,18 +110,35 @@ class WriteBack:
         while True:
             await self._pressed.wait()
             self._pressed = trio.Event()
+            await self._commit_streams()
             error = await self._relieve_once()
             if error is not None:
                 if not self.budget.has_room:
                     self.budget.refuse(error)
                 await trio.sleep(_RELIEF_PAUSE_S)
 
+    async def _commit_streams(self) -> None:
+        """Commit what is stored, for as long as that frees much. The chunks behind it keep the chunkservers busy
+        meanwhile, and all files share one entry of the leader's log."""
+        while self.budget.is_pressed:
+            with trio.move_on_after(_STREAMED_S):
+                await self._queue.wait_for(self.budget.limit_bytes // 2 - sum(self._stored_bytes().values()))
+            files = self._stored_bytes()
+            if 8 * sum(files.values()) < self.budget.limit_bytes or len(files) > FLUSHES_IN_FLIGHT_MAX:
+                return
+            if any(await settle_all([partial(self._commit_backlog, file, is_stored=True) for file in files])):
+                return  # the next attempt meets the error again
+
+    def _stored_bytes(self) -> dict[FileData, int]:
+        """Of the files whose first uncommitted bytes are stored."""
+        return {file: size for file in self._since if (size := sum([one.payload_bytes for one in file.backlog.stored]))}
+
     async def _relieve_once(self) -> ShoalError | None:
         """Commit until less than half of the budget is used, or all files were tried. Returns the last error, if
         any."""
         failure: ShoalError | None = None
         for whole in (False, True):
-            files = [file for file in self._since if whole or file.has_backlog]
+            files = [file for file in self._since if whole or file.backlog]
             for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
                 if not self.budget.is_pressed:
                     return None
@@ -137,6 +158,6 @@ class WriteBack:
                 if file.is_dirty:
                     self._since[file] = trio.current_time()
 
-    async def _commit_backlog(self, file: FileData) -> None:
+    async def _commit_backlog(self, file: FileData, *, is_stored: bool = False) -> None:
         async with self._slots:
-            await file.commit_backlog()
+            await file.commit_backlog(is_stored=is_stored)

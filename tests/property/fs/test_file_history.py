@@ -36,7 +36,7 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import reads, scans
-from unit.fs.world import CHUNK, INLINE, WHO, Reply, Servers, hash_of
+from unit.fs.world import CHUNK, INLINE, WHO, Reply, Servers, hash_of, store_full_windows
 
 TARGETS = 4
 REPLICAS = m.Pool(PoolId(1), "hot", 2, 2)
@@ -271,7 +271,7 @@ class History:
         await self.flush(0, 1)
 
     async def stream(self, at: int, length: int) -> None:
-        await self.file.store_full_windows()
+        await store_full_windows(self.a, self.file)
 
     async def flush(self, at: int, length: int) -> None:
         durable = bool(length % 2)

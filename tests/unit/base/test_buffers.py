@@ -35,3 +35,10 @@ def test_unused_memory_is_bounded():
     views = [aligned(4 * MIB) for _ in range(100)]
     del views
     assert len(huge_pages._unused[2]) * 4 * MIB == huge_pages.KEPT_BYTES_MAX
+
+
+def test_unused_memory_of_many_sizes_is_bounded():
+    views = [aligned(mib * MIB) for mib in range(4, 33, 4) for _ in range(10)]
+    del views
+    kept_bytes = sum(pages * len(kept) for pages, kept in huge_pages._unused.items()) * huge_pages.HUGE_PAGE_BYTES
+    assert huge_pages.KEPT_BYTES_MAX <= kept_bytes <= 2 * huge_pages.KEPT_BYTES_MAX

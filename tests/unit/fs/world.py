@@ -34,6 +34,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.mds import messages as m
 
@@ -493,6 +494,16 @@ def noise(length: int, seed: int = 0) -> bytes:
 
 async def new_file(world: World, mount: Any, **options: Any) -> Any:
     return await world.opened(mount, world.service.create(**options).ino)
+
+
+async def store_full_windows(mount: FileTable, file: Any) -> None:
+    """As write-back does, for a mount without its background tasks."""
+    queue = StoreQueue(mount.writer)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(queue.run)
+        file.store_full_windows(queue)
+        await queue.wait_for(1 << 40)
+        nursery.cancel_scope.cancel()
 
 
 def durable_copies(world: World, ino: Any) -> list[int]:

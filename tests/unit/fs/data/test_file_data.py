@@ -54,7 +54,7 @@ async def test_streaming_stores_full_windows_before_any_commit() -> None:
         await trio.testing.wait_all_tasks_blocked(0.0)
         assert len(world.servers.puts) == 2 * 3
         assert not world.service.calls
-        assert file.has_backlog
+        assert file.backlog
 
 
 async def test_scattered_small_writes_share_one_chunk() -> None:
@@ -129,7 +129,7 @@ async def test_later_write_wins_over_bytes_in_flight() -> None:
         world.servers.gate = trio.Event()
         await file.write(0, b"1" * CHUNK)
         await trio.testing.wait_all_tasks_blocked()
-        assert file.has_backlog
+        assert file.backlog
         await file.write(100, b"2" * 10)
         expected = b"1" * 100 + b"2" * 10 + b"1" * (CHUNK - 110)
         assert bytes(await file.read(0, CHUNK)) == expected

@@ -9,7 +9,7 @@ import trio
 from shoalfs.base.errors import DamagedRecord, PosixError, ShoalError, TargetFull
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.mds.messages import Op, SetAttr
-from unit.fs.world import CHUNK, WHO, World, new_file, noise
+from unit.fs.world import CHUNK, WHO, World, new_file, noise, store_full_windows
 
 
 def full(target, chunk):
@@ -61,10 +61,10 @@ async def test_what_is_set_aside_is_bounded(autojump_clock) -> None:
 
 async def test_a_file_is_as_long_as_there_was_room(autojump_clock) -> None:
     world = World()
-    file = await new_file(world, world.mount())
+    file = await new_file(world, mount := world.mount())
     data, stored = noise(9 * CHUNK), noise(9 * CHUNK)[: 5 * CHUNK]
     await file.write(0, stored)
-    await file.store_full_windows()
+    await store_full_windows(mount, file)
     world.servers.on_put = full
     await file.write(len(stored), data[len(stored) :])
     await refused(file.flush, durable=True)

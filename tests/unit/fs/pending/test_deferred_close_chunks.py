@@ -236,7 +236,7 @@ async def test_a_window_that_is_full_while_the_file_is_told_of_stays(cluster, mo
         await trio.testing.wait_all_tasks_blocked()
         for start in range(0, len(window), 1 << 20):
             await one.vfs.files.write(number, len(window) + start, window[start : start + (1 << 20)])
-        await wait_until(lambda: one.data_path.find(ino).has_backlog)
+        await wait_until(lambda: one.data_path.find(ino).backlog)
         await trio.sleep(0.1)
         gate.set()
     await one.close(number)
