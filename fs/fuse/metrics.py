@@ -81,13 +81,15 @@ def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
     if shim is not None:
         native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.made(), "xattr": shim.found_bare()}
         native["read"], native_bytes, _ = shim.read_counts()
+        native["write"] = events.pop("native_writes", 0)
         lookups, first_opens = shim.loaded_counts()
         native["lookup"] += lookups
         events["scanned_used"] += first_opens
     yield counter("mount_native_answers", "Requests that the native extension has answered.", native, "op")
     read_bytes = _requests["read"].sent_bytes + native_bytes
     yield counter("mount_read_bytes", "Bytes of reads, but for small files that the extension answers.", read_bytes)
-    yield counter("mount_written_bytes", "Bytes of the writes that Python handles.", _requests["write"].received_bytes)
+    written_bytes = _requests["write"].received_bytes + events.pop("native_written_bytes", 0)
+    yield counter("mount_written_bytes", "Bytes of writes, but for new small files.", written_bytes)
     hits = {"metadata": metadata.hits, "scanned_files": events["scanned_used"]}
     yield counter("mount_cache_hits", "Answers from the memory of the mount.", hits, "cache")
     yield gauge("mount_cached_entries", "Size of the cache of leased metadata.", len(core.cache))

@@ -57,6 +57,7 @@ from shoalfs.fs.vfs.last_commit import commit_until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.write_gathering import WriteGathering
 from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
@@ -302,6 +303,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     locks = held.restore(parts, nursery)
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
+                if loader.shim is not None and held is None:
+                    nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files).run)
                 profiler = Profiler(operations, {} if native is None else native.handlers, root, core, handles)
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:

@@ -87,7 +87,7 @@ class _Totals:
         native = 0
         if shim is not None:
             native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
-            native += shim.loaded_counts()[0]
+            native += shim.loaded_counts()[0] + core.files.counters["native_writes"]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
         return cls(
             monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _with_misses(core, _sources(core))

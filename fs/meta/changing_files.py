@@ -132,9 +132,16 @@ class ChangingFiles:
         """The file has a handle that writes through the page cache."""
         self._read_ranges.setdefault(ino, [])
 
+    def takes_writes_at_once(self, ino: InodeId) -> bool:
+        """As :meth:`expect_writes` and :meth:`filling`. Returns whether :meth:`written` would drop no pages, until the
+        next READ."""
+        self.filling(ino)
+        return not self._read_ranges.setdefault(ino, [])
+
     def reading(self, ino: InodeId, start: int, end: int) -> None:
         """A READ takes these bytes."""
         if (ranges := self._read_ranges.get(ino)) is not None:
+            self._handles.end_gathering()  # one may have begun while the READ waited
             ranges.append((start, end))
             if len(ranges) > _RANGES_MAX:
                 ranges[:] = [_span(ranges)]

@@ -56,6 +56,7 @@ class OpenHandles:
     node_of: Callable[[InodeId], int] = int  # the kernel's number of an inode
     mappings: Mappings = field(default_factory=Mappings)
     inode_of: Callable[[int], InodeId] = InodeId
+    end_gathering: Callable[[], object] = lambda: None  # see `fs/vfs/write_gathering.py`
     invalidator: Invalidator = field(init=False)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)
@@ -203,6 +204,7 @@ class OpenHandles:
 
     def lose(self, inos: Iterable[InodeId]) -> None:
         """Locks on these files were lost: all handles that are open on them become unusable."""
+        self.end_gathering()
         gone = set(inos)
         self._lost.update(ino for ino in gone if self.holders(ino))
         for handle in self._files.values():

@@ -297,7 +297,23 @@ class Active(Creates, Loading, Protocol):
     """How the extension takes files over."""
 
 
-class Shim(Tables, Active, Reads, Protocol):
+class Gathering(Protocol):
+    """``gathering.c``."""
+
+    def on_writes(self, ask: Callable[[int, int, int, bool], None], end: Callable[[], object], /) -> None:
+        """Register ask(handle, offset, size, is_full) for a WRITE that the extension may not accept; it tries again
+        afterwards. end() is called before Python gets any request during a gathering, and must call take_writes(). An
+        exception of either ends the process."""
+
+    def permit_writes(self, handle: int, start: int, end: int, window_bytes: int, bytes_max: int, /) -> None:
+        """Accept writes of the handle to the bytes [start, end), until the runs have ``bytes_max``. This replaces its
+        earlier permit. Beyond 32 handles it does nothing."""
+
+    def take_writes(self) -> list[tuple[int, int, bytes, int, int]]:
+        """End all permits. Returns the handle, offset, bytes, number of writes and time of each run, in order."""
+
+
+class Shim(Tables, Active, Reads, Gathering, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(

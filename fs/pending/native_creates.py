@@ -220,7 +220,8 @@ class NativeCreates:
 
     def revoke(self, directory: InodeId | None) -> None:
         """Stop the native extension from creating files in the directory (None: anywhere), and take over those that it
-        has created there."""
+        has created there. In any case it hands over the writes that it has accepted."""
+        self._handles.end_gathering()
         if not self._granted:
             return
         nodes = list(self._granted) if directory is None else [self._handles.node_of(directory)]

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import RANGES_PER_SESSION_MAX
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, RANGES_PER_SESSION_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
@@ -33,6 +33,7 @@ class RangeLeases:
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
+        self._handles = core.handles
         self._serials = count(1)
         self._held: dict[InodeId, RangeMap[bool]] = {}
         # Ranges that are over here, until their bytes are committed.
@@ -47,10 +48,18 @@ class RangeLeases:
         held = self._held.get(ino)
         return held is not None and not held.gaps(start, end)
 
-    def note_write(self, ino: InodeId, start: int, end: int) -> bool:
-        """A program is about to write these bytes. Returns as :meth:`covers`."""
-        if ino not in self._cache.writes:
-            self._patterns[ino].note(start, end)
+    def around(self, ino: InodeId, offset_bytes: int) -> tuple[int, int]:
+        """A range that this mount may write without a commit, and that has this byte; else an empty one."""
+        if ino in self._cache.writes:
+            return 0, FILE_SIZE_BYTES_MAX
+        piece = next(self._held[ino].pieces(offset_bytes, _END), None) if ino in self._held else None
+        return (piece.start, piece.end) if piece is not None and piece.start == offset_bytes else (0, 0)
+
+    def note_write(self, ino: InodeId, start: int, end: int, writes: int = 1) -> bool:
+        """A program writes these bytes, with so many requests. Returns as :meth:`covers`."""
+        if ino in self._cache.writes:
+            return True
+        self._patterns[ino].note(start, end, writes)
         return self.covers(ino, start, end)
 
     async def before_write(self, file: FileData, start: int, end: int, *, wants_lease: bool) -> None:
@@ -97,6 +106,7 @@ class RangeLeases:
                 self.committed(ino)
 
     def recalled(self, ino: InodeId) -> None:
+        self._handles.end_gathering()
         if (held := self._held.pop(ino, None)) is not None:
             self._owed.setdefault(ino, []).extend((start, end) for start, end, _ in held.pieces(0, _END))
 
@@ -120,10 +130,12 @@ class RangeLeases:
 
     def meet_new_leader(self) -> None:
         """Keep only the ranges that are reported."""
+        self._handles.end_gathering()
         self._held = {ino: held for ino, held in self._held.items() if self._files.is_dirty(ino)}
 
     def reported(self) -> list[m.LeasedRange]:
         """For a new leader."""
+        self._handles.end_gathering()
         held = [(ino, start, end) for ino, one in self._held.items() for start, end, _ in one.pieces(0, _END)]
         owed = [(ino, *one) for ino, ranges in self._owed.items() if self._files.is_dirty(ino) for one in ranges]
         return [m.LeasedRange(*one) for one in (*held, *owed)]

@@ -29,14 +29,14 @@ class WritePattern:
         self._stride = 0  # from the last of them to the present one
         self._regular = 0  # runs in a row with the same length and stride as the one before
 
-    def note(self, start: int, end: int) -> None:
+    def note(self, start: int, end: int, writes: int = 1) -> None:
         if self._start <= start <= self._end:
-            self._end, self._writes = max(self._end, end), self._writes + 1
+            self._end, self._writes = max(self._end, end), self._writes + writes
             return
         length, stride = max(0, self._end - self._start), start - self._start
         self._regular = self._regular + 1 if (length, stride) == (self._lengths[0], self._stride) else 0
         self._lengths, self._stride = (length, self._lengths[0]), stride
-        self._start, self._end, self._writes = start, end, 1
+        self._start, self._end, self._writes = start, end, writes
 
     def expected(self) -> Expected:
         """What follows the last write. It reaches twice as far as the pattern has held, so that a wrong guess takes

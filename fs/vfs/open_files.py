@@ -64,7 +64,7 @@ class OpenFiles:
         self._opening: Counter[InodeId] = Counter()  # opens in progress, which hold the inode already
         # Open files of which the kernel has no outdated pages from before. An opener drops these only when its thread
         # runs next, so each has to do that until a request on one of the handles has arrived.
-        self._fresh: set[InodeId] = set()
+        self.fresh: set[InodeId] = set()
         self.opens_here = 0  # opens without a request to the leader
 
     # --- opening and closing -----------------------------------------------------------------------------------------
@@ -75,7 +75,7 @@ class OpenFiles:
         file = self._file_table.file(inode)
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
-        self._fresh.add(file.ino)
+        self.fresh.add(file.ino)
         return inode, self._add(file, flags), _caching(flags, keep=False)
 
     async def open(self, who: m.Credentials, ino: InodeId, flags: int) -> tuple[int, Caching]:
@@ -100,7 +100,7 @@ class OpenFiles:
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
                 raise PosixError(errno.EPERM, "the file is sealed")
             is_open = self._handles.holders(ino) > self._opening[ino]
-            keep = not file.is_mixed and (ino in self._fresh or self._pages.still_good(inode))
+            keep = not file.is_mixed and (ino in self.fresh or self._pages.still_good(inode))
             if is_open:
                 self._attributes.seen(inode)
             file.refresh(inode, inline)
@@ -125,7 +125,7 @@ class OpenFiles:
                 del self._opening[ino]
         self._attributes.watch_unless_leased(self._attributes.seen(inode))
         if keep:
-            self._fresh.add(ino)
+            self.fresh.add(ino)
         return self._add(file, flags), _caching(flags, keep=keep)
 
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
@@ -261,7 +261,7 @@ class OpenFiles:
         if handle.lost:
             self.check_lockable(number)
         file, ino = handle.file, handle.file.ino
-        self._fresh.add(ino)
+        self.fresh.add(ino)
         if ino in self._changing or self._metadata.known(ino) is None:
             self._attributes.watch_unless_leased(await self._attributes.getattr(ino))
             self._changing.filling(ino, is_leased=self._metadata.known(ino) is not None)
@@ -280,7 +280,7 @@ class OpenFiles:
         if handle.lost:
             self.check_lockable(number)
         ino, is_cached = handle.file.ino, not (handle.append or handle.is_direct)
-        self._fresh.add(ino)
+        self.fresh.add(ino)
         if is_cached:
             self._changing.expect_writes(ino)  # the handle may have been taken over
             self._changing.filling(ino)
@@ -371,7 +371,7 @@ class OpenFiles:
         """A handle no longer counts as open. ``file``: its data; None: it was not opened after all."""
         if not self._handles.unhold(ino):
             return
-        self._fresh.discard(ino)
+        self.fresh.discard(ino)
         is_outdated = self._changing.closed(ino)
         self._metadata.closed(ino)
         self._pending.forget(ino)

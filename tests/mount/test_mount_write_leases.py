@@ -3,8 +3,10 @@
 import errno
 import mmap
 import os
+import random
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -147,3 +149,28 @@ def test_three_mounts_append_and_a_fourth_process_follows(cluster: Cluster, mnt:
         assert seen == (mnt / "log").read_bytes() == (there / "log").read_bytes() == (third / "log").read_bytes()
     finally:
         cluster.umount("third")
+
+
+def test_gathered_writes_are_seen_by_all_that_comes_after_them(cluster: Cluster, mnt: Path, there: Path):
+    """Of two handles on each of two files, which overwrite each other."""
+    here, rng = cluster.mount("alone", f"metrics={MOUNT_METRICS}") / mnt.name, random.Random(1)
+    looks = (
+        lambda name, wanted: (here / name).stat().st_size == len(wanted),
+        lambda name, wanted: (there / name).stat().st_size == len(wanted),
+        lambda name, wanted: (here / name).read_bytes() == wanted,
+        lambda name, wanted: (there / name).read_bytes() == wanted,
+    )
+    try:
+        with ExitStack() as stack:
+            written = {"a": bytearray(), "b": bytearray()}
+            opened = [(name, stack.enter_context(open(here / name, "wb", buffering=0))) for name in "abab"]
+            for look in looks * 2:
+                for _ in range(60):
+                    (name, file), data = rng.choice(opened), rng.randbytes(rng.choice((1, 5_000, 300_000)))
+                    offset = len(written[name]) if rng.random() < 0.8 else rng.randint(0, len(written[name]))
+                    os.pwrite(file.fileno(), data, offset)
+                    written[name][offset : offset + len(data)] = data
+                assert all(look(name, wanted) for name, wanted in written.items())
+        assert value(MOUNT_METRICS, "shoal_mount_native_answers_total", op="write") > 100
+    finally:
+        cluster.umount("alone")

@@ -97,13 +97,16 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     return true;
 }
 
-/* False: it is for libfuse. Python first takes over the new files that the request concerns. */
+/* False: it is for libfuse. Python first takes over the new files that the request concerns, and all writes. */
 static bool dispatch(struct session *session, struct request *request, const void *message)
 {
     if (session->device.fd >= 0 && !serve_has_declined(session, message) &&
         (answer_concurrently(session, request) || answer_for_new_files(session, request, false)))
         return true;
     hand_over_concerned(session, request);
+    if (session->device.fd >= 0 && gathering_ask(session, request))
+        return true;
+    gathering_interrupt(&session->gathering, request);
     return is_taken(&request->header) && offer(&request->header, request->body, request->size);
 }
 
@@ -334,10 +337,10 @@ static struct PyModuleDef definition = {
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
-        askers_methods,      dirents_methods, entries_methods,        invalidate_methods,
-        lease_clock_methods, loaded_methods,  loaded_replies_methods, made_handover_methods,
-        makes_methods,       names_methods,   offers_methods,         opens_methods,
-        reads_methods,       trace_methods,   unloaded_methods,       expiring_methods,
+        askers_methods,   dirents_methods,        entries_methods,       invalidate_methods, lease_clock_methods,
+        loaded_methods,   loaded_replies_methods, made_handover_methods, makes_methods,      names_methods,
+        offers_methods,   opens_methods,          reads_methods,         trace_methods,      unloaded_methods,
+        expiring_methods, gathering_methods,
     };
     PyObject *module;
 

@@ -32,6 +32,11 @@ static bool ignore_forget(struct session *session, struct request *Py_UNUSED(req
     return !session->opens.are_refused;
 }
 
+static bool accept_write(struct session *session, struct request *request)
+{
+    return write_permitted(session, request) || write_made(session, request);
+}
+
 #define NAME_BEHIND(type) .name_at = sizeof(struct type)
 #define CHANGES .changes = true
 #define WAITED_FOR .is_waited_for = true
@@ -51,7 +56,7 @@ static const struct request_kind kinds[] = {
     [FUSE_LINK] = {.concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES, WAITED_FOR},
     [FUSE_OPEN] = {.cached = answer_open, .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_READ] = {.cached = answer_read, .concerns = ITS_FILE},
-    [FUSE_WRITE] = {.for_new_files = write_made, .concerns = ITS_FILE, CHANGES},
+    [FUSE_WRITE] = {.for_new_files = accept_write, .concerns = ITS_FILE, CHANGES},
     [FUSE_STATFS] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE},
     [FUSE_FSYNC] = {.concerns = ITS_FILE, WAITED_FOR},

@@ -6,6 +6,7 @@
 #include "core/requests.h"
 
 #define BATCH 64 /* trio's events are polled after this many requests, even if more are waiting */
+#define REQUEST_BYTES (64 << 10) /* of a WRITE count as one more */
 
 void serve_begin(struct session *session, size_t size)
 {
@@ -26,8 +27,8 @@ void serve_end(struct session *session)
     *serving = (struct serving){.wake = -1};
 }
 
-/* False: there is no request. */
-static bool serve_one(struct session *session)
+/* Returns the size of the request, or 1 after a failure. 0: there is none. */
+static size_t serve_one(struct session *session)
 {
     struct serving *serving = &session->serving;
     bool may_read, is_concurrent;
@@ -36,17 +37,17 @@ static bool serve_one(struct session *session)
     struct request request;
 
     if (!size)
-        return false;
+        return 0;
     if (size < 0 || !request_parse(session, &request, serving->memory, (size_t)size)) {
         serving->failing = true;
-        return true;
+        return 1;
     }
     is_concurrent = answer_concurrently(session, &request); /* also if it was queued: the records may have changed */
     if (!is_concurrent && !answer_for_new_files(session, &request, serving->is_in_step))
         serving->waiting = (size_t)size;
     if (!queued)
         receivers_count(session, is_concurrent);
-    return true;
+    return (size_t)size;
 }
 
 enum serve_outcome serve_some(struct session *session, int limit)
@@ -62,11 +63,14 @@ enum serve_outcome serve_some(struct session *session, int limit)
         serving->wake = -1;
     }
     for (int done = 0; done < limit; done++) {
+        size_t size = 0;
+
         if (serving->waiting || serving->failing)
             return SERVE_WAITING;
         serving->waiting = read_returned(session, serving->memory);
-        if (!serving->waiting && !serve_one(session))
+        if (!serving->waiting && !(size = serve_one(session)))
             return SERVE_EMPTY;
+        done += (int)(size / REQUEST_BYTES);
     }
     return serving->waiting || serving->failing ? SERVE_WAITING : SERVE_MORE;
 }

@@ -25,6 +25,7 @@ void session_end(struct session *session)
     session->device.fd = -1;
     session->leases = (struct lease_clock){0};
     makes_end(session);
+    gathering_end(&session->gathering);
     opens_end(&session->opens);
     records_clear(&session->records);
     unloaded_clear(&session->unloaded);

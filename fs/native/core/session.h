@@ -19,6 +19,7 @@
 #include "core/serve.h"
 #include "create/makes.h"
 #include "read/reads.h"
+#include "write/gathering.h"
 
 struct session {
     struct device device;
@@ -38,6 +39,7 @@ struct session {
     /* Only for Python's thread. */
     struct serving serving;
     struct makes makes;
+    struct gathering gathering;
     struct unloaded unloaded;
 
     struct {

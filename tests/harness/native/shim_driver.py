@@ -27,6 +27,7 @@ from harness.native.shim_driver_opens import (
     check_reads,
     check_table,
 )
+from harness.native.shim_driver_writes import check_writes
 from harness.native.shim_session import (
     ALLOW_MMAP,
     FOREVER_S,
@@ -351,6 +352,8 @@ def main(path: str) -> None:
     check_replies_in_flight(shim, begun(shim, library, take))
     shim.detach()
     check_bursts(shim, begun(shim, library, take))
+    shim.detach()
+    check_writes(shim, begun(shim, library, take))
     shim.detach()
     check_kept_opens(shim, begun(shim, library, take))
     session = begun(shim, library, take)

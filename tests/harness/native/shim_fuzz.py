@@ -49,6 +49,14 @@ class Fuzzer:
         self.next_number = k.FIRST
         self.shim.install(self._pass_on, _OPCODES, 0, 0)
         self.shim.on_made(lambda node, over: self._check(self.shim.take_made(node)))
+        self.shim.on_writes(self._permit, self.shim.take_writes)
+
+    def _permit(self, handle: int, offset: int, size: int, is_full: bool) -> None:
+        if is_full:
+            self.shim.take_writes()
+        if self.rng.random() < 0.5:
+            start, end = sorted((self._edge(64), self._edge(64)))
+            self.shim.permit_writes(handle, start, end, self._edge(26) or 1, self._edge(26))
 
     def _pass_on(self, *request: object) -> bool:
         self.passed_on += 1
