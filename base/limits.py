@@ -109,6 +109,7 @@ WRITE_BACK_ATTEMPT_TTLS: Final = 0.3  # of the TTL: an unanswered request to wri
 LOCK_PARK_MS: Final = 8_000  # a lock request waits at the leader for this long: less than the client's timeout of 10 s
 READS_NOTED_MAX: Final = 256  # access times in one request; applying them takes 6 ms
 CHUNK_RANGE_MAX: Final = 65_536  # chunk numbers reserved by one request
+LEASED_ENTRIES_MAX: Final = 20_000  # a mount wants the write lease of a larger directory only if it knows all names
 NEW_FILES_MAX: Final = 1_024  # pending creates of one mount
 RANGES_PER_SESSION_MAX: Final = (
     4_096  # write leases on byte ranges, of all files; beyond, a mount commits and begins again

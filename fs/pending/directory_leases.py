@@ -20,6 +20,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import LEASED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.native_creates import NativeCreates
@@ -38,7 +39,6 @@ _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was
 _BUSY_S: Final = 0.1
 _IDLE_S: Final = 2.0
 _LOOK_S: Final = 0.25
-_LISTED_MAX: Final = 20_000  # entries: in a larger directory the lease is requested only if all names are known
 
 OnPage = Callable[[InodeId, Sequence[m.DirEntry]], None]
 """Gets the entries of a directory that is listed for its lease: the kernel looks up each before it removes it."""
@@ -67,6 +67,7 @@ class DirectoryLeases:
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
         self._ungranted: set[InodeId] = set()  # of those: nothing was created there yet
+        self._newest = InodeId(0), 0.0  # the last lease that was requested, and when it came
         self._wanted: dict[InodeId, None] = {}
         self._is_idle = True  # :meth:`run` waits without a timeout
         # One task at a time requests a lease, and no other releases it meanwhile.
@@ -131,8 +132,12 @@ class DirectoryLeases:
 
     def is_busy(self, directory: InodeId) -> bool:
         """Whether programs are changing names there so fast that the lease is worth more than other clients' caches."""
-        is_recent = directory in self._own and trio.current_time() - self._own[directory] < _BUSY_S
-        return is_recent and self.changes_per_s() * _BUSY_S >= _MADE
+        since_s = trio.current_time() - _BUSY_S
+        if directory not in self._own or self._own[directory] <= since_s:
+            return False
+        # Before it had the lease, the mount could not be fast.
+        is_new = self._newest[0] == directory and self._newest[1] > since_s
+        return is_new or self.changes_per_s() * _BUSY_S >= _MADE
 
     def keep(self, directory: InodeId) -> None:
         """Names in the directory will be changed soon, so its lease is not idle."""
@@ -175,6 +180,8 @@ class DirectoryLeases:
         if directory in self._own:
             self._own[directory] = now
             self._own.move_to_end(directory)
+            if directory not in self._cache.writes:
+                self._work.set()  # it was recalled, and has to be released before it can be requested again
             return  # :meth:`run` checks these regularly
         candidate = self._candidates.get(directory)
         if candidate is None or now - candidate.since > _WITHIN_S:
@@ -216,7 +223,7 @@ class DirectoryLeases:
         self._new.pop(directory, None)
         self._asking[directory] = trio.Event()
         try:
-            if not self._cache.is_complete(directory) and await self._entries(directory) > _LISTED_MAX:
+            if not self._cache.is_complete(directory) and await self._entries(directory) > LEASED_ENTRIES_MAX:
                 self._not_soon(directory)
                 return
             await self._commits.prepare()
@@ -228,6 +235,7 @@ class DirectoryLeases:
                 self._releases.add(directory)  # the request has opened it at the leader
                 return
             self._own[directory] = trio.current_time()
+            self._newest = directory, self._own[directory]
             self._cache.filled.add(directory)
             if not self._cache.is_complete(directory):
                 await self._list(directory)
@@ -241,7 +249,7 @@ class DirectoryLeases:
         """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
         number of known names. Raises ShoalError."""
         cache = self._cache
-        async for page in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
+        async for page in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, LEASED_ENTRIES_MAX):
             self._on_page(directory, page.entries)
         for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
             await self._metadata.lookup(m.ROOT_CREDENTIALS, directory, name)

@@ -12,6 +12,7 @@ from shoalfs.base.errors import BadMessage, NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
     FILE_SIZE_BYTES_MAX,
+    LEASED_ENTRIES_MAX,
     NEW_FILES_MAX,
     RANGE_AHEAD_BYTES_MAX,
     RANGE_REPEATS_MAX,
@@ -85,6 +86,7 @@ class WriteLeases:
         times = self._now_ms(), time.time_ns()
         if directory is None or not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
             return m.Claimed(None)
+        shared.lately.claims += directory.size_bytes < LEASED_ENTRIES_MAX and not request.is_rename
         name = request.next_name
         is_free = bool(name) and not claims.holders(name) and not self._is_changing(wanted.parent, name)
         if is_free and _with_room_for(txn, request.who, replace(wanted, name=name)) is not None:

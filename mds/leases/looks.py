@@ -7,16 +7,14 @@ lease. A holder that has paused gives the lease up instead, so that readers may 
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.claims import Claims
-from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases, Sharing
-
-LOOKS_PER_S_MAX: Final = 1_000  # into one directory; more would keep its holder busy, so it is shared instead
+from shoalfs.mds.leases.sharing import ATTRIBUTES, LOOKS_PER_S_MAX, Leases, Sharing
 
 
 def _rights(inode: m.Inode) -> tuple[object, ...]:

@@ -35,12 +35,14 @@ from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.store.txn import ReadTxn
 
 SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a whole
+LOOKS_PER_S_MAX: Final = 1_000  # into one directory; more would keep its holder busy, so it is shared instead
 ATTRIBUTES: Final = b""
 """In place of a name: the request is for the inode itself."""
 
 View = Callable[[], AbstractContextManager[ReadTxn]]
 
 _LOOK_S: Final = CONTENDED_MS / 2000
+_BUSY_CLAIMS_PER_S: Final = 80  # from this rate on, a holder keeps its lease beside readers
 _UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
 _commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
@@ -62,6 +64,21 @@ class Leases(Protocol):
     def end(self, change: Change) -> None: ...
 
 
+@dataclass(slots=True)
+class _Use:
+    """Of a directory, within _LOOK_S."""
+
+    changers: set[SessionId] = field(default_factory=set)
+    claims: int = 0  # while a mount would request the lease of the whole directory
+    reads: int = 0  # of sessions that do not change it
+
+    @property
+    def is_of_one_writer(self) -> bool:
+        """Whether it is cheaper to lease the directory, and to ask its holder for each read (`mds/leases/looks.py`)."""
+        is_busy = self.claims >= _BUSY_CLAIMS_PER_S * _LOOK_S
+        return len(self.changers) == 1 and is_busy and self.reads <= LOOKS_PER_S_MAX * _LOOK_S / 2
+
+
 @dataclass(slots=True, eq=False)
 class Shared:
     """``until_ms``: it is shared so long; ``changed_ms`` and ``user``: its last change, and who used it last."""
@@ -73,13 +90,17 @@ class Shared:
     user: SessionId | None = None
     altering: int = 0  # mutations
     is_ending: bool = False
+    lately: _Use = field(default_factory=_Use)
     ready: trio.Event = field(default_factory=trio.Event)
     recalling: dict[SessionId, trio.Event] = field(default_factory=dict)
 
     def used(self, session: SessionId, now_ms: int, *, changes: bool) -> None:
-        """It stays shared while it changes and the sessions alternate."""
+        """It stays shared while it changes and the sessions alternate, unless :attr:`_Use.is_of_one_writer`."""
         if changes:
             self.changed_ms = now_ms
+            self.lately.changers.add(session)
+        elif session not in self.lately.changers:
+            self.lately.reads += 1
         if session != self.user and now_ms - self.changed_ms < CONTENDED_MS:
             self.user, self.until_ms = session, now_ms + CONTENDED_MS
 
@@ -120,7 +141,8 @@ class Sharing:
                 await trio.sleep(_LOOK_S)
                 now_ms = self._now_ms()
                 has_writers = isinstance(parts, ByteRanges) and len(parts.holders()) > 1
-                shared.is_ending = now_ms >= shared.until_ms and not has_writers
+                use, shared.lately = shared.lately, _Use()
+                shared.is_ending = (now_ms >= shared.until_ms and not has_writers) or use.is_of_one_writer
                 if shared.is_ending:
                     await self.wait_for(SessionId(0), shared, parts.members)
                 elif isinstance(parts, Claims):

@@ -54,6 +54,7 @@ async def shared(cluster, monkeypatch):
     listing in the background."""
     monkeypatch.setattr(NameScans, "looked_up", lambda *_: None)
     monkeypatch.setattr(sharing, "CONTENDED_MS", 600_000)
+    monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 1e9)
     monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)
     monkeypatch.setattr(step_list, "_OPEN_S", 600.0)
     async with cluster.client(ordered_names=True) as one, cluster.client(ordered_names=True) as two:
@@ -228,3 +229,13 @@ async def test_a_lookup_beside_a_busy_holder_follows_its_uncommitted_chmod(clust
             await two.vfs.lookup(m.Credentials(1000, 1000, ()), directory, b"own0")
         assert refused.value.errno == errno.EACCES
         assert one.metadata.has_write_lease(directory)
+
+
+async def test_a_directory_that_one_mount_fills_is_leased_again_beside_a_reader(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 2)
+        with trio.fail_after(10):
+            while not one.metadata.has_write_lease(directory):
+                await two.vfs.attributes.getattr(directory)
+                for _ in range(4):
+                    await put(one, directory, os.urandom(8).hex().encode())

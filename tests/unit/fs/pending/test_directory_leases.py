@@ -437,7 +437,7 @@ async def test_new_directories_that_are_filled_together_are_all_leased(cluster, 
 
 async def test_large_unknown_directory_is_neither_listed_nor_leased(cluster, monkeypatch):
     """It was listed to the bound, taken, and given back for not being known, again with every eighth file."""
-    monkeypatch.setattr("shoalfs.fs.pending.directory_leases._LISTED_MAX", 20)
+    monkeypatch.setattr("shoalfs.fs.pending.directory_leases.LEASED_ENTRIES_MAX", 20)
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         for number in range(40):
