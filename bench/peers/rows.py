@@ -252,7 +252,7 @@ def _links(scale: float, setup: Setup) -> Rows:
         # If the links are used, these have time to end: what was fetched ahead counts only once it is read.
         "read": Row("one reader, one large file", "MiB", w.read_large, large, 1, ("write",), 3),
         "mapped": Row("a mapped model, tensors in any order", "MiB", w.load_mapped, large, 1, ("write",), 4),
-        "epoch": Row("cold shuffled epoch, 110 KiB files, 16 readers", "files", w.epoch, reading, 16, ("files",)),
+        "epoch": Row("cold shuffled epoch, 110 KiB files, 16 readers", "files", w.epoch, reading, 16, ("files",), 3),
     }
 
 

@@ -63,6 +63,8 @@ static struct write_run *run_for(struct gathering *gathering, uint64_t node, con
 
     if (continues && asked->size <= run->capacity - run->size)
         return run;
+    if (run && !continues)
+        capacity = 0; /* a program that jumps may well do so again */
     capacity = Py_MIN(capacity, GROWTH * Py_MAX(asked->size, continues ? run->size : 0));
     capacity = Py_MAX(Py_MIN(capacity, gathering->bytes_max), asked->size);
     if (!(data = new_bytes(capacity)))
