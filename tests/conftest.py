@@ -54,6 +54,17 @@ def own_cache_directory(tmp_path_factory):
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    """Ctrl-C leaves a nursery inside a group, which pytest would take for a failure, and go on."""
+    try:
+        return (yield)
+    except BaseExceptionGroup as group:
+        if group.subgroup(KeyboardInterrupt):
+            raise KeyboardInterrupt from None
+        raise
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield
     if report.failed:
