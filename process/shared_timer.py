@@ -11,9 +11,9 @@ _sleepers: Final = trio.lowlevel.RunVar[dict[float, trio.lowlevel.ParkingLot]]("
 
 async def next_period(period_s: float) -> None:
     """Sleep until the clock shows a multiple of the period: half a period at least, and a whole one on average."""
-    due_s, sleepers = _due_s(period_s), _sleepers.get(None)
-    if sleepers is None:
-        _sleepers.set(sleepers := {})
+    due_s, sleepers = _due_s(period_s), _sleepers.get({})
+    if not sleepers:
+        _sleepers.set(sleepers)
     while due_s in sleepers:
         await sleepers[due_s].park()
         if trio.current_time() >= due_s:
