@@ -10,7 +10,9 @@ from chunkserver_support import content, hash_of
 from harness.in_process.gated_server import gated_server
 from harness.in_process.verbs import be_patient
 from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, TargetDown, TargetFull
-from shoalfs.chunkserver.client.messages import GET_MANY, PUT_MANY, GetChunks, PutChunk, PutChunks
+from shoalfs.base.limits import MIB
+from shoalfs.chunkserver.client.messages import GET, GET_MANY, PUT_MANY, GetChunk, GetChunks, PutChunk, PutChunks
+from shoalfs.chunkserver.store import appender
 
 SIZE = 100_000
 
@@ -41,6 +43,19 @@ async def test_one_write_and_one_sync_for_a_batch(tmp_path, monkeypatch):
         assert (write.call_count, server.count("syncs"), server.count("puts")) == (1, 1, 10)
         _, data = await server.both(GET_MANY, GetChunks(1, tuple(range(10))))
         assert data == b"".join(content(chunk, SIZE) for chunk in range(10))
+
+
+@pytest.mark.parametrize(("size", "is_copied"), [(MIB, False), (MIB + 1, True)])
+async def test_large_chunks_are_written_from_where_they_arrived(tmp_path, monkeypatch, size, is_copied):
+    chunks = {chunk: content(chunk, 4_096).ljust(size, bytes([chunk])) for chunk in range(1, 4)}
+    requests = tuple(PutChunk(1, chunk, 9, 0, hash_of(data), False) for chunk, data in chunks.items())
+    async with gated_server(tmp_path) as server:
+        monkeypatch.setattr(appender, "in_one_buffer", copy := Mock(wraps=appender.in_one_buffer))
+        monkeypatch.setattr(os, "pwritev", write := Mock(wraps=os.pwritev))
+        await server.ordinary.call(server.address, PUT_MANY, PutChunks(requests, (size,) * 3), [*chunks.values()])
+        assert (write.call_count, copy.called) == (1, is_copied)
+        for chunk, data in chunks.items():
+            assert (await server.both(GET, GetChunk(1, chunk, 0, size)))[1] == data
 
 
 @pytest.mark.parametrize(
