@@ -92,15 +92,24 @@ def test_while_a_file_is_committed_it_keeps_what_was_written(faults: Faults, mnt
     assert (mnt / "f").read_bytes() == LARGE
 
 
-def test_half_way_through_a_write_the_file_is_lost_and_no_other(faults: Faults, mnt: Path):
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_half_way_through_a_write_the_file_is_lost_and_no_other(faults: Faults, mnt: Path, is_gathered: bool):
+    """A write that the native extension has accepted meets the fault with the next call."""
     other = open(faults.root / "other", "xb", buffering=0)  # noqa: SIM115  it outlives the fault
     other.write(b"other")
     broken = os.open(faults.root / "f", os.O_CREAT | os.O_RDWR)
     os.write(broken, b"before")
     os.fsync(broken)
+    second = os.open(faults.root / "f", os.O_WRONLY | (0 if is_gathered else os.O_SYNC))
     os.write(broken, b"between")
-    with faults.at("noting"):
-        assert failing(os.write, broken, b"half") == errno.EIO
+    os.fstat(broken)  # Python takes these bytes over
+    with faults.at("gathered" if is_gathered else "noting"):
+        if is_gathered:
+            os.write(second, b"half")
+            assert failing(os.fsync, second) == errno.EIO
+        else:
+            assert failing(os.write, second, b"half") == errno.EIO
+    assert failing(os.close, second) == errno.EIO
     assert failing(os.write, broken, b"more") == errno.EIO
     assert failing(os.fsync, broken) == errno.EIO
     assert failing(os.close, broken) == errno.EIO

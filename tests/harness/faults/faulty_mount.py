@@ -30,6 +30,7 @@ PLACES = {
     "page": (Listing, "_request"),  # in the background, and in front
     "adopting": (NativeCreates, "_adopt_pending"),  # taking over from the native extension
     "noting": (DirtyRanges, "_write_in_window"),  # half-way through keeping track
+    "gathered": (DirtyRanges, "_add"),  # the same, of writes that have returned
     "committing": (Committer, "_commit_backlog"),  # by a close, an fsync, or in the background
     "closing": (DeferredCloses, "_commit_small_first"),  # many files at a time
     "extents": (ExtentFetcher, "committed"),  # a read, and readahead
