@@ -13,7 +13,7 @@ attribute only for the time that the clock has left, so a mount whose process is
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -44,7 +44,9 @@ M = TypeVar("M", bound=Message)
 LEASES_MANY: Final = LEASES_PER_SESSION_MAX // 2  # with fewer, none is recalled for being old
 _USED_MAX: Final = 10_000  # inodes in one renewal, about 60 KB
 _OVERTAKEN_MAX = 5  # requests; then others change the directory all the time, and any reply is as good
-_LOOK_S = 0.1  # the longest delay before an expired lease clock is noticed; the kernel's timeouts do not depend on it
+_LOOK_S = 0.1  # while the leases are about to expire, or replies and names need it
+_IDLE_LOOK_S = 0.5  # the longest delay before the native extension learns of a renewal
+_LOOKS_PER_LEASE = 10
 
 
 class FetchedFile(NamedTuple):
@@ -140,9 +142,12 @@ class MetadataCache:
             elif self._valid:
                 log.warning("leases expired without contact to the metadata service: all caches are dropped")
                 self.drop_everything()
-            self.replies.repeat_invalidations()
+            has_work = self.replies.repeat_invalidations() or self.replies.names.timeout_s
             self.replies.names.tick()
-            await trio.sleep(min(left_s, _LOOK_S) or _LOOK_S)
+            pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
+            with trio.move_on_after(min(left_s, pause_s) or _LOOK_S) as pause:
+                self.replies.on_overtaken = partial(_shorten, pause)
+                await trio.sleep_forever()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -514,3 +519,7 @@ class MetadataCache:
         overtaken = self.drop_everything()
         await trio.lowlevel.checkpoint()
         await self._wait_for_replies(overtaken, None)
+
+
+def _shorten(pause: trio.CancelScope) -> None:
+    pause.deadline = min(pause.deadline, trio.current_time() + _LOOK_S)

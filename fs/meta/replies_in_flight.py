@@ -58,7 +58,8 @@ class Overtaken:
 
 class RepliesInFlight:
     """A thread waits for one reply at a time, so this keeps the last of each. The native extension records its own
-    replies, and all threads' requests. :meth:`repeat_invalidations` must be called regularly."""
+    replies, and all threads' requests. :meth:`repeat_invalidations` must be called soon after
+    ``on_overtaken``, and until none is left."""
 
     def __init__(self, kernel: Kernel, threads: Threads, clock: Callable[[], float]) -> None:
         self._kernel = kernel
@@ -67,6 +68,7 @@ class RepliesInFlight:
         self._last: OrderedDict[int, _Reply] = OrderedDict()
         self._listings: dict[int, _Reply] = {}  # by the handle of an open directory
         self._overtaken: list[Overtaken] = []
+        self.on_overtaken: Callable[[], None] = lambda: None
         self.names = ExpiringNames(threads, self._follow)
 
     def can_track(self, thread: int) -> bool:
@@ -117,6 +119,8 @@ class RepliesInFlight:
                 one.inodes = [ino for ino in one.inodes if ino in absent]
         overtaken = [one for one in concerned if one.inodes or one.has_names]
         self._overtaken += overtaken
+        if overtaken:
+            self.on_overtaken()
         return overtaken
 
     async def wait(self, overtaken: list[Overtaken], within_s: float) -> None:
@@ -129,8 +133,10 @@ class RepliesInFlight:
         """Whether an unconditional reply about the inode is in flight."""
         return any(one.is_unconditional and ino in one.inodes and not self._has_run(one) for one in self._last.values())
 
-    def repeat_invalidations(self) -> None:
+    def repeat_invalidations(self) -> bool:
+        """Returns whether some are left."""
         self._overtaken = self._repeat(self._overtaken)
+        return bool(self._overtaken)
 
     def _follow(self, thread: int) -> Callable[[], bool]:
         return partial(self._has_run, _Reply(thread, self._clock(), self._threads.listen_to(thread), ()))

@@ -24,7 +24,7 @@ from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.open_files import OpenFiles
 
 GATHERED_BYTES_MAX: Final = 32 * MIB
-GATHERING_S: Final = 0.1
+GATHERING_S: Final = 0.25
 
 _SMALL_WRITE_BYTES: Final = 64 * KIB
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID

@@ -32,7 +32,7 @@ from shoalfs.version import __version__
 log: Final = logging.getLogger("shoal.mds.upgrades")
 
 _ASK_MS: Final = 2_000
-_LOOK_S: Final = 0.2
+_LOOK_S: Final = 0.6
 _TEXT_CHARS_MAX: Final = 100  # of what a peer says about itself
 
 

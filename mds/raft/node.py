@@ -54,6 +54,7 @@ _LONE_TICK_SECONDS: Final = 0.2  # of the only member of a group: it has no time
 _OVERDUE_SECONDS: Final = 0.03  # since a tick was due; far from an election
 _COMPACT_SECONDS: Final = 5.0
 _MEMBERS_SECONDS: Final = 0.2
+_LONE_MEMBERS_SECONDS: Final = 0.6
 _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and sends the rest to its followers
 
 
@@ -408,7 +409,7 @@ class RaftNode:
         """Make learners voters once they have caught up, and bind members to their logs. End this node if it cannot be
         a member."""
         while True:
-            await next_period(_MEMBERS_SECONDS)
+            await next_period(_LONE_MEMBERS_SECONDS if len(self.members.members) == 1 else _MEMBERS_SECONDS)
             self._reports.look(self._clock())
             if self._guard.unfit:
                 raise UserError(f"mds: {self._guard.unfit}")

@@ -35,7 +35,7 @@ from shoalfs.transport.rpc.server import Reply
 
 log: Final = logging.getLogger("shoal.mds.snapshot.fetch")
 
-_LOOK_SECONDS: Final = 0.2  # every node looks all the time
+_LOOK_SECONDS: Final = 0.6  # every node looks all the time
 _BYTES_PER_S: Final = 100_000_000
 
 

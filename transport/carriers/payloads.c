@@ -19,8 +19,8 @@
 
 #define PORTION_BYTES (128u << 10) /* of plain text at a time; it stays in the processor's cache */
 #define STACK_BYTES (256u << 10)
-#define QUIET_MS 20 /* a slow peer keeps no thread */
-#define TURN_MS 100 /* so that Python sees that the peer is alive */
+#define QUIET_MS 50 /* a slow peer keeps no thread */
+#define TURN_MS 400 /* so that Python sees that the peer is alive */
 
 struct job {
     int kind, socket;
