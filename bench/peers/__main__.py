@@ -174,8 +174,10 @@ class Run:
             if not can_run(name, row) or (number and key in self.once):
                 continue
             if links.get(name) != (row.setup.mbit, row.one_is_slow):
-                links[name] = row.setup.mbit, row.one_is_slow
                 system.limit_links(row.setup.mbit, one_is_slow=row.one_is_slow)
+                if name in links and links[name][1]:
+                    system.remount()  # a mount avoids the server that was slow for up to a minute
+                links[name] = row.setup.mbit, row.one_is_slow
             directory = f"round{0 if self.once.intersection(row.needs) else number}-{setups.index(row.setup)}"
             self._measure_in(directory, name, system, key)
 
