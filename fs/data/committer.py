@@ -261,7 +261,7 @@ class Committer:
         """``units``: the first ones of the backlog."""
         for unit in units:
             # It was truncated away while being stored, or will be committed inline: wait only for its memory.
-            if unit in self._in_flight and (not unit.parts or self._contents.is_inline):
+            if unit in self._in_flight and (not unit.parts or self._fits_inline(self._backlog.end_bytes)):
                 await self._in_flight[unit].wait()
         self._backlog.drop([unit for unit in units if not unit.parts])
         units = tuple(unit for unit in units if unit.parts)

@@ -1,6 +1,7 @@
 """Chunks that wait together are stored in rounds, and end as each would have by itself."""
 
 import errno
+from functools import partial
 
 import pytest
 import trio
@@ -97,3 +98,16 @@ async def test_streams_are_committed_together_and_as_far_as_they_are_stored():
         assert 0 < len(commits) <= 8
         assert not await mount.flush_all(durable=True)
     assert all(world.service.read_back(file.ino) == b"".join(CONTENTS * 2) for file in files)
+
+
+async def test_the_first_flush_stores_the_rest_beside_what_is_on_its_way():
+    world = World(targets=2)
+    world.servers.gate = trio.Event()
+    async with world.running() as mount, trio.open_nursery() as nursery:
+        file = await new_file(world, mount, chunk_bytes=MIB)
+        await file.write(0, CONTENTS[0] + CONTENTS[1][:-1])
+        await trio.sleep(0.1)
+        nursery.start_soon(partial(file.flush, durable=False))
+        await trio.sleep(0.1)
+        assert len(file._committer._in_flight) == 2
+        world.servers.gate.set()
