@@ -104,7 +104,7 @@ static bool dispatch(struct session *session, struct request *request, const voi
         (answer_concurrently(session, request) || answer_for_new_files(session, request, false)))
         return true;
     hand_over_concerned(session, request);
-    if (session->device.fd >= 0 && gathering_ask(session, request))
+    if (session->device.fd >= 0 && gathering_ask(session, request) && answer_for_new_files(session, request, false))
         return true;
     gathering_interrupt(&session->gathering, request);
     return is_taken(&request->header) && offer(&request->header, request->body, request->size);

@@ -2,8 +2,6 @@
 
 #include <string.h>
 
-#include "core/requests.h"
-
 #define GROWTH 16 /* a run has room for so many times what its stream has shown */
 
 /* False: it is no WRITE that a program waits for. */
@@ -118,7 +116,7 @@ bool gathering_ask(struct session *session, struct request *request)
                                  (unsigned int)asked.size, is_full(gathering) ? Py_True : Py_False);
     require(done);
     Py_DECREF(done);
-    return answer_for_new_files(session, request, false);
+    return true;
 }
 
 void gathering_interrupt(struct gathering *gathering, const struct request *request)

@@ -39,7 +39,7 @@ struct gathering {
 handler write_permitted; /* WRITE */
 
 /* Both need the interpreter's lock, and precede Python's handler. The first asks Python for a permit, and returns
- * whether the request is answered. The second lets Python end the gathering. */
+ * whether it has asked. The second lets Python end the gathering. */
 bool gathering_ask(struct session *session, struct request *request);
 void gathering_interrupt(struct gathering *gathering, const struct request *request);
 
