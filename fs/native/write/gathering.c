@@ -95,7 +95,7 @@ bool write_permitted(struct session *session, struct request *request)
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
 
-/* Programs were told that their bytes are written. */
+/* The writes have had their replies, so going on without their bytes would lose them silently. */
 static void require(PyObject *result)
 {
     if (result)
