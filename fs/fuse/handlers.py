@@ -6,6 +6,7 @@ reached pyfuse3 would end the mount.
 
 import errno
 import functools
+import mmap
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -366,14 +367,19 @@ class Operations(pyfuse3.Operations):
         if current is None:
             self._mapped.note_cached(fh)
             return await self._vfs.files.read(fh, off, size)
-        with self._reading(self._ino(current[2]), off) as reading:
+        ino = self._ino(current[2])
+        with self._reading(ino, off) as reading:
             await self._adopt(fh)
             self._mapped.note_cached(fh)
             before_bytes = min(size, self._vfs.files.size_bytes(fh) - off)
             data = await self._vfs.files.read(fh, off, size)
             expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
+            is_readahead = size > mmap.PAGESIZE
+            if is_readahead and self._kernel.may_ignore_short_reads(ino) and self._vfs.files.has_shrunk(ino):
+                expected_bytes = size
             if len(data) < expected_bytes and wire.fills_pages(current[3]):
-                raise PosixError(errno.ESTALE, "the file was shortened")  # the kernel asks again: see KernelCache
+                self._kernel.refuse_read(ino, off, off + size)
+                raise PosixError(errno.ESTALE, "the file was shortened")  # see fs/fuse/reads_in_progress.py
             if not data:
                 await reading.wait_turn()
             return data

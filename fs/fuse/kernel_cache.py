@@ -10,12 +10,7 @@ Two rules prevent deadlocks (docs/internals/leases.md has the argument):
 * Pages may be locked until this mount has answered a request. So separate threads drop them, and no request that holds
   a page waits for these threads. An acknowledgement waits for them only for a limited time.
 
-The kernel learns from a short reply to a READ that the file ends there, unless the inode was invalidated while it
-waited, or another short reply came first: then it takes the missing bytes for zeros. So a READ behind the end is
-answered after those before it. And pages that could not be dropped before their recall was acknowledged, after which
-the file may be shortened, are dropped when the READs of the file pause. A READ that has waited through such a
-truncation gets an error in place of a short reply. The kernel ignores errors of its readahead, through which nearly all
-pages come, and requests each page again when a program needs it (filemap_update_page() in mm/filemap.c).
+A notification also makes the kernel ignore a short reply to a READ: see `fs/fuse/reads_in_progress.py`.
 
 A thread that waits for a page cannot be killed, and keeps the connection to the kernel open even after the descriptor
 is closed. Then the process cannot end either, and reads on the mount get no answer. So no thread waits for a page while
@@ -40,6 +35,8 @@ import trio
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
 from shoalfs.fs.base.thread_state import thread_state
+from shoalfs.fs.fuse import reads_in_progress
+from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
 
 log = logging.getLogger("shoal.fs.kernel_cache")
 
@@ -56,10 +53,7 @@ _PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused field
 _PAGES_S: Final = 1.0
 _POLL_S: Final = 0.002
 _BLOCKED_POLLS: Final = 2  # a single one may meet the thread at another lock
-_QUIET_S: Final = 0.1
 _PRUNE_AGAIN_S: Final = 1.0
-_QUIET_POLLS: Final = 3  # without a READ: the delayed call has ended. One may pass while this process is stopped
-_QUIET_POLLS_MAX: Final = 20  # a program may read a mapped file for ever
 _THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
 _PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
@@ -67,42 +61,6 @@ _HEADERS_BYTES_MAX: Final = 64 * KIB  # of a request
 _WRITE_BYTES_MAX: Final = 1 << 32  # max_write has 32 bits
 _UNANSWERED: Final = frozenset([2, 36, 42])  # FORGET, INTERRUPT, BATCH_FORGET
 _REFUSING_S: Final = 10.0
-
-
-class Reading:
-    """Encloses the answer to one READ. Costs little if no task waits for its end."""
-
-    __slots__ = ("_all", "_ended", "_ino", "_offset_bytes", "is_late")
-
-    def __init__(self, all_reads: "dict[InodeId, set[Reading]]", ino: InodeId, offset_bytes: int) -> None:
-        self._all = all_reads
-        self._offset_bytes = offset_bytes
-        self._ino = ino
-        self._ended: trio.Event | None = None  # set if a task waits
-        self.is_late = False  # a recall of the file could not wait for it
-
-    def __enter__(self) -> "Reading":
-        self._all.setdefault(self._ino, set()).add(self)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        others = self._all[self._ino]
-        others.remove(self)
-        if not others:
-            del self._all[self._ino]
-        if self._ended is not None:
-            self._ended.set()
-
-    async def wait_end(self) -> None:
-        while self in self._all.get(self._ino, ()):
-            if self._ended is None:
-                self._ended = trio.Event()
-            await self._ended.wait()
-
-    async def wait_turn(self) -> None:
-        """This READ begins behind the end of the file: wait for those that begin before it."""
-        for other in [other for other in self._all[self._ino] if other._offset_bytes < self._offset_bytes]:
-            await other.wait_end()
 
 
 class KernelCache:
@@ -130,8 +88,8 @@ class KernelCache:
         # would wait for the same page.
         self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
         self._dropping: dict[InodeId, trio.Event] = {}
-        # Those of them that a READ has held up for too long, each with its remaining idle polls.
-        self._late: dict[InodeId, int] = {}
+        self._late: dict[InodeId, Pause] = {}  # those of them that a READ has held up for too long
+        self._notified: set[InodeId] = set()  # those whose notification has begun
         self._idle = trio.lowlevel.ParkingLot()
         self._reads: dict[InodeId, set[Reading]] = {}  # READs in progress, by file
         self._unneeded: dict[InodeId, None] = {}
@@ -281,11 +239,11 @@ class KernelCache:
                 await self.wait_for_pages(ino)
             return
         for ino in inodes:
-            if self.is_forgetting(ino) and (ino in self._reads or self._is_read_natively(ino)):
-                if ino not in self._late:
-                    for read in self._reads.get(ino, ()):
-                        read.is_late = True
-                self._late[ino] = _QUIET_POLLS
+            is_held = self.is_forgetting(ino) and (ino in self._reads or self._is_read_natively(ino))
+            if is_held and ino not in self._late:
+                self._late[ino] = Pause()
+                for read in self._reads.get(ino, ()):
+                    read.is_late = True
 
     async def run(self) -> None:
         """Carry out the invalidations until cancelled."""
@@ -294,11 +252,21 @@ class KernelCache:
             for _ in range(_THREADS):
                 nursery.start_soon(self._drop_stale)
 
-    def reading(self, ino: InodeId, offset_bytes: int = 0) -> "Reading":
+    def reading(self, ino: InodeId, offset_bytes: int = 0) -> Reading:
         """Encloses the answer to a READ: the kernel has pages of ``ino`` locked until the answer is sent."""
         if ino in self._late:
-            self._late[ino] = _QUIET_POLLS
+            self._late[ino].note_read(offset_bytes)
         return Reading(self._reads, ino, offset_bytes)
+
+    def may_ignore_short_reads(self, ino: InodeId) -> bool:
+        """Whether pages are being dropped. That lasts until all READs are answered that the kernel had made before,
+        even those that had not arrived here."""
+        return ino in self._notified
+
+    def refuse_read(self, ino: InodeId, start: int, end: int) -> None:
+        """A READ of these bytes gets an error, so the kernel will request their pages one by one."""
+        if self.is_forgetting(ino):
+            self._late.setdefault(ino, Pause()).note_refusal(start, end)
 
     async def _drop_stale(self) -> None:
         while True:
@@ -309,16 +277,16 @@ class KernelCache:
             self._dropping[ino] = dropped = self._stale.pop(ino)
             try:
                 await self._wait_for_reads(ino)
-                for _ in range(_QUIET_POLLS_MAX):
-                    if not self._late.get(ino):
-                        break
-                    self._late[ino] -= 1
-                    await trio.sleep(_QUIET_S)
+                while ino in self._late and self._late[ino].poll():
+                    await trio.sleep(reads_in_progress.POLL_S)
                     await self._wait_for_reads(ino)
+                self._notified.add(ino)
                 await self._in_thread(self._forget, self._node_of(ino), 0)
             finally:
                 del self._dropping[ino]
-                self._late.pop(ino, None)
+                self._notified.discard(ino)
+                if ino not in self._stale:
+                    self._late.pop(ino, None)
                 dropped.set()
 
     async def _wait_for_reads(self, ino: InodeId) -> None:

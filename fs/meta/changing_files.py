@@ -14,7 +14,7 @@ A write(2) on this mount can outdate pages too, with or without a lease. The ker
 sends the WRITE, so they may be dropped, and read again without the new bytes. It runs one write(2) of a file at a time.
 So a WRITE drops those of its pages that were read since the previous one.
 
-No notification lowers the size. That is left to replies and to short reads (`fs/fuse/kernel_cache.py`).
+No notification lowers the size. That is left to replies and to short reads (`fs/fuse/reads_in_progress.py`).
 """
 
 import math
@@ -116,6 +116,10 @@ class ChangingFiles:
         self._read_ranges.pop(ino, None)
         self._unleased.discard(ino)
         return is_outdated
+
+    def has_shrunk(self, ino: InodeId) -> bool:
+        """Whether the kernel may have a larger size than the file."""
+        return ino in self._files and self._files[ino].has_shrunk
 
     # --- pages -------------------------------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import struct
 
 import pytest
 import trio
+import trio.testing
 
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.client.chunk_client import hash_chunk
@@ -140,6 +141,40 @@ async def test_pages_that_a_recall_has_left_are_dropped_when_the_reads_pause(nur
         assert kernel.is_forgetting(1) != is_dropped, "they do not wait for ever"
         await trio.sleep(0.5)
         assert not kernel.is_forgetting(1)
+
+
+async def test_pages_are_not_dropped_among_the_retries_of_a_refused_read(nursery, autojump_clock):
+    """The last one gets a short reply, however slowly they come."""
+    kernel = KernelCache()
+    nursery.start_soon(kernel.run)
+    with kernel.reading(1):
+        await recall(kernel, 1)
+        kernel.refuse_read(1, 0, MIB)
+    for offset_bytes in range(0, MIB, 4096):
+        with kernel.reading(1, offset_bytes):
+            await trio.sleep(0.04)
+        assert kernel.is_forgetting(1)
+    for _ in range(100):
+        with kernel.reading(1, MIB - 4096):
+            await trio.sleep(0.04)
+    assert not kernel.is_forgetting(1), "a page is retried once"
+
+
+async def test_short_reads_may_be_ignored_until_the_pages_are_dropped(full_pipe, nursery):
+    """The kernel may have made a READ before the notification, and deliver it afterwards."""
+    reading, writing = full_pipe
+    kernel = KernelCache()
+    kernel.attach(writing, int)
+    fill(writing)
+    nursery.start_soon(kernel.run)
+    kernel.forget_pages(1)
+    assert not kernel.may_ignore_short_reads(1)
+    await trio.testing.wait_all_tasks_blocked()
+    is_ignoring = kernel.may_ignore_short_reads(1)
+    assert await empty(reading) == [1]
+    await kernel.wait_for_pages(1)
+    assert is_ignoring
+    assert not kernel.may_ignore_short_reads(1)
 
 
 async def test_nothing_is_told_to_a_kernel_that_has_gone(full_pipe, nursery):
