@@ -1,9 +1,7 @@
-"""Measures tables of docs/reference/performance.md with `peers`, writes them there, and draws the plots again.
+"""Measures the tables of docs/reference/performance.md with `peers`, writes them there, and draws the plots again.
 
-Each recipe takes five to ten minutes on two cores, and needs root and an idle machine.
-
-Where links are the limit, MooseFS is slow and its speed changes little, so `servers` and `scaling` keep its figures
-unless --systems names it. All results, with processor times, are kept in .shoal/figures-RECIPE.json.
+It needs root, MooseFS, perf and an idle machine. All recipes together take 80 minutes on two cores. Their results, with
+every turn and the processor times, are kept in .shoal/figures.
 """
 
 import argparse
@@ -16,31 +14,39 @@ from bench.figures import tables
 from harness.programs import ROOT
 
 PAGE = ROOT / "docs/reference/performance.md"
+RESULTS = ".shoal/figures"
 RECIPES = {
-    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --seconds 3 --scale 0.5 --rounds 3 --once shoalfs-3",
-    "leader": "--only conditions,leader --systems shoalfs,shoalfs-3 --seconds 2 --servers 2 --scale 0.5",
-    "servers": "--only links,slow,layouts --systems shoalfs --seconds 3 --rounds 3",
-    "scaling": "--only scaling --systems shoalfs --seconds 3 --rounds 3",
+    "node": "--only node --scale 0.5 --seconds 10",
+    "profile": f"--only {','.join(tables.PROFILED)} --systems shoalfs --profile {RESULTS}",
+    "servers": "--only links,slow,layouts --systems shoalfs,moosefs",
+    "scaling": "--only scaling --systems shoalfs,moosefs",
+    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --scale 0.5 --once shoalfs-3",
+    "leader": "--only conditions,leader --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --seconds 2 --rounds 1",
 }
+DEFAULTS = "--seconds 3 --rounds 3"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         "python -m bench figures",
         description=__doc__,
-        epilog="\n".join(f"{name}: peers {words}" for name, words in RECIPES.items()),
+        epilog="\n".join([f"each is `peers {DEFAULTS}` with:", *(f"  {one}: {RECIPES[one]}" for one in RECIPES)]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("recipe", choices=RECIPES)
-    parser.add_argument("changes", nargs=argparse.REMAINDER, help="options of `peers`, such as --only TABLE")
-    arguments = parser.parse_args()
-    path = ROOT / f".shoal/figures-{arguments.recipe}.json"
-    path.parent.mkdir(exist_ok=True)
-    words = [*RECIPES[arguments.recipe].split(), *arguments.changes, "--json", path]
-    if code := subprocess.run([sys.executable, "-m", "bench", "peers", *words], cwd=ROOT).returncode:
-        return code
-    PAGE.write_text(tables.updated(PAGE.read_text(), json.loads(path.read_text())["results"]))
-    return subprocess.run([sys.executable, ROOT / "docs/pictures.py"]).returncode
+    parser.add_argument("recipes", nargs="*", metavar="RECIPE", help="default: all")
+    recipes = parser.parse_args().recipes or [*RECIPES]
+    if unknown := set(recipes) - RECIPES.keys():
+        parser.error(f"{min(unknown)}: no such recipe: choose from {', '.join(RECIPES)}")
+    (ROOT / RESULTS).mkdir(parents=True, exist_ok=True)
+    for recipe in recipes:
+        path = ROOT / RESULTS / f"{recipe}.json"
+        command = [sys.executable, "-m", "bench", "peers", *DEFAULTS.split(), *RECIPES[recipe].split(), "--json", path]
+        if code := subprocess.run(command, cwd=ROOT).returncode:
+            return code
+        PAGE.write_text(tables.updated(PAGE.read_text(), json.loads(path.read_text())["results"]))
+        if code := subprocess.run([sys.executable, ROOT / "docs/pictures.py"]).returncode:
+            return code
+    return 0
 
 
 if __name__ == "__main__":
