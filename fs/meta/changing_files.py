@@ -169,10 +169,13 @@ class ChangingFiles:
         finally:
             self._dropping_range.pop(ino).set()
 
-    async def bypassed(self, ino: InodeId) -> None:
-        """A WRITE has bypassed the page cache. Its reply raises the size, so the pages have to go first."""
+    async def bypassed(self, ino: InodeId, before_bytes: int) -> None:
+        """A WRITE has bypassed the page cache. Its reply raises the size, so the pages have to go first. Until the
+        writer's thread runs, the kernel still has the size from before."""
         self.watch(ino)
-        if self._files[ino].has_pages:
+        state = self._files[ino]
+        state.size_bytes_min = min(state.size_bytes_min, before_bytes)
+        if state.has_pages:
             self._drop_pages(ino)
         await self._wait_for_pages(ino, _PAGES_S)
 

@@ -290,6 +290,7 @@ class OpenFiles:
         if handle.file.committed_inode.mode & _SET_ID:
             await self._drop_set_id(handle.file.committed_inode)
         await self._pending.before_write(ino)
+        before_bytes = handle.file.size_bytes
         if handle.append:
             count, landed = len(data), await self._append(handle, data)
         else:
@@ -297,7 +298,7 @@ class OpenFiles:
         if is_cached:
             return count
         if landed != offset_bytes or self._handles.holders(ino) > 1:
-            await self._changing.bypassed(ino)
+            await self._changing.bypassed(ino, before_bytes)
         elif handle.is_direct:
             self._kernel.forget_pages(ino)  # handles that are closed by now may have read some
         return count

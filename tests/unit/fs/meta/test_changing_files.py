@@ -43,3 +43,15 @@ async def test_growth_that_was_seen_before_the_close_is_applied_at_the_next_open
     await two.close(number)
     await two.open(b"f", os.O_RDONLY)
     assert sizes[-1] == 4
+
+
+async def test_a_reader_does_not_rely_on_the_reply_to_an_append_of_its_own_mount(mounts):
+    """The writer's thread may not have run since. A reply to the reader would then raise the size, and the kernel
+    would zero the rest of the page at some later time."""
+    one, two, sizes = mounts
+    ino = await one.write_file(b"f", b"12")
+    await two.open(b"f", os.O_RDONLY)
+    number, _ = await two.open(b"f", os.O_WRONLY | os.O_APPEND)
+    await two.vfs.files.write(number, 2, b"34")
+    await two.vfs.attributes.update_kernel(ino, is_for_read=True)
+    assert sizes[-1] == 4
