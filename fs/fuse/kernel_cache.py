@@ -91,7 +91,7 @@ class KernelCache:
         self._late: dict[InodeId, Pause] = {}  # those of them that a READ has held up for too long
         self._notified: set[InodeId] = set()  # those whose notification has begun
         self._idle = trio.lowlevel.ParkingLot()
-        self._reads: dict[InodeId, set[Reading]] = {}  # READs in progress, by file
+        self._reads: dict[InodeId, dict[Reading, None]] = {}  # READs in progress, by file, in order of arrival
         self._unneeded: dict[InodeId, None] = {}
         self._recalled: set[InodeId] = set()  # see :meth:`prune_again`
         self._can_prune = True

@@ -53,7 +53,7 @@ class Reading:
 
     __slots__ = ("_all", "_ended", "_ino", "_offset_bytes", "is_late")
 
-    def __init__(self, all_reads: "dict[InodeId, set[Reading]]", ino: InodeId, offset_bytes: int) -> None:
+    def __init__(self, all_reads: "dict[InodeId, dict[Reading, None]]", ino: InodeId, offset_bytes: int) -> None:
         self._all = all_reads
         self._offset_bytes = offset_bytes
         self._ino = ino
@@ -61,12 +61,12 @@ class Reading:
         self.is_late = False  # a recall of the file could not wait for it
 
     def __enter__(self) -> "Reading":
-        self._all.setdefault(self._ino, set()).add(self)
+        self._all.setdefault(self._ino, {})[self] = None
         return self
 
     def __exit__(self, *_: object) -> None:
         others = self._all[self._ino]
-        others.remove(self)
+        del others[self]
         if not others:
             del self._all[self._ino]
         if self._ended is not None:
