@@ -1,5 +1,7 @@
 """Mistakes that can be planted into the rules for shared directories and files, each with a history that finds it."""
 
+from functools import partial
+
 import trio
 
 from shoalfs.fs.meta.lease_table import Asking
@@ -97,9 +99,11 @@ async def _recall_overtakes_a_claim(world):
 
 
 async def _take_the_name_that_a_rename_will_want(world):
+    """Several times: a batch may commit a file before its rename, which then needs no claim."""
     one, two = await _claimed(world)
-    await one.publish("b")
-    await one.publish("c", meanwhile=lambda: two.make("c", may_close=False))
+    for number in range(6):
+        await one.publish(f"b{number}")
+        await one.publish(f"c{number}", meanwhile=partial(two.make, f"c{number}", may_close=False))
 
 
 @mistake(SharedNameWorld, _take_the_name_that_a_rename_will_want)
