@@ -17,7 +17,7 @@ from sim.seeds import seeds
 SECONDS = 12.0
 PLANTED_SECONDS = 8.0
 PLANTED_SEEDS = 60
-FOUND_BY = {"the_compiled_part_is_not_told_of_names_that_are_there": 6}
+FOUND_BY = {"the_compiled_part_is_not_told_of_names_that_are_there": 4}
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
