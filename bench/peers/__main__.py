@@ -144,22 +144,9 @@ class Run:
             self._measure_on(chosen)
 
     def _measure_on(self, chosen: Rows) -> None:
-        """Small clusters with much data are set up for each turn. The others are set up once, side by side."""
+        """The systems are set up once, side by side."""
         setups = [*dict.fromkeys(row.setup for row in chosen.values())]
         own = {name: {key: row for key, row in chosen.items() if can_run(name, row)} for name in self.systems}
-        turns = [
-            (name, number)
-            for number in range(self.arguments.rounds)
-            for name in self.systems
-            if own[name] and not (number and name in self.arguments.once)
-        ]
-        if not setups[0].is_spread:
-            for name, _ in turns:
-                with running(self.systems[name], self.directory, *setups) as system:
-                    os.chown(system.point, USER, USER)
-                    for key in own[name]:
-                        self._measure(name, system, key, ".")
-            return
         # An idle cluster takes a tenth of two cores, so those with a single turn do not run beside the others.
         for is_once in (False, True):
             names = [name for name in self.systems if own[name] and (name in self.arguments.once) == is_once]
@@ -190,7 +177,7 @@ class Run:
 
     def _measure(self, name: str, system: System, key: str, directory: str) -> None:
         row, profile = self.rows[key], self.arguments.profile
-        samples = profile / f"{name}-{key}.data" if profile and isinstance(system, Shoalfs) else None
+        samples = profile.absolute() / f"{name}-{key}.data" if profile and isinstance(system, Shoalfs) else None
         placed = nullcontext(directory)
         if row.condition:
             (system.point / directory / key).mkdir()

@@ -51,14 +51,20 @@ def tiny_epoch(me, count):
     yield len(paths)
 
 
+def here_in_cluster():
+    """The working directory, as the Python client names it."""
+    here = Path.cwd()
+    return os.path.normpath("/" / here.relative_to(next(filter(os.path.ismount, (here, *here.parents)))))
+
+
 def read_many(me, kib, written):
-    files, done = w.share_of_epoch(me, kib, written), 0
+    files, done, top = w.share_of_epoch(me, kib, written), 0, here_in_cluster()
     with shoalfs.connect() as client:
         client.stat("/")
         yield
         for at in me.within(range(0, len(files), BATCH)):
             batch = files[at : at + BATCH]
-            for data, file in zip(client.read_many([f"/{file.path}" for file in batch]), batch, strict=True):
+            for data, file in zip(client.read_many([f"{top}/{file.path}" for file in batch]), batch, strict=True):
                 if isinstance(data, Exception):
                     raise data
                 check(data, *file)
@@ -75,7 +81,8 @@ def epoch_loader(me, kib, written):
     def checked(batch):
         return len([check(data, *by_content[data[:16], len(data)]) for data in batch])
 
-    dataset = FileDataset([f"/{path}" for path, _, _ in files])
+    top = here_in_cluster()
+    dataset = FileDataset([f"{top}/{path}" for path, _, _ in files])
     loader = EpochLoader(dataset, 64, num_workers=2, collate_fn=checked, multiprocessing_context="fork")
     yield
     yield sum(me.within(loader))

@@ -138,10 +138,6 @@ def _node(scale: float, archive: Path) -> Rows:
         title = f"write {count:,} files of {kib} KiB, 4 writers"
         return Row(title, "files", w.write_files, {"kib": kib, "count": count}, 4, limit=0)
 
-    def at_random(title: str, ranks: int) -> Row:
-        """Short, so that most of the file stays cold."""
-        return Row(f"4 KiB at random in it, {title}", "reads", p.read_at_random, large, ranks, ("write_large",), 0.3)
-
     images, small = {"kib": IMAGE_KIB, "written": [many(20_000)]}, {"kib": 4, "written": [many(50_000)]}
     large, shards = {"name": "large", "mib": some(1024)}, {"name": "shard", "mib": some(256)}
     names = {"count": many(20_000)}
@@ -154,8 +150,8 @@ def _node(scale: float, archive: Path) -> Rows:
         "epoch_small": Row("cold shuffled epoch of them, 8 readers", "files", w.epoch, small, 8, ("write_small",)),
         "write_large": Row(f"write and sync a file of {large['mib']:,} MiB", "MiB", w.write_large, large, limit=0),
         "large": Row("read it, cold", "MiB", w.read_large, large, 1, ("write_large",), 0),
-        "random1": at_random("1 reader", 1),
-        "random4": at_random("4 readers", 4),
+        "random1": Row("4 KiB at random in it, 1 reader", "reads", p.read_at_random, large, 1, ("write_large",)),
+        "random4": Row("4 KiB at random in it, 4 readers", "reads", p.read_at_random, large, 4, ("write_large",)),
         "save": Row(f"write and sync a checkpoint, 4 x {shards['mib']} MiB", "MiB", w.write_large, shards, 4, (), 0),
         "load": Row("load it, cold", "MiB", w.read_large, shards, 4, ("save",), 0),
         "create": Row(f"create {names['count']:,} empty files in a directory", "files", p.create_names, names),
