@@ -19,12 +19,13 @@ NODE = Setup()
 SHARED = Setup(servers=8, copies="2", mounts=4, is_spread=True)
 LEADER = Setup(mounts=2, is_spread=True)
 LINKS = Setup(servers=8, copies="2", mbit=100, is_spread=True)
+SMALL_FILES_MBIT = 50  # with faster links, two slow cores limit the rows with small files in both systems
 TABLES = {
     "node": "one mount and one server",
     "shared": "four mounts in one directory and one file; eight servers, two copies",
     "conditions": "on the same cluster, one mount creates files under each condition that could make it slower",
     "leader": "what a file costs the leader, and one client beside another that floods it",
-    "links": "one mount; eight servers with links of 100 Mbit/s, two copies",
+    "links": f"one mount; eight servers with links of 100 Mbit/s ({SMALL_FILES_MBIT} for small files), two copies",
     "slow": "the same, with one server at a tenth of its speed",
     "layouts": "the same with 2 ms more for each round trip, with four mounts, with three copies, and with 4+2",
     "scaling": "one mount; 1 to 16 servers with links of 50 Mbit/s, one copy",
@@ -93,9 +94,13 @@ def rows(scale: float, archive: Path, changes: dict[str, object]) -> Rows:
         setup = setup._replace(**changes)
         if not setup.is_spread:  # each copy has a server
             setup = NODE._replace(copies=setup.copies, servers=setup.width)
+        slower = setup if "mbit" in changes else setup._replace(mbit=min(setup.mbit, SMALL_FILES_MBIT))
         return {
             key.format(each): row._replace(
-                title=title.format(row.title), needs=tuple(map(key.format, row.needs)), setup=setup, table=name
+                title=title.format(row.title),
+                needs=tuple(map(key.format, row.needs)),
+                setup=slower if row.unit == "files" else setup,
+                table=name,
             )
             for each, row in make(scale, setup).items()
             if not only or each in only
@@ -243,7 +248,7 @@ def _leader(scale: float, _: Setup) -> Rows:
 def _links(scale: float, setup: Setup) -> Rows:
     """The large file has a chunk of MooseFS for each server."""
     large = {"name": "large", "mib": max(1, round(64 * setup.servers * scale))}
-    count = max(16, round(100 * setup.servers * scale) * 4)
+    count = max(16, round(50 * setup.servers * scale) * 4)
     files = {"kib": IMAGE_KIB, "per_directory": count // 4}
     writing, reading = files | {"count": count, "sync": True}, files | {"written": [count]}
     return {
@@ -286,7 +291,7 @@ def _layout(scale: float, setup: Setup) -> Rows:
 def _scaling(scale: float, setup: Setup) -> Rows:
     """Each row takes about three seconds if the links are full."""
     found = _links(scale / 4, setup)
-    more = _links(scale * 3 / 8, setup)
+    more = _links(scale * 3 / 4, setup)
     return {"write": found["write"], "files": more["files"], "read": found["read"], "epoch": more["epoch"]}
 
 
