@@ -19,6 +19,7 @@ RECIPES = {
     "node": "--only node --scale 0.5 --seconds 10",
     "profile": f"--only {','.join(tables.PROFILED)} --systems shoalfs --profile {RESULTS}",
     "servers": "--only links,slow,layouts --systems shoalfs,moosefs",
+    "delay": "--only delay --systems shoalfs,moosefs",
     "scaling": "--only scaling --systems shoalfs,moosefs",
     "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --scale 0.5 --once shoalfs-3",
     "leader": "--only conditions,leader --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --seconds 2 --rounds 1",

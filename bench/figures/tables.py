@@ -33,7 +33,7 @@ HEADINGS = {
     "links": ["Workload", "Unit", "shoalfs", "Share", "MooseFS", "Its share"],
     "scaling": ["MiB/s with so many servers", "1", "2", "4", "8", "16"],
 }
-HEADINGS |= dict.fromkeys(("slow", "layouts"), HEADINGS["links"])
+HEADINGS |= dict.fromkeys(("slow", "delay", "layouts"), HEADINGS["links"])
 
 # The rows of the table `node` that the page shows, in its order, with titles that do not refer to the row before.
 NODE = {

@@ -18,6 +18,7 @@ TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 IFF_TAP, IFF_NO_PI, IFF_VNET_HDR = 0x0002, 0x1000, 0x4000
 TUN_F_CSUM, TUN_F_TSO4 = 0x01, 0x02
 FRAME_BYTES_MAX = 1 << 17
+FRAMES_AT_ONCE = 64  # a call of select for each would make this process the limit
 
 
 def device(name: str) -> int:
@@ -32,7 +33,10 @@ def relay(one: int, other: int, delay_s: float) -> None:
     while True:
         wait_s = max(0, frames[0][0] - time.monotonic()) if frames else None
         for fd in select.select([one, other], [], [], wait_s)[0]:
-            frames.append((time.monotonic() + delay_s, other if fd == one else one, os.read(fd, FRAME_BYTES_MAX)))
+            with suppress(BlockingIOError):
+                for _ in range(FRAMES_AT_ONCE):
+                    frame = os.read(fd, FRAME_BYTES_MAX)
+                    frames.append((time.monotonic() + delay_s, other if fd == one else one, frame))
         while frames and frames[0][0] <= time.monotonic():
             with suppress(OSError):  # the device is not up yet
                 os.write(*frames.popleft()[1:])

@@ -27,7 +27,8 @@ TABLES = {
     "leader": "what a file costs the leader, and one client beside another that floods it",
     "links": f"one mount; eight servers with links of 100 Mbit/s ({SMALL_FILES_MBIT} for small files), two copies",
     "slow": "the same, with one server at a tenth of its speed",
-    "layouts": "the same with 2 ms more for each round trip, with four mounts, with three copies, and with 4+2",
+    "delay": "the same with 2 ms more for each round trip, and links of 40 Mbit/s",
+    "layouts": "as `links`, with three copies, with 4+2, and with four mounts",
     "scaling": "one mount; 1 to 16 servers with links of 50 Mbit/s, one copy",
 }
 
@@ -112,14 +113,13 @@ def rows(scale: float, archive: Path, changes: dict[str, object]) -> Rows:
     found |= table("leader", LEADER, _leader, key="leader_{}")
     found |= table("links", LINKS, _links, key="links_{}")
     found |= table("slow", LINKS, _slow)
+    # At a higher rate the process that delays the frames would be the limit.
+    found |= table("delay", LINKS._replace(delay_ms=2, mbit=40), _layout, "write", "read", key="delay_{}")
     basic = ("write", "files", "read", "epoch")
-    for name, change, words, only in (
-        # At a higher rate the process that delays the frames would be the limit.
-        ("delay", {"delay_ms": 2, "mbit": 40}, "2 ms more for a round trip, 40 Mbit/s", ("write", "read")),
-        ("three", {"copies": "3"}, "three copies", basic),
-        ("coded", {"copies": "4+2"}, "4+2 fragments", basic),
-    ):
-        found |= table("layouts", LINKS._replace(**change), _layout, *only, key=name + "_{}", title=words + ": {}")
+    for name, copies, words in (("three", "3", "three copies"), ("coded", "4+2", "4+2 fragments")):
+        found |= table(
+            "layouts", LINKS._replace(copies=copies), _layout, *basic, key=name + "_{}", title=words + ": {}"
+        )
     found |= table("layouts", LINKS._replace(mounts=4), _mounts, key="mounts_{}", title="four mounts: {}")
     for count in SERVER_COUNTS:
         setup = LINKS._replace(servers=count, copies="1", mbit=50)  # two cores could not fill more
