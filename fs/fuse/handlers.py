@@ -375,7 +375,7 @@ class Operations(pyfuse3.Operations):
             data = await self._vfs.files.read(fh, off, size)
             expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
             is_readahead = size > mmap.PAGESIZE
-            if is_readahead and self._kernel.may_ignore_short_reads(ino) and self._vfs.files.has_shrunk(ino):
+            if is_readahead and self._kernel.may_ignore_short_reads(ino) and self._vfs.attributes.has_shrunk(ino):
                 expected_bytes = size
             if len(data) < expected_bytes and wire.fills_pages(current[3]):
                 self._kernel.refuse_read(ino, off, off + size)

@@ -58,6 +58,10 @@ class Attributes:
             self.seen(known)
             self._changing.leased(ino)
 
+    def has_shrunk(self, ino: InodeId) -> bool:
+        """As :meth:`ChangingFiles.has_shrunk`."""
+        return self._changing.has_shrunk(ino)
+
     async def poll_unleased(self) -> Never:
         """No recall ends pages that were read without a lease, and a mapping uses them without any request."""
         while True:

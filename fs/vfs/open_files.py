@@ -254,9 +254,6 @@ class OpenFiles:
         """As last known here."""
         return self._handles.file(number).file.size_bytes
 
-    def has_shrunk(self, ino: InodeId) -> bool:
-        return self._changing.has_shrunk(ino)
-
     async def read(self, number: int, offset_bytes: int, size_bytes: int) -> Buffer:
         handle = self._handles.file(number)
         if not handle.read and not handle.write:
