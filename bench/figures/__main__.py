@@ -1,6 +1,6 @@
 """Measures the tables of docs/reference/performance.md with `peers`, writes them there, and draws the plots again.
 
-It needs root, MooseFS, perf and an idle machine. All recipes together take 80 minutes on two cores. Their results, with
+It needs root, MooseFS, perf and an idle machine. All recipes together take 75 minutes on two cores. Their results, with
 every turn and the processor times, are kept in .shoal/figures.
 """
 
