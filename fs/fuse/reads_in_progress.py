@@ -8,7 +8,7 @@ the READ, or another short reply came first: then it takes the missing bytes for
   nearly all pages come, and requests each page again when a program needs it (filemap_update_page() in mm/filemap.c).
   It would pass an error of such a retry on to the program.
 * Pages that could not be dropped before their recall was acknowledged, after which the file may be shortened, are
-  dropped when the READs of the file pause. That wait is limited, but begins anew with each retry.
+  dropped when the READs of the file pause. That wait is limited, but begins again with each retry.
 """
 
 from typing import Final
