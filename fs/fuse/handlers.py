@@ -229,7 +229,7 @@ class Operations(pyfuse3.Operations):
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         current = _current()
         is_for_read = current is not None and wire.is_of_a_handle(current[3])
-        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read)
+        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read, thread=ctx.pid)
         if self._known is not None:
             await self._known.before_open(found)
         self._vfs.files.native.missed(found.ino)

@@ -250,8 +250,8 @@ class MetadataCache:
             cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
         return answer.items, payload
 
-    async def getattr(self, ino: InodeId) -> m.Inode:
-        """The attributes. Raises ShoalError."""
+    async def getattr(self, ino: InodeId, *, is_for_rights: bool = False) -> m.Inode:
+        """The attributes. ``is_for_rights``: as in the request. Raises ShoalError."""
         left = _OVERTAKEN_MAX
         while True:
             known = self.known(ino)
@@ -259,7 +259,7 @@ class MetadataCache:
                 self.hits += 1
                 return known
             with self._cache.asking() as asking:
-                entry = (await self.read_in_session(m.GETATTR, m.GetAttr(ino, self.session))).body
+                entry = (await self.read_in_session(m.GETATTR, m.GetAttr(ino, self.session, is_for_rights))).body
                 if entry.leased:
                     self._learn(asking, entry.inode)
             left -= 1

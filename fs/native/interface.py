@@ -256,8 +256,11 @@ class Creates(Protocol):
     def is_creating(self, node: int, thread: int, /) -> bool:
         """Whether the thread's lookup in a shared directory precedes a create. Only once for each lookup."""
 
+    def checks_rights(self, node: int, thread: int, /) -> bool:
+        """Whether the thread opens or renames, so that it gets none of the directory's attributes that it requests."""
+
     def claimed(self, node: int, name: bytes, ino: int, /) -> None:
-        """A file of this name and number may be created, until another request for the name reaches Python."""
+        """The name does not exist, and a file with this number may get it, until a request for it reaches Python."""
 
     def may_exist(self, node: int, name: bytes, /) -> None:
         """Record that the name may exist in this directory, if that is granted."""

@@ -51,7 +51,6 @@ class CacheListener:
         self._directories = directories
         self._creates = creates
         self._names = names
-        self._claims = claims
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
         with self._names.at_leader(request):
@@ -92,7 +91,7 @@ class CacheListener:
         with self._view.changing(names):
             for name in names:
                 self._native.may_exist(*name)
-                self._claims.changing()
+                self._cache.shared.use(*name)
             try:
                 yield
             finally:

@@ -11,7 +11,7 @@ bottom up:
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the list
-`claimed_names`     puts new files there in shared directories
+`claimed_names`     puts new files there in shared directories; `name_pattern` predicts their names
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
 `write_recalls`     commits when the leader recalls a write lease
@@ -104,6 +104,7 @@ class PendingChanges:
             make_pending=lambda *file: self._creates.add(*file),
         )
         self.make_room = self._native.make_room
+        self.checks_rights = self._native.checks_rights
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories = DirectoryLeases(core, steps, self._native, self._commits, on_page)
         self._entries = EntryLeases(core, steps, self._directories)

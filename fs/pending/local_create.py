@@ -145,6 +145,8 @@ class LocalCreates:
         self._steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9, has_claim=has_claim)
         self._cache.own_name(request.parent, request.name, ino)
         self._cache.born(inode)
-        if not has_claim:
+        if has_claim:
+            self._cache.shared.use(request.parent, request.name)
+        else:
             self._directories.made(request.parent)
         return inode

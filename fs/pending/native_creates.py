@@ -25,7 +25,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS
+from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
@@ -97,7 +97,7 @@ class NativeCreates:
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
         self._shared: dict[int, float] = {}  # those of them that are shared, with the time of the last claim
-        self._claims = 0
+        self._claims = 0  # that it has got since room was last made for them
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
         self._work = trio.Event()
@@ -118,10 +118,10 @@ class NativeCreates:
                     self.revoke(None)  # a close has to return the error
                 else:
                     self._take_due()
+                    self._keep_within_bound()
 
     async def _pause(self) -> None:
-        """Claimed creates are too slow to fill the native extension, so between two batches of them there is nothing
-        to wake up for."""
+        """Each claim makes room for its files, so between two batches of them there is nothing to wake up for."""
         is_batch_due = self._closes.room < CLOSED_FILES_MAX
         if len(self._shared) < len(self._granted) or not is_batch_due:
             await trio.sleep(_TICK_S)
@@ -147,10 +147,10 @@ class NativeCreates:
         node = self._handles.node_of(directory)
         if node not in self._granted or self._closes.is_failing:
             return False
-        if node in self._shared:  # each create comes here, and files are cheaper to take over together
-            self._claims += 1
-            if self._claims % _CLAIMS_TOGETHER and self._closes.room:
+        if node in self._shared:  # each create may come here, and files are cheaper to take over together
+            if self._claims < _CLAIMS_TOGETHER and self._closes.room:
                 return False
+            self._claims = 0
         waits = not self._closes.room and self._awaited is not self._closes.landed
         if waits:
             landed = self._closes.landed
@@ -204,9 +204,14 @@ class NativeCreates:
         node = self._handles.node_of(directory)
         return node in self._shared and self._native.is_creating(node, thread)
 
-    def claimed(self, name: m.ClaimedName) -> None:
-        if (node := self._handles.node_of(name.parent)) in self._shared:
-            self._native.claimed(node, name.name, name.ino)
+    def checks_rights(self, directory: InodeId, thread: int) -> bool:
+        """As :meth:`Creates.checks_rights`."""
+        return self._is_enabled and self._native.checks_rights(self._handles.node_of(directory), thread)
+
+    def claimed(self, directory: InodeId, name: bytes, ino: InodeId) -> None:
+        if (node := self._handles.node_of(directory)) in self._shared:
+            self._native.claimed(node, name, ino)
+            self._claims += 1
 
     def _revoke_shared(self, before_s: float) -> None:
         for node in [node for node, claimed_s in self._shared.items() if claimed_s < before_s]:
@@ -301,6 +306,12 @@ class NativeCreates:
             self.revoke(self._granted[node].ino)
         else:
             self._take_node(node)
+        self._keep_within_bound()
+
+    def _keep_within_bound(self) -> None:
+        """Predicted claims must not let the pending files grow beyond what a new leader restores."""
+        if len(self._steps.files) >= NEW_FILES_MAX:
+            self._revoke_shared(math.inf)
 
     def _take_node(self, node: int) -> None:
         """Take over a file, those of a directory, or (0) all."""

@@ -56,8 +56,10 @@ class Xattrs:
         """As getxattr(2). The cached inode is enough for attributes that it cannot have, and for access control lists,
         which the kernel requests before it checks permissions."""
         if name in m.ACL_NAMES:
+            inode = self._pending.claims.rights_of(ino)
+            inode = inode or await self._metadata.getattr(ino, is_for_rights=self._pending.claims.is_shared(ino))
             try:
-                return (self._pending.claims.rights_of(ino) or await self._metadata.getattr(ino)).access_lists[name]
+                return inode.access_lists[name]
             except KeyError:
                 self._metadata.offer_bare(ino)
                 raise PosixError(errno.ENODATA) from None

@@ -2,7 +2,7 @@
 
 import errno
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import Final
 
@@ -13,7 +13,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
     FILE_SIZE_BYTES_MAX,
     LEASED_ENTRIES_MAX,
-    NEW_FILES_MAX,
+    PREDICTED_NAMES_MAX,
     RANGE_AHEAD_BYTES_MAX,
     RANGE_REPEATS_MAX,
     RANGES_PER_SESSION_MAX,
@@ -24,7 +24,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
-from shoalfs.mds.leases.claims import Claims
+from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.sharing import Shared
 from shoalfs.mds.model import dentry
@@ -35,6 +35,7 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call, Done
 
+_RESERVED: Final = frozenset({*dentry.DOTS, SNAPSHOTS_NAME})
 _RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and the write is committed at once
 
 
@@ -78,23 +79,45 @@ class WriteLeases:
         if request.unused:
             claims.end(session, request.unused)
         may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
-        if not may_grant or wanted.ino == request.unused or self._is_changing(wanted.parent, wanted.name):
+        if not may_grant or wanted.ino == request.unused:
             return m.Claimed(None)
         if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
             return m.Claimed(None)
-        directory = _with_room_for(txn, request.who, wanted)
-        times = self._now_ms(), time.time_ns()
-        if directory is None or not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
+        directory = _to_create_in(txn, request.who, wanted.parent)
+        if directory is None or not self._is_free(txn, directory, wanted.name):
             return m.Claimed(None)
-        shared.lately.claims += directory.size_bytes < LEASED_ENTRIES_MAX and not request.is_rename
+        times = self._now_ms(), time.time_ns()
+        if not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
+            return m.Claimed(None)
         name = request.next_name
-        is_free = bool(name) and not claims.holders(name) and not self._is_changing(wanted.parent, name)
-        if is_free and _with_room_for(txn, request.who, replace(wanted, name=name)) is not None:
-            return m.Claimed(directory, has_next_name=claims.add(session, wanted.ino, name, *times, is_rename=True))
-        return m.Claimed(directory)
+        is_free = bool(name) and not claims.holders(name) and self._is_free(txn, directory, name)
+        has_next_name = is_free and claims.add(session, wanted.ino, name, *times, is_rename=True)
+        predicted = request.predicted[:PREDICTED_NAMES_MAX] if self._now_ms() >= shared.watched_ms else ()
+        count = self._predict(txn, session, directory, claims, predicted)
+        if directory.size_bytes < LEASED_ENTRIES_MAX and not request.is_rename:
+            shared.lately.claims += 1 + count
+        return m.Claimed(directory, has_next_name=has_next_name, predicted=count)
 
-    def _is_changing(self, directory: InodeId, name: bytes) -> bool:
-        return self._coherence.table.blocked(WriteSet({(directory, name)}))
+    def _predict(
+        self, txn: ReadTxn, session: SessionId, directory: m.Inode, claims: Claims, predicted: Sequence[m.PredictedName]
+    ) -> int:
+        """Grant claims up to the first name that is taken. Returns how many."""
+        now_ms = self._now_ms()
+        for count, one in enumerate(predicted):
+            for name in (one.name, one.next_name) if one.next_name else (one.name,):
+                if not self._is_free(txn, directory, name) or not claims.predict(session, one.ino, name, now_ms):
+                    return count
+        return len(predicted)
+
+    def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
+        """Whether a file could get the name, unless it is claimed."""
+        try:
+            dentry.check_name(name)
+        except PosixError:
+            return False
+        if name in _RESERVED or self._coherence.table.blocked(WriteSet({(directory.ino, name)})):
+            return False
+        return dentry.find(txn, directory, name) is None
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
@@ -202,7 +225,7 @@ class WriteLeases:
         """A session that an earlier leader knew reports what it has not committed."""
         session, sharing = report.session, self._coherence.sharing
         self._coherence.restore_writes(session, report.writes)
-        for one in report.claims[:NEW_FILES_MAX]:
+        for one in report.claims[:CLAIMS_PER_SESSION_MAX]:
             if _is_kind(txn, one.parent, is_dir=True) and child_of(txn, one.parent, one.name) is None:
                 shared = sharing.share(one.parent, Claims, is_needed=True)
                 if shared is not None and isinstance(shared.parts, Claims):
@@ -221,15 +244,13 @@ def _in_the_way(shared: Shared, session: SessionId, wanted: m.WantedRange) -> se
     return others | {session} if session in shared.recalling else others
 
 
-def _with_room_for(txn: ReadTxn, who: m.Credentials, wanted: m.ClaimedName) -> m.Inode | None:
-    """The directory, if a CREATE of the name would succeed."""
+def _to_create_in(txn: ReadTxn, who: m.Credentials, parent: InodeId) -> m.Inode | None:
+    """The directory, if a CREATE of a free name would succeed."""
     with suppress(PosixError):
         inodes.check_credentials(who)
-        directory = dentry.search(txn, who, wanted.parent)
-        dentry.check_name(wanted.name)
+        directory = dentry.search(txn, who, parent)
         dentry.check_insert(who, directory, subdirectory=False)
-        if wanted.name not in (*dentry.DOTS, SNAPSHOTS_NAME) and dentry.find(txn, directory, wanted.name) is None:
-            return directory
+        return directory
     return None
 
 

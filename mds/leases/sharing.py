@@ -38,10 +38,13 @@ SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a w
 LOOKS_PER_S_MAX: Final = 1_000  # into one directory; more would keep its holder busy, so it is shared instead
 ATTRIBUTES: Final = b""
 """In place of a name: the request is for the inode itself."""
+RIGHTS: Final = b"."
+"""Likewise, but only for a directory's owner, mode and access control lists. No session has a claim on this name."""
 
 View = Callable[[], AbstractContextManager[ReadTxn]]
 
 _LOOK_S: Final = CONTENDED_MS / 2000
+_WATCHED_MS: Final = CONTENDED_MS // 2
 _BUSY_CLAIMS_PER_S: Final = 80  # from this rate on, a holder keeps its lease beside readers
 _UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
@@ -81,13 +84,15 @@ class _Use:
 
 @dataclass(slots=True, eq=False)
 class Shared:
-    """``until_ms``: it is shared so long; ``changed_ms`` and ``user``: its last change, and who used it last."""
+    """``until_ms``: it is shared so long; ``changed_ms`` and ``user``: its last change, and who used it last.
+    ``watched_ms``: until then no predicted claims are granted, because readers would have to wait for them."""
 
     ino: InodeId
     parts: Claims | ByteRanges
     until_ms: int
     changed_ms: int
     user: SessionId | None = None
+    watched_ms: int = 0
     altering: int = 0  # mutations
     is_ending: bool = False
     lately: _Use = field(default_factory=_Use)
@@ -162,10 +167,11 @@ class Sharing:
         return shared is not None
 
     def shown(self, txn: ReadTxn, inode: m.Inode) -> m.Inode:
-        """The attributes of a directory with the files that are claimed in it."""
+        """The attributes of a directory with the files that are claimed in it, for a stat."""
         shared = self.inodes.get(inode.ino)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return inode
+        shared.watched_ms = self._now_ms() + _WATCHED_MS
         if claims.version_seen != inode.version:
             claims.note_stored(partial(child_of, txn, inode.ino))
             claims.version_seen = inode.version
@@ -174,9 +180,17 @@ class Sharing:
     # --- waiting for holders -----------------------------------------------------------------------------------------
 
     def others(self, session: SessionId, ino: InodeId, name: bytes | None) -> list[SessionId]:
-        """The other sessions that have to commit before this one reads the name (None: all names), or ATTRIBUTES."""
+        """The sessions that have to commit before this one reads the name (None: all names), or ATTRIBUTES. It is
+        among them itself only for its predicted claims."""
+        if name == ATTRIBUTES and (predictors := self.predictors(ino)):
+            return list(predictors)
         shared = self.inodes.get(ino)
         return [] if shared is None else [holder for holder in shared.parts.holders(name) if holder != session]
+
+    def predictors(self, ino: InodeId) -> Collection[SessionId]:
+        """The sessions that may create files in the directory without a further request."""
+        shared = self.inodes.get(ino)
+        return shared.parts.predictors if shared is not None and isinstance(shared.parts, Claims) else ()
 
     def claimed(self, session: SessionId, touched: WriteSet) -> tuple[InodeId, bytes] | None:
         """A name in ``touched`` that another session has claimed."""
@@ -197,6 +211,7 @@ class Sharing:
 
     async def wait_for(self, session: SessionId, shared: Shared, holders: Iterable[SessionId]) -> None:
         """Recall the parts of all these holders at the same time."""
+        shared.watched_ms = self._now_ms() + _WATCHED_MS
         for holder, recalled in [(holder, self.recall(shared, holder)) for holder in holders]:
             with self._leases.holdups.waiting(session, holder, "write", shared.ino):
                 await recalled.wait()

@@ -85,6 +85,7 @@ class FetchedMany(Message, frozen=True):
 class GetAttr(Message, frozen=True):
     ino: InodeId
     session: SessionId = SessionId(0)  # set: the reply grants a lease on the inode
+    is_for_rights: bool = False  # of a directory: unless it is leased, its size and times may be outdated
 
 
 class ReadLink(Message, frozen=True):

@@ -1,5 +1,6 @@
 """What a new file costs the leader under each condition, so that no cliff appears unseen."""
 
+import hashlib
 import os
 import subprocess
 from contextlib import ExitStack
@@ -17,12 +18,12 @@ TEAM = 77
 BATCHED = 0.4  # log entries for each file; how many share one depends on the machine's speed
 
 
-def create(directories: list[Path], numbers: range, *, renames: bool = False) -> None:
+def create(directories: list[Path], numbers: range, *, renames: bool = False, name=str) -> None:
     """As a member of the team, on these mounts in turn."""
 
     def work() -> None:
         for number in numbers:
-            path = directories[number % len(directories)] / str(number)
+            path = directories[number % len(directories)] / name(number)
             first = path.with_suffix(".new") if renames else path
             first.write_bytes(b"%d" % number * 500)
             if renames:
@@ -31,12 +32,16 @@ def create(directories: list[Path], numbers: range, *, renames: bool = False) ->
     run_as(work, uid=1000, gid=1000, groups=[TEAM])
 
 
+def hashed(number: int) -> str:
+    return hashlib.sha256(b"%d" % number).hexdigest()
+
+
 def cost(cluster: Cluster, directories: list[Path], **how) -> tuple[float, float]:
     """Requests that read, and log entries, for each file."""
     before = cluster.counters()
     create(directories, range(2 * FILES), **how)
     after = cluster.counters()
-    assert (directories[0] / str(FILES)).read_bytes() == b"%d" % FILES * 500
+    assert (directories[0] / how.get("name", str)(FILES)).read_bytes() == b"%d" % FILES * 500
     return tuple((after[what] - before[what]) / (2 * FILES) for what in ("reads", "entries"))
 
 
@@ -80,11 +85,26 @@ def test_mounts_that_promise_more_commit_each_file(cluster: Cluster, mnt: Path, 
 def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, mnt: Path, there: Path, renames: bool, claims: int):
     """Without the caller's system call it would be four."""
     for_the_team(mnt).chmod(0o2775)
-    reads, entries = cost(cluster, [mnt / "team", there / "team"], renames=renames)
+    reads, entries = cost(cluster, [mnt / "team", there / "team"], renames=renames, name=hashed)
     assert reads < 2.5 * claims
     assert entries < 2 * BATCHED * claims
     assert (there / "team").stat().st_size == len(os.listdir(mnt / "team")) == 2 * FILES
     assert {path.stat().st_gid for path in (there / "team").iterdir()} == {TEAM}
+
+
+@pytest.mark.parametrize("renames", [False, True])
+def test_numbered_files_need_fewer_requests_than_files(cluster: Cluster, mnt: Path, there: Path, renames: bool):
+    directories = [for_the_team(mnt), there / "team"]
+    before, numbers = [cluster.counters()["reads"]], iter(range(0, 10**6, FILES))
+
+    def needs_few() -> bool:
+        """For the first half second the leader grants no predicted claims."""
+        create(directories, range(first := next(numbers), first + FILES), renames=renames)
+        before.append(cluster.counters()["reads"])
+        return before[-1] - before[-2] < 0.7 * FILES
+
+    wait_until(needs_few, "most files need no request", 30)
+    assert directories[1].stat().st_size == len(os.listdir(directories[0])) == next(numbers)
 
 
 def test_an_open_that_creates_nothing_leaves_the_size_of_a_shared_directory(mnt: Path, there: Path):

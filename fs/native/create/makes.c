@@ -20,15 +20,27 @@ static struct grant *grant_of(struct session *session, const struct request *req
     return grant && !grant->over && request->left_s > 0 ? grant : NULL;
 }
 
+static bool deny_claimed(struct session *session, struct request *request, const struct made_name *name)
+{
+    if (!name || !name->claimed)
+        return false;
+    caller_creates(session->makes.callers, request->header.pid, request->header.nodeid); /* its checks end here */
+    reply_entry(request, &session->leases, NULL);
+    request->reply.entry.entry_valid = request->reply.entry.entry_valid_nsec = 0;
+    return true;
+}
+
 bool deny_here(struct session *session, struct request *request)
 {
     const struct grant *grant = grant_of(session, request);
     size_t length;
 
-    if (!grant || grant->is_shared || session->makes.files.bytes >= CROWDED_BYTES)
+    if (!grant || session->makes.files.bytes >= CROWDED_BYTES)
         return false;
     if (!granted_parse(request->body, request->size, &length))
         return false;
+    if (grant->is_shared)
+        return deny_claimed(session, request, granted_name(grant, request->body, length));
     if (length == strlen(SNAPSHOTS_NAME) && !memcmp(request->body, SNAPSHOTS_NAME, length))
         return false; /* no listing has it */
     return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
@@ -246,6 +258,17 @@ static PyObject *is_creating(PyObject *module, PyObject *args)
     return PyBool_FromLong(caller_creates(session_of(module)->makes.callers, thread, node));
 }
 
+static PyObject *checks_rights(PyObject *module, PyObject *args)
+{
+    unsigned long long node;
+    unsigned int thread;
+
+    if (!PyArg_ParseTuple(args, "KI", &node, &thread))
+        return NULL;
+    return PyBool_FromLong(callers_are_visible() &&
+                           caller_checks_rights(session_of(module)->makes.callers, thread, node));
+}
+
 static PyObject *claimed(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -346,6 +369,7 @@ PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
     {"share_in", share_in, METH_VARARGS, NULL},
     {"is_creating", is_creating, METH_VARARGS, NULL},
+    {"checks_rights", checks_rights, METH_VARARGS, NULL},
     {"claimed", claimed, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},

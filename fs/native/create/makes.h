@@ -7,8 +7,8 @@
  * (made_handover.h): shortly after the close, when the file stays open for long, and before any other request that
  * concerns it. From then on Python handles the file as if it had created it.
  *
- * In a shared directory (fs/pending/claimed_names.py) Python provides each name with its number, at the LOOKUP before
- * the CREATE. The kernel may cache no name there.
+ * In a shared directory (fs/pending/claimed_names.py) Python provides each name with its number: at the LOOKUP before
+ * the CREATE, or earlier if it can predict the name. The kernel may cache no name there.
  *
  * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and
  * Python takes them over before it sees the request.

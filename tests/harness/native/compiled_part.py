@@ -346,6 +346,9 @@ class CompiledPart:
     def is_creating(self, node: int, thread: int, /) -> bool:
         return thread == CREATING_THREAD
 
+    def checks_rights(self, node: int, thread: int, /) -> bool:
+        return thread == CREATING_THREAD
+
     def claimed(self, node: int, name: bytes, ino: int, /) -> None:
         self.granted[node].claims[name] = ino
 
@@ -421,7 +424,8 @@ class CompiledPart:
     def denies(self, parent: int, name: bytes) -> bool:
         """There is no such name. False: Python has to be asked."""
         grant = self.granted.get(parent)
-        if grant is None or grant.is_over or grant.claims is not None or name in grant.names or not self.believes():
+        is_free = grant is not None and (name not in grant.names if grant.claims is None else name in grant.claims)
+        if not is_free or grant.is_over or not self.believes():
             self.give_name(parent, name)
             return False
         return True
@@ -458,8 +462,7 @@ class Programs:
 
     async def create(self, parent: InodeId, name: bytes, flags: int) -> tuple[InodeId, int]:
         """The inode and the handle. Raises ShoalError, as all do."""
-        if parent in self._vfs._cache.shared:
-            self._compiled.give_name(parent, name)
+        if parent in self._vfs._cache.shared and not self._compiled.denies(parent, name):
             await self._vfs.lookup_or_none(ROOT_CREDENTIALS, parent, name, CREATING_THREAD)
         made = self._compiled.create(parent, name, flags=flags)
         if made is not None:

@@ -542,14 +542,18 @@ def _check_shared(maker: Maker) -> None:
     shim.share_in(DIRECTORY, directory_attributes(3))
     assert maker.ask(GETATTR, bytes(16)) is None
     assert not shim.is_creating(DIRECTORY, os.getpid())
+    assert not shim.checks_rights(DIRECTORY, os.getpid())
     assert maker.ask(LOOKUP, b"any\0") is None, "another mount may have made it"
     assert maker.create(b"any") is None, "not claimed"
-    for opcode, body in ((LOOKUP, b"ended\0"), (MKDIR, bytes(8) + b"ended\0"), (LINK, bytes(8) + b"ended\0")):
+    for opcode, body in ((UNLINK, b"ended\0"), (MKDIR, bytes(8) + b"ended\0"), (LINK, bytes(8) + b"ended\0")):
         shim.claimed(DIRECTORY, b"ended", 900)
         assert maker.ask(opcode, body) is None
         assert maker.create(b"ended") is None
     for number in (901, 902):
         shim.claimed(DIRECTORY, b"mine", number)
+        error, answer = maker.ask(LOOKUP, b"mine\0")
+        node, _, entry_s, _, entry_ns, _ = ENTRY.unpack_from(answer)
+        assert (error, node, entry_s, entry_ns) == (0, 0, 0, 0), "it does not exist, which the kernel must not cache"
         error, answer = maker.ask(CREATE, create_body(b"mine"))
         node, _, entry_s, _, entry_ns, _ = ENTRY.unpack_from(answer)
         assert (error, node, entry_s, entry_ns) == (0, number, 0, 0)

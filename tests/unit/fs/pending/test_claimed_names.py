@@ -128,10 +128,10 @@ async def test_a_program_that_keeps_renaming_claims_both_names_at_once(cluster, 
     async with shared(cluster, monkeypatch) as (one, two, directory):
         await published(one, directory, b"first")
         sent = counted(one)
-        made = [await published(one, directory, b"%d" % number) for number in range(5)]
+        made = [await published(one, directory, b"%c" % letter) for letter in b"abcde"]
         assert (sent.count("mds.claim"), sent.count("mds.lookup"), changes(sent)) == (5, 0, [])
-        for number, (ino, before) in enumerate(made):
-            assert (before, (await two.vfs.lookup(ROOT, directory, b"%d" % number)).ino) == (None, ino)
+        for letter, (ino, before) in zip(b"abcde", made, strict=True):
+            assert (before, (await two.vfs.lookup(ROOT, directory, b"%c" % letter)).ino) == (None, ino)
 
 
 @pytest.mark.parametrize("is_ahead", [False, True], ids=["at the create", "at the lookup"])
