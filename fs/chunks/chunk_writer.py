@@ -564,7 +564,7 @@ def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
 
 
 def _is_of_small_writes(pieces: Pieces) -> bool:
-    """Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`)."""
+    """Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`, `fs/native/write/gathering.c`)."""
     gathered_bytes = sum([len(view) for view in pieces.each[0][0] if isinstance(view.obj, bytearray)])
     return not pieces.fragments and 2 * gathered_bytes > pieces.chunk_bytes
 

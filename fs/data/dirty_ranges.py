@@ -31,7 +31,7 @@ class DirtyRanges:
     def __init__(self, window_bytes: int) -> None:
         assert window_bytes > 0
         self._size = window_bytes
-        self._runs: dict[int, bytearray | memoryview] = {}  # a memoryview: of bytes, which never change
+        self._runs: dict[int, bytearray | memoryview] = {}  # what a memoryview shows never changes
         self._offsets: list[int] = []
         self._window_bytes: dict[int, int] = {}
         self.cost_bytes = 0  # the memory that is used: the bytes, and a fixed cost for each run
@@ -41,11 +41,13 @@ class DirtyRanges:
     def __bool__(self) -> bool:
         return bool(self._runs)
 
-    def write(self, offset_bytes: int, data: Buffer) -> None:
+    def write(self, offset_bytes: int, data: Buffer, *, is_given: bool = False) -> None:
+        """``is_given``: the caller never changes the buffer."""
         view = memoryview(data).cast("B")
+        is_constant = is_given or isinstance(view.obj, bytes)
         while view:
             room = self._size - offset_bytes % self._size
-            self._write_in_window(offset_bytes, view[:room])
+            self._write_in_window(offset_bytes, view[:room], is_constant)
             self.end_bytes = max(self.end_bytes, offset_bytes + min(room, len(view)))
             offset_bytes, view = offset_bytes + room, view[room:]
 
@@ -107,12 +109,12 @@ class DirtyRanges:
     def _find_end(self) -> None:
         self.end_bytes = self._offsets[-1] + len(self._runs[self._offsets[-1]]) if self._offsets else 0
 
-    def _write_in_window(self, start: int, view: memoryview) -> None:
+    def _write_in_window(self, start: int, view: memoryview, is_constant: bool) -> None:
         at, end = start, start + len(view)
         for offset in self._touching(start, end):
             run = self._runs[offset]
             if at < offset:
-                self._add(at, view[at - start : offset - start])
+                self._add(at, view[at - start : offset - start], is_constant)
                 at = offset
             if isinstance(run, memoryview):
                 run = self._runs[offset] = bytearray(run)
@@ -120,12 +122,12 @@ class DirtyRanges:
             run[at - offset : stop - offset] = view[at - start : stop - start]
             at = stop
         if at < end:
-            self._add(at, view[at - start :])
+            self._add(at, view[at - start :], is_constant)
 
-    def _add(self, offset: int, data: memoryview) -> None:
+    def _add(self, offset: int, data: memoryview, is_constant: bool) -> None:
         """Add bytes where none are dirty: they extend the run before them, or begin a new one."""
         self._count(offset, len(data))
-        is_kept = len(data) >= _LARGE_BYTES and isinstance(data.obj, bytes)
+        is_kept = len(data) >= _LARGE_BYTES and is_constant
         before = bisect_left(self._offsets, offset) - 1
         if before >= 0 and not is_kept:
             run_offset = self._offsets[before]

@@ -360,9 +360,9 @@ class FileData:
         self._put(offset_bytes, data, time.time_ns())
         return len(data)
 
-    def _put(self, offset_bytes: int, data: Buffer, written_ns: int) -> None:
+    def _put(self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False) -> None:
         try:
-            self._dirty.write(offset_bytes, data)
+            self._dirty.write(offset_bytes, data, is_given=is_given)
             self._written_ns = written_ns
             self._recharge()
             self._services.wrote(self)
@@ -383,8 +383,8 @@ class FileData:
 
     def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
         """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
-        extension bounds its memory, so this waits for none."""
-        self._put(offset_bytes, data, written_ns)
+        extension bounds its memory, so this waits for none. The caller must not change ``data`` afterwards."""
+        self._put(offset_bytes, data, written_ns, is_given=True)
 
     def append_in_memory(self, data: Buffer) -> bool:
         """Accept ``data`` for the end of the file, whose write lease the caller holds. False: use :meth:`append`."""

@@ -312,8 +312,9 @@ class Gathering(Protocol):
         """Accept writes of the handle to the bytes [start, end), until the runs have ``bytes_max``. This replaces its
         earlier permit. Beyond 32 handles it does nothing."""
 
-    def take_writes(self) -> list[tuple[int, int, bytes, int, int]]:
-        """End all permits. Returns the handle, offset, bytes, number of writes and time of each run, in order."""
+    def take_writes(self) -> list[tuple[int, int, bytes | bytearray, int, int]]:
+        """End all permits. Returns the handle, offset, bytes, number of writes and time of each run, in order. Bytes
+        that came in small writes are in a bytearray."""
 
 
 class Shim(Tables, Active, Reads, Gathering, Protocol):

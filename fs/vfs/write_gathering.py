@@ -14,8 +14,9 @@ from typing import Final, Never
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
-from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, KIB, MIB
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, MIB
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
@@ -26,7 +27,6 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 GATHERED_BYTES_MAX: Final = 32 * MIB
 GATHERING_S: Final = 0.25
 
-_SMALL_WRITE_BYTES: Final = 64 * KIB
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 
 
@@ -92,14 +92,12 @@ class WriteGathering:
             if self._idle:
                 self._idle.unpark()
 
-    def _take_over(self, number: int, offset_bytes: int, data: bytes, writes: int, written_ns: int) -> int:
+    def _take_over(self, number: int, offset_bytes: int, data: Buffer, writes: int, written_ns: int) -> int:
         """Returns the end of the bytes."""
         file, size_bytes = self._handles.file(number).file, len(data)
         if not file.is_lost:  # else its further calls fail, as after a write that came a moment before the loss
-            # The type shows ChunkWriter that the kernel keeps few of these pages.
-            kept = bytearray(data) if size_bytes < writes * _SMALL_WRITE_BYTES else data
             with suppress(PosixError):  # it is logged, and the file is lost
-                file.fill(kept, written_ns, offset_bytes)
+                file.fill(data, written_ns, offset_bytes)
         self._pending.ranges.note_write(file.ino, offset_bytes, offset_bytes + size_bytes, writes)
         self._pending.written(file.ino)
         self._changing.filling(file.ino)

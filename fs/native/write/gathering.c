@@ -3,6 +3,7 @@
 #include <string.h>
 
 #define GROWTH 16 /* a run has room for so many times what its stream has shown */
+#define SMALL_WRITE_BYTES (64 * 1024) /* the kernel keeps few pages of shorter ones: ChunkWriter sees that in the type */
 
 /* False: it is no WRITE that a program waits for. */
 static bool parse_write(const struct request *request, struct fuse_write_in *asked)
@@ -40,14 +41,29 @@ static struct write_run *last_run_of(struct gathering *gathering, uint64_t node)
 }
 
 /* NULL: there is no memory, which Python's handler finds too. The caller may be without the interpreter's lock. */
-static PyObject *new_bytes(size_t size)
+static PyObject *new_buffer(size_t size, bool has_small_writes)
 {
     PyGILState_STATE lock = PyGILState_Ensure();
-    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
+    PyObject *buffer = has_small_writes ? PyByteArray_FromStringAndSize(NULL, (Py_ssize_t)size)
+                                        : PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
 
     PyErr_Clear();
     PyGILState_Release(lock);
-    return bytes;
+    return buffer;
+}
+
+static char *bytes_of(PyObject *buffer)
+{
+    return PyBytes_Check(buffer) ? PyBytes_AS_STRING(buffer) : PyByteArray_AS_STRING(buffer);
+}
+
+/* Returns the run's buffer without the unused room; NULL: an exception is set. */
+static PyObject *trimmed(struct write_run *run)
+{
+    Py_ssize_t size = (Py_ssize_t)run->size;
+    int failed = PyBytes_Check(run->data) ? _PyBytes_Resize(&run->data, size) : PyByteArray_Resize(run->data, size);
+
+    return failed ? NULL : run->data;
 }
 
 /* A run with room for the write at its end, or NULL. The gathering is not full. */
@@ -57,6 +73,7 @@ static struct write_run *run_for(struct gathering *gathering, uint64_t node, con
     struct write_run *run = last_run_of(gathering, node);
     bool continues = run && run->handle == asked->fh && run->offset + run->size == asked->offset;
     size_t capacity = Py_MIN(permit->window_bytes - asked->offset % permit->window_bytes, permit->end - asked->offset);
+    bool were_small = !continues || run->size < (size_t)run->writes * SMALL_WRITE_BYTES;
     PyObject *data;
 
     if (continues && asked->size <= run->capacity - run->size)
@@ -65,7 +82,7 @@ static struct write_run *run_for(struct gathering *gathering, uint64_t node, con
         capacity = 0; /* a program that jumps may well do so again */
     capacity = Py_MIN(capacity, GROWTH * Py_MAX(asked->size, continues ? run->size : 0));
     capacity = Py_MAX(Py_MIN(capacity, gathering->bytes_max), asked->size);
-    if (!(data = new_bytes(capacity)))
+    if (!(data = new_buffer(capacity, were_small && asked->size < SMALL_WRITE_BYTES)))
         return NULL;
     run = &gathering->runs[gathering->run_count++];
     *run = (struct write_run){
@@ -86,7 +103,7 @@ bool write_permitted(struct session *session, struct request *request)
         return false;
     if (!(run = run_for(gathering, request->header.nodeid, &asked, permit)))
         return false;
-    memcpy(PyBytes_AS_STRING(run->data) + run->size, request->body + sizeof asked, asked.size);
+    memcpy(bytes_of(run->data) + run->size, request->body + sizeof asked, asked.size);
     run->size += asked.size;
     run->writes++;
     run->written_ns = present_ns();
@@ -186,8 +203,7 @@ static PyObject *take_writes(PyObject *module, PyObject *Py_UNUSED(nothing))
     for (size_t at = 0; at < gathering->run_count; at++) {
         struct write_run *run = &gathering->runs[at];
 
-        _PyBytes_Resize(&run->data, (Py_ssize_t)run->size);
-        require(run->data);
+        require(trimmed(run));
         require(one = Py_BuildValue("KKOIL", (unsigned long long)run->handle, (unsigned long long)run->offset,
                                     run->data, run->writes, (long long)run->written_ns));
         PyList_SET_ITEM(list, (Py_ssize_t)at, one);

@@ -24,7 +24,7 @@ struct write_run {
     size_t size, capacity;
     unsigned writes;
     int64_t written_ns; /* CLOCK_REALTIME, of the last write */
-    PyObject *data; /* owned; bytes of ``capacity`` that no other code has seen */
+    PyObject *data; /* owned; bytes or a bytearray of ``capacity``, which no other code has seen */
 };
 
 /* Only for Python's thread. */

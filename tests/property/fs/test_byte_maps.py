@@ -121,7 +121,10 @@ def check_steps(steps) -> None:
     committed: dict[int, int] = {}
     for number, (kind, at, length) in enumerate(steps, 1):
         if kind == "write":
-            dirty.write(at, bytes([number]) * length)
+            data = (bytearray if number % 3 else bytes)([number]) * length
+            dirty.write(at, data, is_given=number % 3 == 1)
+            if number % 3 == 2:
+                data[:] = bytes(length)  # the caller uses its buffer again
             model.update(dict.fromkeys(range(at, at + length), number))
         elif kind == "truncate":
             dirty.truncate(at)
