@@ -1,6 +1,6 @@
 """Measures the tables of docs/reference/performance.md with `peers`, writes them there, and draws the plots again.
 
-It needs root, MooseFS, perf and an idle machine. All recipes together take 75 minutes on two cores. Their results, with
+It needs root, MooseFS, perf and an idle machine. All recipes together take 80 minutes on two cores. Their results, with
 every turn and the processor times, are kept in .shoal/figures.
 """
 
@@ -22,7 +22,8 @@ RECIPES = {
     "delay": "--only delay --systems shoalfs,moosefs",
     "scaling": "--only scaling --systems shoalfs,moosefs",
     "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --scale 0.5 --once shoalfs-3",
-    "leader": "--only conditions,leader --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --seconds 2 --rounds 1",
+    "conditions": "--only conditions --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --seconds 2 --rounds 1",
+    "leader": "--only leader --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --once shoalfs-3",
 }
 DEFAULTS = "--seconds 3 --rounds 3"
 

@@ -195,7 +195,7 @@ def probe(me):
     yield calls
 
 
-def crowd(me, directory, sessions, uid):
+def crowd(me, directory, sessions, uid, hashed):
     """So many clients, each with its own session, make the calls that the kernel makes on a mount to create a file."""
     import trio
 
@@ -207,7 +207,7 @@ def crowd(me, directory, sessions, uid):
         vfs, who = client.shared.vfs, client.user
         parent = (await client.stat(path)).ino
         for number in me.within(numbers()):
-            name = b"%s-%d" % (prefix, number)
+            name = (w.hashed_name if hashed else str)(f"{prefix}-{number}").encode()
             if not client.shared.pending.claims.rights_of(parent):  # else a mount's claim takes the lookup's place
                 assert await vfs.lookup_or_none(who, parent, name) is None
             _, handle, _ = await vfs.create(who, parent, name, 0o644, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -226,7 +226,7 @@ def crowd(me, directory, sessions, uid):
             await trio.to_thread.run_sync(go.wait)
             async with trio.open_nursery() as nursery:
                 for number, client in enumerate(clients):
-                    nursery.start_soon(create, client.as_user(uid, uid), b"%d-%d" % (me.number, number))
+                    nursery.start_soon(create, client.as_user(uid, uid), f"{me.number}-{number}")
             finished.set()
             await trio.to_thread.run_sync(ended.wait)
 

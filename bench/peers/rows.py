@@ -193,6 +193,10 @@ def _shared(scale: float, setup: Setup) -> Rows:
         "each_110k": _creating("all create files of 110 KiB, in a directory each", "images{}", mounts, size=image),
         "one_110k": _creating("all create files of 110 KiB in one directory", "images", mounts, size=image),
         "rename": _creating("all create and rename in one directory", "renamed", mounts, size=image, rename=True),
+        "one_hashed": _creating("all create in one directory, hashed names", "hashes", mounts, hashed=True),
+        "rename_hashed": _creating(
+            "all create and rename, hashed names", "keys", mounts, size=image, rename=True, hashed=True
+        ),
         "file_each": records("all write a file each, 47,008 bytes a call", "own{}"),
         "parts": records("all write their parts of one file", "parts"),
         "interleaved": records("all write one file, interleaved", "interleaved", interleaved=True),
@@ -222,8 +226,8 @@ def _conditions(_scale: float, _: Setup) -> Rows:
 
 
 def _leader(scale: float, _: Setup) -> Rows:
-    def crowd(title: str, ranks: int, sessions: int) -> Row:
-        arguments = {"directory": f"crowd{sessions}", "sessions": sessions, "uid": USER}
+    def crowd(title: str, ranks: int, sessions: int, *, hashed: bool = False) -> Row:
+        arguments = {"directory": f"crowd{sessions}-{hashed}", "sessions": sessions, "uid": USER, "hashed": hashed}
         return Row(f"leader's CPU time for a file, {title}", "files", p.crowd, arguments, ranks, shows="leader")
 
     def probe(title: str, beside: Row | None = None, needs: tuple[str, ...] = ()) -> Row:
@@ -237,6 +241,7 @@ def _leader(scale: float, _: Setup) -> Rows:
     return {
         "alone": crowd("one client", 1, 1),
         "crowd": crowd("64 clients in one directory", 2, 32),
+        "hashed": crowd("64 clients, hashed names", 2, 32, hashed=True),
         "idle": probe("idle"),
         "creates": probe("beside a flood of creates", _creating("", "flood{}", 4)),
         "tree": Row("write a tree with 10 files in each directory", "files", w.write_files, tree, 4, limit=0),

@@ -6,11 +6,12 @@ byte that is read is compared. This module imports only the standard library, so
 """
 
 import ctypes
+import hashlib
 import mmap
 import os
 import random
 import time
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import Final, NamedTuple, TypeAlias, TypeVar
@@ -234,21 +235,34 @@ def load_mapped(me: Rank, name: str, mib: int, shift: int = 0) -> Workload:
 # --- one directory or file for all ranks ------------------------------------------------------------------------------
 
 
-def _small(directory: str, number: int, size: int, version: int) -> Sample:
-    return Sample(f"{directory}/{number}", (number + version) * 4_099 % MIB, size)
+def hashed_name(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _small(directory: str, number: int, size: int, version: int, name: Callable[[str], str]) -> Sample:
+    return Sample(f"{directory}/{name(str(number))}", (number + version) * 4_099 % MIB, size)
 
 
 def create_files(
-    me: Rank, directory: str, size: int, count: int, *, rename: bool = False, version: int = 0, shift: int = 1
+    me: Rank,
+    directory: str,
+    size: int,
+    count: int,
+    *,
+    rename: bool = False,
+    hashed: bool = False,
+    version: int = 0,
+    shift: int = 1,
 ) -> Workload:
     """Each rank writes up to ``count`` files, and syncs the directory. ``{}`` in its name stands for the rank.
-    ``rename``: each file is written under another name first. Another ``version`` has other bytes. Afterwards each rank
-    checks some files of the rank that is ``shift`` after it."""
-    own, done = directory.format(me.number), 0
+    ``rename``: each file is written under another name first. ``hashed``: the names are hashes instead of numbers.
+    Another ``version`` has other bytes. Afterwards each rank checks some files of the rank that is ``shift`` after
+    it."""
+    own, done, name = directory.format(me.number), 0, hashed_name if hashed else str
     os.makedirs(own, exist_ok=True)
     yield 0
     for index in me.within(range(count)):
-        file = _small(own, index * me.total + me.number, size, version)
+        file = _small(own, index * me.total + me.number, size, version, name)
         if rename:
             file._replace(path=f"{file.path}.tmp").write()
             os.rename(f"{file.path}.tmp", file.path)
@@ -259,7 +273,7 @@ def create_files(
     other = me.shifted(shift)
     written = int((yield done)[other])
     for index in range(written - 1, -1, -max(1, written // _FILES_CHECKED)):
-        _small(directory.format(other), index * me.total + other, size, version).verify()
+        _small(directory.format(other), index * me.total + other, size, version, name).verify()
 
 
 def _records(rank: int, ranks: int, count: int, *, interleaved: bool) -> range:

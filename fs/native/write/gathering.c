@@ -3,7 +3,7 @@
 #include <string.h>
 
 #define GROWTH 16 /* a run has room for so many times what its stream has shown */
-#define SMALL_WRITE_BYTES (64 * 1024) /* the kernel keeps few pages of shorter ones: ChunkWriter sees that in the type */
+#define SMALL_WRITE_BYTES (64 * 1024) /* shorter ones go into a bytearray, by which ChunkWriter recognises them */
 
 /* False: it is no WRITE that a program waits for. */
 static bool parse_write(const struct request *request, struct fuse_write_in *asked)
