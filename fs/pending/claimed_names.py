@@ -187,9 +187,8 @@ class ClaimedNames:
         def is_free(one: bytes) -> bool:
             return asking.may_learn_name(parent, one) and not self._view.is_changing((parent, one))
 
-        if reply.directory is None or not (
-            asking.may_learn_write(parent) and is_free(name) and self._metadata.left_s()
-        ):
+        is_valid = asking.may_learn_write(parent) and is_free(name) and self._metadata.left_s()
+        if reply.directory is None or not is_valid:
             return None
         granted = {one: claim for one, claim in _further_claims(request, reply) if is_free(one)}
         self._cache.shared.claimed_in(reply.directory, granted)

@@ -92,7 +92,7 @@ class WriteLeases:
         name = request.next_name
         is_free = bool(name) and not claims.holders(name) and self._is_free(txn, directory, name)
         has_next_name = is_free and claims.add(session, wanted.ino, name, *times, is_rename=True)
-        predicted = request.predicted[:PREDICTED_NAMES_MAX] if self._now_ms() >= shared.watched_ms else ()
+        predicted = request.predicted[:PREDICTED_NAMES_MAX] if shared.may_predict(self._now_ms()) else ()
         count = self._predict(txn, session, directory, claims, predicted)
         if directory.size_bytes < LEASED_ENTRIES_MAX and not request.is_rename:
             shared.lately.claims += 1 + count

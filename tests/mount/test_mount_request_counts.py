@@ -98,7 +98,7 @@ def test_numbered_files_need_fewer_requests_than_files(cluster: Cluster, mnt: Pa
     before, numbers = [cluster.counters()["reads"]], iter(range(0, 10**6, FILES))
 
     def needs_few() -> bool:
-        """For the first half second the leader grants no predicted claims."""
+        """The first files make the directory shared."""
         create(directories, range(first := next(numbers), first + FILES), renames=renames)
         before.append(cluster.counters()["reads"])
         return before[-1] - before[-2] < 0.7 * FILES

@@ -171,7 +171,7 @@ def a_recalled_claim_is_used(patch):
 async def _predicted(world):
     """As `_claimed`. The first has made "p3" without a request, and has a claim on "p4"."""
     one, two = await _claimed(world)
-    for _ in range(25):  # until the leader has not seen a reader for long enough
+    for _ in range(5):  # until the leader has not seen a reader for long enough
         for program in (one, two):
             await _make_unpredictable(program)
             await trio.sleep(0.012)

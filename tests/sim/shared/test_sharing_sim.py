@@ -27,7 +27,9 @@ def test_without_faults_its_size_is_exact_and_most_files_are_claimed(seed):
 @pytest.mark.parametrize("causes", [(), CAUSES], ids=["without faults", "whatever breaks"])
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_predicted_names_are_those_of_one_directory(seed, causes, monkeypatch):
-    monkeypatch.setattr(sharing, "_WATCHED_MS", 0)  # else the readers would prevent all predictions
+    monkeypatch.setattr(
+        sharing.Shared, "may_predict", lambda *_: True
+    )  # else the readers would prevent all predictions
     counts = simulate(NumberedNameWorld, seed, 4.0 if causes else 2.0, causes, calm_s=2.0).counts
     assert min(counts["predicted"], counts["exists"]) > 10, counts
 

@@ -25,7 +25,7 @@ NEXT = b"n4"
 @asynccontextmanager
 async def predicted(cluster, monkeypatch):  # noqa: F811
     """The first mount has created n0 to n3, the last without a request, and has a claim on NEXT."""
-    monkeypatch.setattr(sharing, "_WATCHED_MS", 0)
+    monkeypatch.setattr(sharing, "_PAUSE_MS_MAX", 0)
     monkeypatch.setattr(name_pattern, "_AHEAD_S", 600.0)
     async with shared(cluster, monkeypatch) as (one, two, directory):
         await two.vfs.attributes.getattr(directory)
@@ -98,7 +98,8 @@ async def test_a_user_without_permission_cannot_use_a_predicted_name(cluster, mo
 
 async def test_none_is_granted_beside_a_reader(cluster, monkeypatch):  # noqa: F811
     async with predicted(cluster, monkeypatch) as (one, two, directory):
-        monkeypatch.setattr(sharing, "_WATCHED_MS", 600_000)
+        monkeypatch.setattr(sharing, "_PAUSE_MS_MIN", 600_000)
+        monkeypatch.setattr(sharing, "_PAUSE_MS_MAX", 600_000)
         await two.vfs.attributes.getattr(directory)
         ino, _ = await one.make(NEXT, directory)
         assert one.new_files[ino].is_claimed
