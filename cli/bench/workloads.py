@@ -13,6 +13,7 @@ import random
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
@@ -284,7 +285,8 @@ def write_records(me: Rank, name: str, mib: int, *, interleaved: bool = False, s
     """Each rank writes up to ``mib`` of one file, in calls of RECORD_BYTES, and syncs it. ``{}`` in the name stands for
     the rank. Afterwards each rank checks all records of the rank that is ``shift`` after it."""
     count, done = mib * MIB // RECORD_BYTES, 0
-    os.close(os.open(name.format(me.number), os.O_WRONLY | os.O_CREAT, 0o666))
+    with suppress(FileExistsError):  # MooseFS reports that even without O_EXCL, if another rank is creating the file
+        os.close(os.open(name.format(me.number), os.O_WRONLY | os.O_CREAT, 0o666))
     yield 0
     with open(name.format(me.number), "r+b", buffering=0) as file:
         for record in me.within(_records(me.number, me.total, count, interleaved=interleaved)):
