@@ -67,7 +67,7 @@ async def shared(cluster, monkeypatch):
 async def test_creates_of_different_names_need_no_commit_and_no_recall(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         sent, before = [counted(one), counted(two)], await two.vfs.attributes.getattr(directory)
-        opened = [(who, await who.make(b"%d" % n, directory)) for n in range(20) for who in [(one, two)[n % 2]]]
+        opened = [(who, await who.make(b"%d-%d" % (n, n), directory)) for n in range(20) for who in [(one, two)[n % 2]]]
         for each in sent:
             assert not changes(each)
             assert Counter(each)["mds.claim"] == 10
@@ -81,7 +81,7 @@ async def test_creates_of_different_names_need_no_commit_and_no_recall(cluster, 
             await client.close(number)
         assert len(await listed(two, directory)) == before.size_bytes + 20
         assert all(len(changes(each)) < 5 for each in sent)
-        assert await two.read_file(b"0", directory) == b"data"
+        assert await two.read_file(b"0-0", directory) == b"data"
         assert (await one.vfs.attributes.getattr(directory)).size_bytes == before.size_bytes + 20
 
 
