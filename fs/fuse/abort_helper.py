@@ -16,6 +16,8 @@ import sys
 _CONNECTIONS = "/sys/fs/fuse/connections"
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSCONFIG_CMD_CREATE = 430, 431, 432, 6  # glibc has these from 2.36 on only
 _PR_SET_PDEATHSIG = 1
+_PPID, _FLAGS = 4, 9  # fields of /proc/PID/stat
+_PF_EXITING = 4
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -37,6 +39,21 @@ def _open_abort_file(connection: str) -> int:
         return os.open(f"{connection}/abort", os.O_WRONLY, dir_fd=root)
 
 
+def _stat_field(process: int | str, number: int) -> int:
+    """Numbered as in proc_pid_stat(5). Raises OSError."""
+    with open(f"/proc/{process}/stat", "rb") as stat:
+        return int(stat.read().rpartition(b")")[2].split()[number - 3])
+
+
+def _parent_is_ending() -> bool:
+    """Whether its main thread has begun to exit; other threads may live on. /proc may be that of an outer PID
+    namespace, so the parent's number comes from there, too."""
+    try:
+        return bool(_stat_field(_stat_field("self", _PPID), _FLAGS) & _PF_EXITING)
+    except OSError:
+        return False  # it is gone, and the signal is pending
+
+
 def main(pid: str, connection: str) -> int:
     """Returns an errno."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a service manager signals all processes
@@ -44,7 +61,8 @@ def main(pid: str, connection: str) -> int:
     try:
         abort = _open_abort_file(connection)  # at once: later the number may be another mount's
         if os.getppid() == int(pid):
-            signal.sigwait([signal.SIGRTMIN])
+            if not _parent_is_ending():  # no signal comes for a thread that ended before the prctl
+                signal.sigwait([signal.SIGRTMIN])
             os.write(abort, b"1")
     except OSError as error:
         return error.errno or 1

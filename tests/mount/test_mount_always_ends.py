@@ -5,6 +5,7 @@ import fcntl
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -243,3 +244,27 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
         finally:
             cluster.terminate("killed")
             cluster.run("umount", point)
+
+
+HELPER_AFTER_THE_MAIN_THREAD = """
+import ctypes, os, subprocess, sys, threading, time
+from shoalfs.fs.fuse import abort_helper
+
+def outlive():
+    while open("/proc/self/stat").read().rpartition(")")[2].split()[0] != "Z":
+        time.sleep(0.01)
+    os._exit(subprocess.run(abort_helper.command(sys.argv[1])).returncode)
+
+threading.Thread(target=outlive).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+def test_a_helper_that_starts_after_the_kill_still_aborts_the_connection(cluster: Cluster):
+    """On a busy machine a mount serves programs before its helper has asked for a signal at its parent's end."""
+    point = cluster.mount("ends")
+    process = cluster.process_at(point)
+    device = mountinfo.mounted_at(str(point), mountinfo.mounts()).device
+    subprocess.run([sys.executable, "-c", HELPER_AFTER_THE_MAIN_THREAD, device], check=True, timeout=SOON_S)
+    assert processes.wait_end(process, SOON_S)
+    cluster.terminate("ends")
