@@ -14,6 +14,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
 
 log = logging.getLogger("shoal.fs.attributes")
 
@@ -82,6 +83,8 @@ class Attributes:
     async def setattr(self, request: m.SetAttr) -> m.Inode:
         """Change attributes. Earlier writes are committed first, so that this does not change the times that are set
         now."""
+        if request.asks_nothing:
+            await self._check_empty_chown(request)
         if request.atime_ns is not None and self.access_times is not None:
             self.access_times.set_by_hand(request.ino)
         changed = self._pending.set_file_attributes(request)
@@ -97,6 +100,14 @@ class Attributes:
         if file is None:
             return await self.change(m.Op.SETATTR, request)
         return await file.setattr(request)
+
+    async def _check_empty_chown(self, request: m.SetAttr) -> None:
+        """The kernel lets anybody call chown(-1, -1), and leaves it to the mount to clear the set-id bits. Unless the
+        file is open for writing, the request cannot be that of a write."""
+        inode = await self.getattr(request.ino)
+        takes_bits = not inode.is_dir and permission.without_set_id(inode.mode) != inode.mode
+        if takes_bits and inode.ino not in self._handles.open_for_writing():
+            permission.check_owner(replace(request.who, is_checked=False), inode)
 
     async def change(self, op: m.Op, request: Message) -> m.Inode:
         """Apply a mutation whose reply is the inode that it created or changed."""

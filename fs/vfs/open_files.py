@@ -27,6 +27,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 
@@ -337,7 +338,7 @@ class OpenFiles:
     async def _drop_set_id(self, inode: m.Inode) -> None:
         """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the
         mount (FUSE_HANDLE_KILLPRIV_V2)."""
-        mode = inode.mode & ~(_SET_ID if inode.mode & stat.S_IXGRP else stat.S_ISUID)
+        mode = permission.without_set_id(inode.mode)
         if mode != inode.mode:
             await self._attributes.setattr(
                 m.SetAttr(m.ROOT_CREDENTIALS, inode.ino, mode=stat.S_IMODE(mode), by_handle=True)

@@ -200,6 +200,13 @@ class SetAttr(Message, frozen=True):
     mtime_ns: int | None = None
     by_handle: bool = False
 
+    @property
+    def asks_nothing(self) -> bool:
+        """Linux sends a request without fields for two calls, and both clear set-id bits and capabilities: chown(2)
+        that keeps owner and group (fs/open.c, chown_common), which is for the owner only, and write(2) to such a file
+        (fs/inode.c, file_remove_privs), which needs write permission. The two look the same."""
+        return (self.mode, self.uid, self.gid, self.size_bytes, self.atime_ns, self.mtime_ns) == (None,) * 6
+
 
 NOW: Final = -(1 << 63)
 """The leader's time. In SetAttr it needs write permission only, as UTIME_NOW of utimensat(2)."""

@@ -26,6 +26,20 @@ def shared(mnt: Path) -> Path:
     return mnt / "shared"
 
 
+@pytest.mark.parametrize("kind", [stat.S_IFREG, stat.S_IFIFO], ids=["file", "fifo"])
+@pytest.mark.parametrize("mode", [0o4755, 0o2777])
+def test_a_chown_that_keeps_both_ids_takes_no_bits_from_the_file_of_another_user(shared: Path, kind: int, mode: int):
+    """The kernel leaves this check to the mount."""
+    os.mknod(shared / "f", kind)
+    os.chown(shared / "f", 1000, 1000)
+    os.chmod(shared / "f", mode)
+    assert refused(lambda: os.chown(shared / "f", -1, -1)) == errno.EPERM
+    assert stat.S_IMODE(os.stat(shared / "f").st_mode) == mode
+    run_as(lambda: os.chown(shared / "f", -1, -1), uid=1000, gid=1000)
+    assert stat.S_IMODE(os.stat(shared / "f").st_mode) == mode & 0o777
+    run_as(lambda: os.chown(shared / "f", -1, -1))
+
+
 def test_a_file_belongs_to_who_makes_it(shared: Path):
     run_as(lambda: (shared / "f").write_text("mine"), uid=1000, gid=2000)
     run_as(lambda: (shared / "d").mkdir(), uid=1000, gid=2000)

@@ -32,7 +32,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     if owners:
         quota.check(txn, context, (inode, msgspec.structs.replace(inode, **owners)))
     fields: dict[str, Any] = {"mode": _mode_after(request, inode), **owners}
-    rewritten = (request.uid, request.gid, request.size_bytes) != (None, None, None) or _asks_nothing(request)
+    rewritten = (request.uid, request.gid, request.size_bytes) != (None, None, None) or request.asks_nothing
     if inode.is_file and rewritten:
         fields |= killpriv.without_capability(txn, inode)
     if request.mode is not None and inode.acl:
@@ -54,7 +54,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
 
 def _check_owners(request: SetAttr, inode: Inode) -> None:
     who = request.who
-    takes_bits = _asks_nothing(request) and _mode_after(request, inode) != inode.mode
+    takes_bits = request.asks_nothing and _mode_after(request, inode) != inode.mode
     if takes_bits and not permission.permits(who, inode, permission.WRITE):
         permission.check_owner(who, inode)
     for number in (request.uid, request.gid):
@@ -68,14 +68,6 @@ def _check_owners(request: SetAttr, inode: Inode) -> None:
         permitted = request.gid == inode.gid or permission.in_group(who, request.gid)
         if who.uid != inode.uid or not permitted:
             raise PosixError(errno.EPERM)
-
-
-def _asks_nothing(request: SetAttr) -> bool:
-    """Linux sends a request without fields for two calls, and both clear set-id bits and capabilities: chown(2) that
-    keeps owner and group (fs/open.c, chown_common), which is for the owner only, and write(2) to a file with
-    capabilities (fs/inode.c, file_remove_privs), which needs write permission. The two look the same."""
-    fields = (request.mode, request.uid, request.gid, request.size_bytes, request.atime_ns, request.mtime_ns)
-    return all(field is None for field in fields)
 
 
 def _check_mode(request: SetAttr, inode: Inode) -> None:
@@ -130,7 +122,7 @@ def _mode_after(request: SetAttr, inode: Inode) -> int:
         if not permission.may_all(request.who) and not permission.in_group(request.who, gid):
             mode &= ~stat.S_ISGID
         return mode
-    chowned = request.uid is not None or request.gid is not None or _asks_nothing(request)
+    chowned = request.uid is not None or request.gid is not None or request.asks_nothing
     truncated = request.size_bytes is not None and request.who.uid != 0
     if not inode.is_dir and (chowned or truncated):
         return permission.without_set_id(inode.mode)
