@@ -10,9 +10,11 @@ import os
 import shutil
 import stat
 import struct
+import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -177,6 +179,16 @@ _add("fsync", slots)
 _add("umask", st.sampled_from([0o022, 0o000, 0o077, 0o027]))
 
 
+@contextmanager
+def _with_the_options_of_a_mount(known: Path) -> Iterator[None]:
+    """A mount opens no devices, and its symlinks keep their access times (docs/reference/posix.md)."""
+    subprocess.run(["mount", "--bind", "-o", "nodev,nosuid,noatime", known, known], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", known], check=True)
+
+
 def run(under_test: Path, known: Path, *, examples: int, steps: int, seed: int | None = None) -> None:
     """Raises AssertionError at the first difference. ``seed``: the same calls again."""
     chosen = settings(
@@ -197,4 +209,5 @@ def run(under_test: Path, known: Path, *, examples: int, steps: int, seed: int |
         import hypothesis
 
         machine = hypothesis.seed(seed)(Bound)
-    run_state_machine_as_test(machine, settings=chosen)
+    with _with_the_options_of_a_mount(known):
+        run_state_machine_as_test(machine, settings=chosen)
