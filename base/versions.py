@@ -46,6 +46,7 @@ WHOLE_FILES: Final = Feature("whole-files", 8)
 LISTED_KINDS: Final = Feature("listed-kinds", 9)
 SNAPSHOTS: Final = Feature("snapshots", 10)
 SHARED_WRITES: Final = Feature("shared-writes", 10)
+DIRECTORY_TIMES: Final = Feature("directory-times", 10)
 # Those after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -56,6 +57,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     LISTED_KINDS,
     SNAPSHOTS,
     SHARED_WRITES,
+    DIRECTORY_TIMES,
 )
 
 OLDEST_VERSION: Final = FIRST_VERSION

@@ -66,6 +66,7 @@ class Made(NamedTuple):
     written_ns: int
     data: bytes
     attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
+    directory_ns: int
 
     def request(self, parent: InodeId) -> m.Create:
         """What a program asked for. The kernel has allowed it, so the leader need not know the user's groups."""
@@ -81,7 +82,7 @@ class Made(NamedTuple):
             attributes=None if self.attributes is None else m.NewAttributes(*self.attributes),
         )
 
-    def whole_request(self, parent: InodeId, data: bytes) -> m.Create:
+    def whole_request(self, parent: InodeId, data: bytes, directory_ns: int | None = None) -> m.Create:
         """As :meth:`request`, of a closed file: with these bytes, and the times that programs have seen."""
         mode, uid, gid, atime_ns, mtime_ns, ctime_ns = self.attributes or _NOTHING_SET
         written_ns = max(self.made_ns, self.written_ns)
@@ -92,6 +93,7 @@ class Made(NamedTuple):
             self.made_ns if atime_ns is None else atime_ns,
             written_ns if mtime_ns is None else mtime_ns,
             written_ns if ctime_ns is None else ctime_ns,
+            directory_ns,
         )
         who = m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)

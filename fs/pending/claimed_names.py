@@ -115,7 +115,7 @@ class ClaimedNames:
         if directory is None or not can_be_made(directory, request.mode, self._session.map) or not self._has_room(ino):
             return None
         self._native.may_exist(parent, name)
-        return self._creates.add(directory, replace(request, ino=ino), time.time_ns(), has_claim=True)
+        return self._creates.add(directory, replace(request, ino=ino), time.time_ns(), None)
 
     def _unused(self, directory: InodeId, name: bytes) -> InodeId:
         """The number of the last claim for creating that name, unless a pending file has it; else 0. No file can get
@@ -153,7 +153,7 @@ class ClaimedNames:
             not self.is_shared(parent) or not await self._claim(request.who, m.ClaimedName(*new, ino), is_rename=True)
         ):
             return None
-        if self.name(*old) != ino or not self._steps.rename_file(ino, request.new_name, time.time_ns()):
+        if self.name(*old) != ino or not self._steps.rename_file(ino, request.new_name, None):
             return None
         self._cache.shared.use(*new)
         self._cache.own_name(*old, None)

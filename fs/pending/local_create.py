@@ -54,7 +54,12 @@ class LocalCreates:
         assert directory is not None
         self._native.changed(request.parent)
         self._native.may_exist(request.parent, request.name)
-        return self.add(directory, msgspec.structs.replace(request, ino=self._commits.number()), time.time_ns())
+        numbered, now_ns = msgspec.structs.replace(request, ino=self._commits.number()), time.time_ns()
+        return self.add(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
+
+    def _directory_ns(self, directory: m.Inode, now_ns: int) -> int:
+        """The time that a new name gives the directory. Its ctime rises, whatever this machine's clock says."""
+        return max(now_ns, self._steps.with_files(directory, directory.size_bytes).ctime_ns + 1)
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
         """Set attributes of a pending file. Returns ``inode`` with them. None: the leader has to set them."""
@@ -104,12 +109,13 @@ class LocalCreates:
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if request.parent != request.new_parent or request.flags & ~m.RenameFlags.NOREPLACE:
             return None
-        if self._view.may_make_in(request.parent) is None or self._view.is_changing(old) or self._view.is_changing(new):
+        directory = self._view.may_make_in(request.parent)
+        if directory is None or self._view.is_changing(old) or self._view.is_changing(new):
             return None
         ino = self._cache.name(*old)
         if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
             return None
-        if not self._steps.rename_file(InodeId(ino), request.new_name, time.time_ns()):
+        if not self._steps.rename_file(InodeId(ino), request.new_name, self._directory_ns(directory, time.time_ns())):
             return None
         asking = self._cache.ask()
         self._cache.moved_name(asking, *old, None)
@@ -138,14 +144,14 @@ class LocalCreates:
     def session_lost(self) -> None:
         self._kept_times_ns.clear()
 
-    def add(self, directory: m.Inode, request: m.Create, made_ns: int, has_claim: bool = False) -> m.Inode:
-        """Add a pending file. ``request`` has its number."""
+    def add(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
+        """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`StepList.add_file`."""
         ino = request.ino
         inode = empty_file(directory, request, made_ns)
-        self._steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9, has_claim=has_claim)
+        self._steps.add_file(request, directory_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
         self._cache.own_name(request.parent, request.name, ino)
         self._cache.born(inode)
-        if has_claim:
+        if directory_ns is None:
             self._cache.shared.use(request.parent, request.name)
         else:
             self._directories.made(request.parent)

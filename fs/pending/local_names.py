@@ -121,9 +121,9 @@ class LocalNames:
                 break
             if directory not in blanks:
                 blanks[directory] = effects.blank_file(parent)
-            at_ns = max(parent.ctime_ns, given.ctime_ns or 0)
+            at_ns = max(parent.ctime_ns, given.ctime_ns or 0, given.directory_ns or 0)
             files.append(inode := effects.new_file(blanks[directory], parent, request, at_ns))
-            parents[directory] = parent = effects.with_entries(parent, at_ns, 1)
+            parents[directory] = parent = effects.with_file(parent, given.directory_ns or at_ns)
             steps.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
             cache.own_name(directory, request.name, ino)
             cache.born(inode)

@@ -79,7 +79,7 @@ class NativeCreates:
         view: LeasedView,
         prepare: Callable[[], Awaitable[None]],
         make_steps: Callable[[list[m.Create]], list[m.Inode]],
-        make_pending: Callable[[m.Inode, m.Create, int, bool], m.Inode],
+        make_pending: Callable[[m.Inode, m.Create, int, int | None], m.Inode],
     ) -> None:
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
@@ -343,21 +343,24 @@ class NativeCreates:
 
     def _adopt_steps(self, files: list[Made]) -> int:
         """Returns how many of the first have become steps."""
-        inodes = self._make_steps([one.whole_request(self._granted[one.parent_node].ino, one.data) for one in files])
+        granted = self._granted
+        requests = [one.whole_request(granted[one.parent_node].ino, one.data, one.directory_ns) for one in files]
+        inodes = self._make_steps(requests)
         for inode, made in zip(inodes, files, strict=False):
             self._files.written.add(inode, made.data)
             self._pages.valid_at(inode.ino, inode.data_version)
         return len(inodes)
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
-        parent, data, has_claim = directory.ino, made.data, made.parent_node in self._shared
+        parent, data = directory.ino, made.data
+        directory_ns = None if made.parent_node in self._shared else made.directory_ns
         if is_done and 0 < len(data) <= directory.chunk_bytes and not self._closes.is_failing:
-            inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, has_claim)
+            inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, directory_ns)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
             self._closes.add_plain(inode, data)
         else:
-            self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns, has_claim))
+            self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns, directory_ns))
 
     def _adopt_pending(self, made: Made, inode: m.Inode) -> None:
         """Go on as if the file had been created, written and perhaps closed in Python."""

@@ -44,6 +44,7 @@ class NewFile:
     due_s: float  # from then on it may be sent without content
     has_claim: bool = False  # it was created under one (`fs/pending/claimed_names.py`)
     is_recalled: bool = False  # that claim
+    directory_ns: int | None = None  # the time that its name has given the directory
     number: int = 0  # in the list
     has_place: bool = False  # later steps wait for it
     attempt: Attempt | None = None
@@ -64,6 +65,9 @@ class NewFile:
         has_content = held != NOTHING
         assert self.can_fill if has_content else self.attempt is None, self.request.ino
         request = self.request
+        if self.directory_ns is not None:
+            given = msgspec.structs.replace(request.attributes or _NO_ATTRIBUTES, directory_ns=self.directory_ns)
+            request = msgspec.structs.replace(request, attributes=given)
         if has_content:
             request = msgspec.structs.replace(request, data=held.data, extents=held.extents, receipts=held.receipts)
         self.attempt, self.was_sent = Attempt(request, has_content), True

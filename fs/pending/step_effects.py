@@ -83,6 +83,13 @@ def with_entries(directory: m.Inode, at_ns: int, more: int, subdirectories: int 
     return replace(directory, size_bytes=size_bytes, nlink=nlink, mtime_ns=at_ns, ctime_ns=at_ns)
 
 
+def with_file(directory: m.Inode, directory_ns: int) -> m.Inode:
+    """The directory with a file that was named at this time, perhaps before its last change."""
+    if directory_ns > directory.ctime_ns:
+        return with_entries(directory, directory_ns, 1)
+    return replace(directory, size_bytes=directory.size_bytes + 1)
+
+
 def linked(inode: m.Inode, at_ns: int) -> m.Inode:
     return replace(inode, nlink=inode.nlink + 1, ctime_ns=at_ns)
 

@@ -247,20 +247,21 @@ class StepList:
     def with_files(self, directory: m.Inode, size_bytes: int) -> m.Inode:
         """The directory with this size, and with the times that its pending files give it."""
         dated_ns = self._dated_ns.get(directory.ino)
-        if dated_ns is None:
+        if dated_ns is None or dated_ns <= directory.ctime_ns:
             return msgspec.structs.replace(directory, size_bytes=size_bytes)
-        mtime_ns, ctime_ns = max(directory.mtime_ns, dated_ns), max(directory.ctime_ns, dated_ns)
-        return msgspec.structs.replace(directory, size_bytes=size_bytes, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
+        return msgspec.structs.replace(directory, size_bytes=size_bytes, mtime_ns=dated_ns, ctime_ns=dated_ns)
 
-    def add_file(self, request: m.Create, made_ns: int, age_s: float, *, has_claim: bool = False) -> None:
-        """Append a pending file. ``request`` has its inode number."""
+    def add_file(self, request: m.Create, directory_ns: int | None, age_s: float) -> None:
+        """Append a pending file. ``request`` has its inode number. ``directory_ns``: the time that it gives its
+        directory; None: it was created under a claim, and the leader dates the directory."""
+        has_claim = directory_ns is None
         file = self.files[request.ino] = NewFile(request, trio.current_time() + _OPEN_S - age_s, has_claim)
         if has_claim:
             self.claimed[request.parent] = self.claimed.get(request.parent, 0) + 1
         self._append(file)
-        self._name(file, made_ns)
+        self._name(file, directory_ns)
 
-    def rename_file(self, ino: InodeId, name: bytes, now_ns: int) -> bool:
+    def rename_file(self, ino: InodeId, name: bytes, directory_ns: int | None) -> bool:
         """Give a pending file a free name in its directory. False: the leader may know it by its old name, or a step
         behind its place may have freed the new one."""
         file = self.files.get(ino)
@@ -268,13 +269,16 @@ class StepList:
             return False
         del self.named[file.request.parent, file.request.name]
         file.request = msgspec.structs.replace(file.request, name=name)
-        self._name(file, now_ns)
+        self._name(file, directory_ns)
         return True
 
-    def _name(self, file: NewFile, at_ns: int) -> None:
+    def _name(self, file: NewFile, at_ns: int | None) -> None:
         directory = file.request.parent
         self._in.setdefault(directory, {})[file.request.ino] = file
         self.named[directory, file.request.name] = file.request.ino
+        file.directory_ns = at_ns
+        if at_ns is None:
+            return
         self._dated_ns[directory] = max(at_ns, self._dated_ns.get(directory, at_ns))
         if (shown := self._shown.get(directory)) is not None:  # it keeps the time also once the file is committed
             self._shown[directory] = self.with_files(shown, shown.size_bytes)

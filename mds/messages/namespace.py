@@ -54,7 +54,7 @@ class InodesReserved(Message, frozen=True):
 class NewAttributes(Message, frozen=True):
     """What was set on a new file before its mount committed the create: fields that are not None. As in SetAttr, but
     without NOW and set-id bits. ``ctime_ns``: the change time that programs have seen; the leader uses its own time if
-    that is earlier."""
+    that is earlier. ``directory_ns``: likewise the mtime and ctime that the name gave its directory."""
 
     mode: int | None = None  # permission bits
     uid: int | None = None
@@ -62,6 +62,7 @@ class NewAttributes(Message, frozen=True):
     atime_ns: int | None = None
     mtime_ns: int | None = None
     ctime_ns: int | None = None
+    directory_ns: int | None = None
 
 
 class Create(Message, frozen=True):

@@ -43,3 +43,30 @@ def test_what_is_being_written_takes_room(mnt: Path):
         file.write(os.urandom(3_000_000))
         assert os.fstat(file.fileno()).st_blocks * 512 >= 2_900_000
     assert (mnt / "part").stat().st_blocks * 512 >= 2_900_000
+
+
+LAST_CHANGES = {
+    "a small file": lambda path: path.write_bytes(b"small"),
+    "a large file": lambda path: path.write_bytes(bytes(100_000)),
+    "a rename": lambda path: (path.parent / "open").rename(path),
+    "a step": Path.mkdir,
+    "a request": os.mkfifo,
+}
+
+
+@pytest.mark.parametrize("last", LAST_CHANGES)
+def test_a_directory_keeps_its_times_when_its_new_files_are_committed(mnt: Path, there: Path, last: str):
+    """tar compares them before and after it has read the directory, and fails if they differ."""
+
+    def times(directory: Path) -> tuple[int, int]:
+        found = os.stat(directory)
+        return found.st_mtime_ns, found.st_ctime_ns
+
+    for number in range(30):  # so the mount gets the lease
+        (mnt / str(number)).write_bytes(b"x")
+    with open(mnt / "open", "xb"):
+        before = times(mnt)
+        LAST_CHANGES[last](mnt / "last")
+        told = times(mnt)
+        assert "last" in os.listdir(there)
+        assert before < told == times(there) == times(mnt)

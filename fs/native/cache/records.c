@@ -1,5 +1,7 @@
 #include "cache/records.h"
 
+#include <sys/param.h>
+
 #include "core/lease_clock.h"
 
 #define OVERHEAD_BYTES 48 /* of a loaded file: its buckets, and the allocator's headers */
@@ -124,26 +126,21 @@ void inode_offer_attributes(struct records *records, uint64_t node, const struct
     mutex_unlock(&records->lock);
 }
 
-static void advance(uint64_t *seconds, uint32_t *nanoseconds, uint64_t to_ns, bool may_go_back)
-{
-    if (may_go_back || to_ns / NS > *seconds || (to_ns / NS == *seconds && to_ns % NS > *nanoseconds)) {
-        *seconds = to_ns / NS;
-        *nanoseconds = to_ns % NS;
-    }
-}
-
-/* As Python shows them: an unlink is a step, which sets the times, and a pending file only raises them. */
-void inode_count_entry(struct records *records, uint64_t node, int change, uint64_t at_ns)
+/* As Python dates them: an unlink is a step, which has its time already, and a new file always raises the ctime. */
+uint64_t inode_count_entry(struct records *records, uint64_t node, int change, uint64_t at_ns)
 {
     struct inode_record *inode = inode_with(records, node, ANY_ATTRIBUTES);
 
     if (!inode || inode->loaded_as)
-        return;
+        return at_ns;
     mutex_lock(&records->lock);
+    if (change > 0)
+        at_ns = MAX(at_ns, inode->attr.ctime * NS + inode->attr.ctimensec + 1);
     inode->attr.size += change;
-    advance(&inode->attr.mtime, &inode->attr.mtimensec, at_ns, change < 0);
-    advance(&inode->attr.ctime, &inode->attr.ctimensec, at_ns, change < 0);
+    inode->attr.mtime = inode->attr.ctime = at_ns / NS;
+    inode->attr.mtimensec = inode->attr.ctimensec = at_ns % NS;
     mutex_unlock(&records->lock);
+    return at_ns;
 }
 
 struct blob *inode_swap_data(struct records *records, struct inode_record *inode, struct blob *data)

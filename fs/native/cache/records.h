@@ -119,8 +119,8 @@ struct inode_record *inode_for_offer(struct records *records, uint64_t node);
 
 /* Publishes the attributes as this part, if there is room. */
 void inode_offer_attributes(struct records *records, uint64_t node, const struct fuse_attr *attr, unsigned part);
-/* Updates a directory's attributes, if they are here, for one file more (1) or less (-1). */
-void inode_count_entry(struct records *records, uint64_t node, int change, uint64_t at_ns);
+/* Updates a directory's attributes, if they are here, for one file more (1) or less (-1). Returns its new time. */
+uint64_t inode_count_entry(struct records *records, uint64_t node, int change, uint64_t at_ns);
 
 /* Both free the record. The inode must have no parts. */
 void inode_remove(struct records *records, struct inode_record *inode);

@@ -23,6 +23,7 @@ struct made_file {
     uint32_t first_mode, first_gid; /* of the file, with what it inherits from its directory */
     bool closed;
     int64_t made_ns, written_ns; /* CLOCK_REALTIME; written_ns 0: never */
+    int64_t directory_ns; /* the mtime and ctime that it gave its directory */
     uint32_t set; /* which of these were set: FATTR_MODE and so on; the mode has no set-id bits */
     uint32_t set_mode, set_uid, set_gid;
     int64_t set_atime_ns, set_mtime_ns;

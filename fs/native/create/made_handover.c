@@ -56,12 +56,12 @@ static PyObject *attributes_of(const struct made_file *file)
 static bool hand_over(struct makes *makes, PyObject *list, struct made_file *file)
 {
     struct grant *grant = granted_find(&makes->grants, file->parent);
-    PyObject *one = Py_BuildValue("Ky#KKIIIIINLLy#N", (unsigned long long)file->parent, file->name,
-                                  (Py_ssize_t)file->length, (unsigned long long)file->node,
-                                  (unsigned long long)file->handle, (unsigned int)file->mode, (unsigned int)file->umask,
-                                  (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
-                                  PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
-                                  file->data ? file->data : "", (Py_ssize_t)file->size, attributes_of(file));
+    PyObject *one = Py_BuildValue(
+        "Ky#KKIIIIINLLy#NL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+        (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
+        (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
+        PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
+        file->data ? file->data : "", (Py_ssize_t)file->size, attributes_of(file), (long long)file->directory_ns);
     bool is_appended = one && !PyList_Append(list, one);
 
     Py_XDECREF(one);

@@ -88,13 +88,13 @@ static bool is_plain(const struct fuse_create_in *asked)
 }
 
 /* After a create the kernel would still install an older reply to a GETATTR of the directory (fuse_dir_changed()). */
-static void show_in_directory(struct session *session, const struct made_file *file)
+static void show_in_directory(struct session *session, struct made_file *file)
 {
     struct name_record *absent = name_find(&session->records, file->parent, file->name, file->length);
 
     if (absent && !absent->is_loaded)
         name_remove(&session->records, absent);
-    inode_count_entry(&session->records, file->parent, 1, (uint64_t)file->made_ns);
+    file->directory_ns = (int64_t)inode_count_entry(&session->records, file->parent, 1, (uint64_t)file->made_ns);
     notify_attributes(&session->device, file->parent);
 }
 

@@ -23,7 +23,7 @@ from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
 from shoalfs.mds.ops.data.commit_extents import check_first
-from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request
+from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request, directory_time
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, reserved_around
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -40,7 +40,7 @@ class _Directory:
     inode: m.Inode
     created: int = 0
     removed: int = 0
-    changed_ns: int = 0
+    changed_ns: int | None = None  # its new mtime and ctime
     blank: m.Inode | None = None  # a new file in it
     is_scratch: bool | None = None
     limited: InodeId = links.NOWHERE  # the parent of its removed files
@@ -102,7 +102,9 @@ class FileRun:
         records.INODE.store(txn, keys.inode(ino), file)
         dentry.put_rows(txn, parent, name, file, parent.next_cookie + directory.created, self._context.cluster_version)
         directory.created += 1
-        directory.changed_ns = now_ns
+        ctime_ns = parent.ctime_ns if directory.changed_ns is None else directory.changed_ns
+        if (named_ns := directory_time(request, ctime_ns, now_ns, self._context.cluster_version)) is not None:
+            directory.changed_ns = named_ns
         self._count(file, 1)
         return file
 
@@ -218,8 +220,8 @@ def _after(directory: _Directory) -> m.Inode:
     return replace(
         inode,
         size_bytes=inode.size_bytes + directory.created - directory.removed,
-        mtime_ns=directory.changed_ns,
-        ctime_ns=directory.changed_ns,
+        mtime_ns=inode.mtime_ns if directory.changed_ns is None else directory.changed_ns,
+        ctime_ns=inode.ctime_ns if directory.changed_ns is None else directory.changed_ns,
         version=inode.version + changes,
         data_version=inode.data_version + changes,
         next_cookie=inode.next_cookie + directory.created,

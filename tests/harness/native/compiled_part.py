@@ -32,15 +32,14 @@ def node_of(attributes: bytes) -> int:
     return int.from_bytes(attributes[:8], sys.byteorder)
 
 
-def with_one_more(directory: bytes, made_ns: int) -> bytes:
-    """What a directory with these attributes is like once a file was made in it."""
+def with_one_more(directory: bytes, made_ns: int) -> tuple[bytes, int]:
+    """What a directory with these attributes is like once a file was made in it, and its time."""
     fields = list(_ATTRIBUTES.unpack(directory))
     fields[_SIZE] += 1
+    at_ns = max(made_ns, fields[_CTIME] * 1_000_000_000 + fields[_CTIME + _TIMES] + 1)
     for seconds in (_MTIME, _CTIME):
-        nanoseconds = seconds + _TIMES
-        time = max((fields[seconds], fields[nanoseconds]), divmod(made_ns, 1_000_000_000))
-        fields[seconds], fields[nanoseconds] = time
-    return _ATTRIBUTES.pack(*fields)
+        fields[seconds], fields[seconds + _TIMES] = divmod(at_ns, 1_000_000_000)
+    return _ATTRIBUTES.pack(*fields), at_ns
 
 
 CREATING_THREAD = 7
@@ -74,6 +73,7 @@ class MadeFile:
     written_ns: int
     data: bytes
     attributes: tuple[int | None, ...] | None = None
+    directory_ns: int = 0
 
 
 @dataclass
@@ -399,10 +399,11 @@ class CompiledPart:
         handle, now_ns = self.number - OPENED_NATIVELY | MADE_NATIVELY, time.time_ns()
         node = numbers.pop(0)
         made = MadeFile(parent, name, node, handle, 0o644, 0o22, flags | os.O_CREAT, uid, uid, False, now_ns, 0, b"")
+        made.directory_ns = now_ns
         self.made[node] = made
         self.made_count += 1
         if grant.attributes is not None:
-            grant.attributes = with_one_more(grant.attributes, now_ns)
+            grant.attributes, made.directory_ns = with_one_more(grant.attributes, now_ns)
         return made
 
     def write(self, node: int, data: bytes) -> bool:

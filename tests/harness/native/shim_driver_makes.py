@@ -7,7 +7,7 @@ import random
 import struct
 import time
 
-from shoalfs.fs.native.interface import Part
+from shoalfs.fs.native.interface import Made, Part
 
 LOOKUP, FORGET, GETATTR, SETATTR, SYMLINK = 1, 2, 3, 4, 6
 MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, OPEN, READ, WRITE, STATFS, RELEASE = 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18
@@ -193,7 +193,7 @@ def _check_one_file(maker: Maker) -> None:
     flags = os.O_RDWR | os.O_CREAT
     assert made == (
         *(DIRECTORY, b"one", node, handle, 0o664, 0o22, flags, OWNER, 100, True),
-        *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns)),
+        *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns),
     )
     assert maker.shim.take_made(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"
@@ -202,7 +202,7 @@ def _check_one_file(maker: Maker) -> None:
     node, handle, _ = maker.create(b"two", flags=os.O_WRONLY | os.O_EXCL | os.O_TRUNC)
     assert maker.shim.take_closed(10, time.time_ns() - 10**9) == [], "not so old yet"
     (made,) = maker.shim.take_closed(0, time.time_ns() + 10**9)
-    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None))
+    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None, made[10]))
     assert maker.ask(WRITE, write_body(handle, 0, b"x"), node) is None
     assert maker.ask(RELEASE, close_body(handle), node) is None
     assert not maker.concerned
@@ -275,8 +275,8 @@ def _check_what_is_not_made(maker: Maker) -> None:
         assert maker.ask(WRITE, write_body(handle, 0, b"ab"), node) is not None
         maker.taken.clear()
         assert maker.asks_for(opcode, body(handle), node) == [(node, False)], (opcode, number)
-        ((_, name, *_, is_closed, _, _, data, _),) = maker.taken
-        assert (name, is_closed, data) == (b"once%d" % number, False, b"ab")
+        (made,) = map(Made._make, maker.taken)
+        assert (made.name, made.is_closed, made.data) == (b"once%d" % number, False, b"ab")
     node, handle, _ = maker.create(b"reader", flags=os.O_RDONLY)
     assert maker.asks_for(WRITE, write_body(handle, 0, b"x"), node) == [(node, False)]
     node, handle, _ = maker.create(b"closed")
@@ -309,17 +309,17 @@ def _check_attributes(maker: Maker) -> None:
     maker.ask(RELEASE, close_body(handle), node)
     (made,) = maker.shim.take_closed(10, 0)
     ctime_ns = fields[5] * 10**9 + fields[8]
-    assert made[-2:] == (b"datamore", (0o640, OWNER, 100, 5 * 10**9 + 6, 9 * 10**9 + 10, ctime_ns))
+    assert made[12:14] == (b"datamore", (0o640, OWNER, 100, 5 * 10**9 + 6, 9 * 10**9 + 10, ctime_ns))
     node, handle, _ = maker.create(b"set in part")
     fields = told(SETATTR, set_body(mtime=(0, 1)))
     (made,) = maker.shim.take_made(node)
     atime_ns, ctime_ns = (fields[at] * 10**9 + fields[at + 3] for at in (3, 5))
-    assert made[-1] == (None, None, None, atime_ns, 1, ctime_ns), "as they were told"
+    assert Made(*made).attributes == (None, None, None, atime_ns, 1, ctime_ns), "as they were told"
     node, handle, _ = maker.create(b"set and closed")
     maker.ask(RELEASE, close_body(handle), node)
     assert told(SETATTR, set_body(mode=0o100600))[9] == 0o100600
     (made,) = maker.shim.take_closed(10, 0)
-    assert made[-1][0] == 0o600
+    assert Made(*made).attributes[0] == 0o600
 
 
 def _check_directory(maker: Maker) -> None:
@@ -479,7 +479,7 @@ def _check_history(maker: Maker) -> None:
     files: dict[int, list] = {}  # parent, name, handle, is closed, data
 
     def check(taken: list[tuple]) -> None:
-        for parent, name, node, handle, *_, is_closed, _, _, data, _ in taken:
+        for parent, name, node, handle, *_, is_closed, _, _, data, _, _ in taken:
             assert files.pop(node) == [parent, name, handle, is_closed, data]
 
     for _ in range(30_000):

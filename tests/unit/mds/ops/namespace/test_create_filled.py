@@ -17,9 +17,12 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
+from shoalfs.base.versions import DIRECTORY_TIMES
 from shoalfs.mds import messages as m
+from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
+from shoalfs.mds.ops.namespace.create import directory_time
 from unit.mds.ops.data.test_contents import HASH, classes, content, layout, refused
 
 
@@ -202,6 +205,26 @@ def test_it_is_made_with_its_attributes(md, ino):
     assert inode.mode == 0o100640
     assert (inode.uid, inode.gid, inode.atime_ns, inode.mtime_ns, inode.ctime_ns) == (7, 8, 5, -6, md.now_ns)
     assert content(md, ino)[1] == b"data"
+
+
+def test_the_directory_gets_the_time_that_its_mount_has_shown(md, ino):
+    def times_after(number, directory_ns):
+        md.now_ns += 1_000
+        md.do(msgspec.structs.replace(told_with(md, ino + number, directory_ns=directory_ns), name=b"%d" % number))
+        with md.store.read() as txn:
+            directory = inodes.load(txn, ROOT_INODE)
+        return directory.mtime_ns, directory.ctime_ns
+
+    seen_ns = md.now_ns + 10
+    assert times_after(0, seen_ns) == (seen_ns, seen_ns)
+    assert times_after(1, seen_ns - 1) == (seen_ns, seen_ns), "a later file was committed first"
+    assert times_after(2, TIME_NS_MAX) == (md.now_ns, md.now_ns), "none is from the future"
+    assert times_after(3, None) == (md.now_ns, md.now_ns)
+
+
+def test_before_the_upgrade_the_directory_gets_the_time_of_the_commit():
+    request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(directory_ns=2))
+    assert directory_time(request, ctime_ns=1, now_ns=3, cluster_version=DIRECTORY_TIMES.version - 1) == 3
 
 
 def test_an_empty_file_has_them_too(md, ino):
