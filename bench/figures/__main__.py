@@ -21,7 +21,7 @@ RECIPES = {
     "servers": "--only links,slow,layouts --systems shoalfs,moosefs",
     "delay": "--only delay --systems shoalfs,moosefs",
     "scaling": "--only scaling --systems shoalfs,moosefs",
-    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --scale 0.5 --once shoalfs-3",
+    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --scale 0.5 --alone --once shoalfs-3",
     "conditions": "--only conditions --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --seconds 2 --rounds 1",
     "leader": "--only leader --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --once shoalfs-3",
 }

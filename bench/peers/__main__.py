@@ -56,6 +56,7 @@ def parse() -> argparse.Namespace:
     add("--seconds", type=float, default=10.0, help="rows without a fixed amount of work end after this; default: 10")
     add("--rounds", type=int, default=1, help="turns of each system; default: 1")
     add("--once", type=names, default=[], metavar="NAME,...", help="tables, rows and systems that get only one turn")
+    add("--alone", action="store_true", help="set each system up anew for each round, with no other beside it")
     add("--servers", type=int, choices=range(1, 65), metavar="N", help="instead of the table's, as the next four")
     add("--copies", metavar="N|K+M", help="in the table `node`, each has a server of its own")
     add("--mounts", type=int, choices=range(1, 65), metavar="N")
@@ -144,15 +145,22 @@ class Run:
             self._measure_on(chosen)
 
     def _measure_on(self, chosen: Rows) -> None:
-        """The systems are set up once, side by side."""
+        """An idle MooseFS with eight servers takes a third of a core, at the highest priority, and an idle shoalfs a
+        fifth. So only rows that leave the cores idle should run side by side."""
         setups = [*dict.fromkeys(row.setup for row in chosen.values())]
         own = {name: {key: row for key, row in chosen.items() if can_run(name, row)} for name in self.systems}
-        # An idle cluster takes a tenth of two cores, so those with a single turn do not run beside the others.
-        for is_once in (False, True):
-            names = [name for name in self.systems if own[name] and (name in self.arguments.once) == is_once]
+        once = [name for name in self.systems if own[name] and name in self.arguments.once]
+        repeated = [name for name in self.systems if own[name] and name not in once]
+        if self.arguments.alone:
+            needed = {need for key, row in chosen.items() if key not in self.once for need in row.needs}
+            again = {key: row for key, row in chosen.items() if key in needed or key not in self.once}
+            plan = [([name], again if n else chosen, 1) for n in range(self.arguments.rounds) for name in repeated]
+        else:
+            plan = [(repeated, chosen, self.arguments.rounds)]
+        for names, some, rounds in [*plan, (once, chosen, 1)]:
             with ExitStack() as stack:
                 up = {name: stack.enter_context(running(self.systems[name], self.directory, *setups)) for name in names}
-                self._take_turns(up, chosen, 1 if is_once else self.arguments.rounds)
+                self._take_turns(up, some, rounds)
 
     def _take_turns(self, systems: dict[str, System], chosen: Rows, rounds: int) -> None:
         """Row by row, so that the systems meet a machine of the same speed: that of a virtual one changes by half."""
