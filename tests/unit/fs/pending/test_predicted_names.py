@@ -10,7 +10,7 @@ import trio
 from harness.in_process.clients import administer
 from harness.native.compiled_part import CREATING_THREAD
 from shoalfs.base.errors import PosixError
-from shoalfs.fs.pending import name_pattern
+from shoalfs.fs.pending import name_pattern, native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.leases import sharing
@@ -94,6 +94,18 @@ async def test_a_user_without_permission_cannot_use_a_predicted_name(cluster, mo
         with pytest.raises(PosixError) as refused:
             await one.vfs.create(m.Credentials(1000, 1000, ()), directory, b"n5", 0o644, os.O_RDWR)
         assert refused.value.errno == errno.EACCES
+
+
+async def test_the_extension_uses_none_once_the_pending_files_reach_their_bound(cluster, monkeypatch):  # noqa: F811
+    async with predicted(cluster, monkeypatch) as (one, two, directory):
+        for name in (NEXT, b"n5"):
+            await one.make(name, directory)
+        made = one.compiled.create(directory, b"n6")
+        monkeypatch.setattr(native_creates, "NEW_FILES_MAX", len(one.new_files) + 1)
+        assert b"n7" in one.compiled.granted[directory].claims
+        one.compiled.give(made.node)
+        assert one.compiled.create(directory, b"n7") is None
+        assert (await two.vfs.lookup(ROOT, directory, b"n6")).ino == made.node
 
 
 async def test_none_is_granted_beside_a_reader(cluster, monkeypatch):  # noqa: F811
