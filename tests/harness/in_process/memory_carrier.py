@@ -2,10 +2,13 @@
 
 Each direction holds a bounded number of bytes, as a socket's buffer does, so that partial sends and waiting really
 happen. Bytes are copied once, when they are sent.
+
+Links take no time, unless they pass an :class:`Interface` that has a rate.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 import trio
@@ -18,15 +21,54 @@ from shoalfs.transport.wire.link import LinkInfo, stall_limit, unsent_part
 _PIPE_BYTES_MAX: Final = 256 * KIB
 
 
+class _Queue:
+    """One direction of an interface: first in, first out."""
+
+    def __init__(self, interface: "Interface") -> None:
+        self.interface = interface
+        self.carried_bytes = 0
+        self._free_at = -inf
+
+    def add(self, size_bytes: int) -> float:
+        """Returns when these bytes have passed."""
+        if self.interface.bytes_per_s == inf:
+            return -inf
+        self._free_at = max(self._free_at, trio.current_time()) + size_bytes / self.interface.bytes_per_s
+        return self._free_at
+
+
+class Interface:
+    """The network interface of a host, with ``bytes_per_s`` in each direction; a test may change that at any time.
+
+    Its connections share it equally: each has up to ``queued_bytes`` in its queue, and a message waits behind those.
+    """
+
+    def __init__(self, bytes_per_s: float = inf, queued_bytes: int = 32 * KIB) -> None:
+        self.bytes_per_s = bytes_per_s
+        self.queued_bytes = queued_bytes
+        self.sending, self.receiving = _Queue(self), _Queue(self)
+
+
 class _Pipe:
     """One direction. Invariant: held_bytes is the size of all parts, at most _PIPE_BYTES_MAX."""
 
-    def __init__(self) -> None:
+    def __init__(self, sender: Interface, receiver: Interface) -> None:
+        self._queues = (sender.sending, receiver.receiving)
         self.parts: deque[memoryview] = deque()
         self.held_bytes = 0
         self.writer_closed = False
         self.reader_closed = False
         self._waiting = trio.lowlevel.ParkingLot()
+
+    async def carry(self, size_bytes: int) -> int:
+        """Wait until up to so many of the held bytes have passed both interfaces. Returns how many."""
+        size_bytes = min(size_bytes, self.held_bytes)
+        if slow := [queue.interface.queued_bytes for queue in self._queues if queue.interface.bytes_per_s < inf]:
+            size_bytes = min(size_bytes, *slow)
+            await trio.sleep_until(max([queue.add(size_bytes) for queue in self._queues]))
+        for queue in self._queues:
+            queue.carried_bytes += size_bytes
+        return size_bytes
 
     async def wait_change(self) -> None:
         await self._waiting.park()
@@ -60,7 +102,7 @@ class MemoryLink:
             if pipe.writer_closed:
                 return 0
             await pipe.wait_change()
-        count = 0
+        view, count = view[: await pipe.carry(len(view))], 0
         while pipe.parts and count < len(view):
             part = pipe.parts.popleft()
             taken = min(len(part), len(view) - count)
@@ -129,9 +171,10 @@ class MemoryListener:
             waiting.close()
         self._receive.close()
 
-    def connect(self) -> MemoryLink:
+    def connect(self, dialler: Interface) -> MemoryLink:
         self._dialled += 1
-        there, here = _Pipe(), _Pipe()
+        own = self._fabric.interfaces[self._name]
+        there, here = _Pipe(dialler, own), _Pipe(own, dialler)
         try:
             self._send.send_nowait(MemoryLink(f"{self.address}#{self._dialled}", there, here))
         except trio.WouldBlock:
@@ -140,19 +183,23 @@ class MemoryListener:
 
 
 class MemoryFabric:
-    """The carrier, and the namespace of its listeners. The simulated processes of one test share it."""
+    """The carrier, and the namespace of its listeners. The simulated processes of one test share it.
+
+    ``interfaces`` has that of each place where a process listens. :class:`Host` gives one to a process that dials.
+    """
 
     scheme: Final = "memory"
 
     def __init__(self) -> None:
         self.listeners: dict[str, MemoryListener] = {}
+        self.interfaces: defaultdict[str, Interface] = defaultdict(Interface)
 
-    async def dial(self, place: str) -> MemoryLink:
+    async def dial(self, place: str, interface: Interface | None = None) -> MemoryLink:
         await trio.lowlevel.checkpoint()
         listener = self.listeners.get(place)
         if listener is None:
             raise PeerUnreachable(f"memory:{place}: nothing listens there")
-        return listener.connect()
+        return listener.connect(interface or Interface())
 
     async def listen(self, place: str) -> MemoryListener:
         await trio.lowlevel.checkpoint()
@@ -160,3 +207,20 @@ class MemoryFabric:
             raise UserError(f"cannot listen on memory:{place}: another listens there")
         listener = self.listeners[place] = MemoryListener(self, place)
         return listener
+
+
+class Host:
+    """The carrier of a process whose links all pass one interface."""
+
+    scheme: Final = "memory"
+
+    def __init__(self, fabric: MemoryFabric, interface: Interface) -> None:
+        self._fabric = fabric
+        self.interface = interface
+
+    async def dial(self, place: str) -> MemoryLink:
+        return await self._fabric.dial(place, self.interface)
+
+    async def listen(self, place: str) -> MemoryListener:
+        self._fabric.interfaces[place] = self.interface
+        return await self._fabric.listen(place)

@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from harness.in_process.memory_carrier import MemoryFabric, MemoryLink
+from harness.in_process.memory_carrier import Interface, MemoryFabric, MemoryLink
 from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
@@ -21,10 +21,12 @@ from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 
 class Line:
-    """What happens to the bytes of one mount, both ways: they are late; while it is cut they wait."""
+    """What happens to the bytes of one mount, both ways: they are late; while it is cut they wait. It is slow once
+    its ``interface`` is given a rate."""
 
     def __init__(self, chance: random.Random) -> None:
         self.chance = chance
+        self.interface = Interface()
         self.cuts = 0  # not healed yet: faults overlap
         self.lot = trio.lowlevel.ParkingLot()
         self.links: list[MemoryLink] = []
@@ -108,7 +110,7 @@ class MountFabric:
     async def dial(self, place: str) -> LateLink:
         while self._line.cuts:
             await self._line.lot.park()
-        link = await self._fabric.dial(place)
+        link = await self._fabric.dial(place, self._line.interface)
         self._fabric.dialling[place].append(self._line)
         self._line.links.append(link)
         return LateLink(link, self._line)
