@@ -25,6 +25,8 @@ NodeId = NewType("NodeId", int)
 SessionId = NewType("SessionId", int)
 """One mount or one SDK process, from its opening to its end."""
 
+NO_SESSION: Final = SessionId(0)
+
 ROOT_INODE: Final = InodeId(1)
 """The root directory. FUSE uses the same number for it, so that no translation is needed."""
 

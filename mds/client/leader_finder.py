@@ -7,6 +7,10 @@ member who leads, because a thousand idle clients would take much of the leader'
 leader, it asks the leader; without a reply, all other members. If they name another leader, it closes the connection to
 the old one, so that all requests that wait there fail at once and are sent to the new one.
 
+After a network cut TCP waits up to as long again before it retransmits, which would cost the session. So
+:meth:`LeaderFinder.reconnect_after_cuts` finds out when a silent member can be reached again, and replaces the
+connection.
+
 A client that knew only the leader could not find the next one, so it also asks now and then who the members are.
 
 These replies decide only where a request goes first: a member that does not lead refuses it.
@@ -15,6 +19,7 @@ These replies decide only where a request goes first: a member that does not lea
 import itertools
 import random
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -30,12 +35,14 @@ from shoalfs.transport.rpc.server import Reply
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
-RETRY_MS = 120_000  # how long a call is repeated through failovers before it fails
+RETRY_MS = 120_000  # a call fails after this time without a leader
 _ATTEMPT_MS = 10_000
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 1.0
 _PAUSE_SHARE = 1 / 8
 _POLL_MS = 1_000  # an election takes about as long: before that no member could name another leader
 _POLLS_PER_REFRESH = 5
+_PROBE_S = 0.5
+_PROBES_MAX = 60  # after one silent attempt; they outlast a session
 
 
 class Members(Protocol):
@@ -46,6 +53,8 @@ class Members(Protocol):
     async def wait_broken(self, address: str) -> None: ...
 
     async def drop(self, address: str) -> None: ...
+
+    async def is_reachable(self, address: str) -> bool: ...
 
     def heard_at(self, address: str) -> float: ...
 
@@ -74,6 +83,8 @@ class LeaderFinder:
         self._at = 0
         self._moved = trio.Event()  # set when requests go to another member; then there is a new one
         self._retry_ms = retry_ms
+        self._contact_at = self._reconnected_at = -inf
+        self._on_silence: Callable[[str], None] = lambda address: None
 
     @property
     def address(self) -> str:
@@ -92,9 +103,13 @@ class LeaderFinder:
             nursery.start_soon(wait, self._moved.wait)
             nursery.start_soon(wait, self._network.wait_broken, self.address)
 
+    def note_contact(self) -> None:
+        """A leader has renewed the session. Calls that it has not answered are waiting for other clients."""
+        self._contact_at = trio.current_time()
+
     async def call(self, method: Method[Q, A], request: Q, attempt_ms: int | None = None) -> Reply[A]:
         """Send a request to the leader. Repeat it while there is none, and after ``attempt_ms`` without a reply, until
-        ``retry_ms`` is over. That limits the search for a leader, not the time that the leader may take.
+        ``retry_ms`` is over since the call began, and since :meth:`note_contact`.
 
         Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
         """
@@ -114,6 +129,7 @@ class LeaderFinder:
                 # A member that sent other messages since is alive, and has a reason: a new leader waits for old leases
                 # to end.
                 if self._network.heard_at(asked) < asked_at:
+                    self._on_silence(asked)
                     self._pass_over(asked)
                 hinted, failure = False, error
             except PeerUnreachable as error:
@@ -123,14 +139,47 @@ class LeaderFinder:
                 if error.retry is not Retry.SAME:
                     raise
                 hinted, failure = False, error
+            give_up = max(give_up, self._contact_at + self._retry_ms / 1000)
             if trio.current_time() >= give_up:
                 raise failure
             self._on_failure(failure)
             # Two members may each name the other as the leader, so not every hint is followed at once.
             hints = hints + 1 if hinted else 0
             if hints % len(self._addresses) == 0:
-                pause_s = pause_after(trio.current_time() - began)
+                pause_s = pause_after(trio.current_time() - max(began, self._reconnected_at))
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
+
+    async def reconnect_after_cuts(self) -> None:
+        """Until cancelled. A member that is only slow accepts the first probe, and keeps its connection."""
+        probed: set[str] = set()
+
+        async def probe(address: str) -> None:
+            since = trio.current_time()
+            for count in range(_PROBES_MAX):
+                is_reachable = False
+                with trio.move_on_after(_PROBE_S):
+                    is_reachable = await self._network.is_reachable(address)
+                    if not is_reachable:
+                        await trio.sleep_forever()
+                is_silent = self._network.heard_at(address) < since
+                if is_reachable and is_silent and count:
+                    self._reconnected_at = trio.current_time()
+                    await self._network.drop(address)
+                if is_reachable or not is_silent:
+                    break
+            probed.remove(address)
+
+        def begin(address: str) -> None:
+            if address not in probed:
+                probed.add(address)
+                nursery.start_soon(probe, address)
+
+        async with trio.open_nursery() as nursery:
+            self._on_silence = begin
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._on_silence = lambda address: None
 
     async def learn(self) -> None:
         """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""

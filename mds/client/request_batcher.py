@@ -3,12 +3,17 @@
 A request with twenty commands costs both sides little more than one with a single command. So a few workers send
 requests, and each takes all commands that have arrived while the others were busy. There is no timer: a single mutation
 is sent at once, by its caller, which saves two task switches. Each command has its own slot and its own outcome.
+
+**No command waits because another one does.** The leader refuses a worker's request if any command in it would have to
+wait for another client. The commands of each caller are then sent in a request of their own, which takes no worker.
 """
 
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from errno import E2BIG
+from errno import E2BIG, EWOULDBLOCK
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 import trio
@@ -20,7 +25,7 @@ from shoalfs.base.method import Method
 from shoalfs.mds.messages import MUTATE, Command, Inode, Mutate, Mutated, Outcome
 from shoalfs.transport.rpc.server import Reply
 
-MUTATES_IN_FLIGHT_MAX: Final = 4  # requests of one client; mutations that come meanwhile share the next request
+SHARED_REQUESTS_MAX: Final = 3  # of one client at a time; mutations that come meanwhile share the next request
 SHARED_COMMANDS_MAX: Final = 64  # commands in one such request; their outcomes, below 1 KiB each, fit one reply
 
 
@@ -44,6 +49,8 @@ class _Mutation:
     session: SessionId
     command: Command
     size_bytes: int
+    call: object  # the same for the commands of one caller
+    may_wait: bool
     done: trio.Event = field(default_factory=trio.Event)
     outcome: Outcome | None = None
     leased: bool = False
@@ -56,6 +63,11 @@ class _Mutation:
             return self.error
         assert self.outcome is not None
         return Carried(self.outcome, self.leased, self.directories)
+
+
+def would_wait(result: object) -> bool:
+    """Whether the leader has refused a request because it would have had to wait for another client."""
+    return isinstance(result, PosixError) and result.errno == EWOULDBLOCK
 
 
 def _size_bytes(command: Command) -> int:
@@ -80,16 +92,22 @@ class RequestBatcher:
     def __init__(self, leader: Caller) -> None:
         self._leader = leader
         self._queue: deque[_Mutation] = deque()
-        self._in_flight = 0  # requests
+        self._in_flight = 0  # requests of workers, and the one of a caller
         self._work = trio.lowlevel.ParkingLot()
 
     async def carry_out(
-        self, session: SessionId, commands: Sequence[Command], settled: Callable[[], None] = lambda: None
+        self,
+        session: SessionId,
+        commands: Sequence[Command],
+        settled: Callable[[], None] = lambda: None,
+        may_wait: bool = True,
     ) -> list[Carried | ShoalError]:
         """Have each command applied once. Returns for each the outcome, or the error that prevented one:
-        PosixError(E2BIG) if it is too large, and what the leader's call raises. Cancelled: they may still be applied;
-        ``settled`` is called, perhaps several times, when more of them are answered or have failed."""
-        mutations = [_Mutation(session, command, _size_bytes(command)) for command in commands]
+        PosixError(E2BIG) if it is too large, what the leader's call raises, and without ``may_wait`` one for which
+        :func:`would_wait` holds. Cancelled: they may still be applied; ``settled`` is called, perhaps several times,
+        when more of them are answered or have failed."""
+        call = object()
+        mutations = [_Mutation(session, command, _size_bytes(command), call, may_wait) for command in commands]
         for mutation in mutations:
             if mutation.size_bytes > COMMAND_BYTES_MAX:
                 mutation.error = PosixError(E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
@@ -97,7 +115,7 @@ class RequestBatcher:
             else:
                 self._queue.append(mutation)
         try:
-            if session and len(self._queue) == 1 and self._queue[0] in mutations and not self._in_flight:
+            if session and may_wait and len(self._queue) == 1 and self._queue[0] in mutations and not self._in_flight:
                 await self._send_own(self._queue.pop())
             else:
                 self._work.unpark(count=len(mutations))
@@ -113,44 +131,62 @@ class RequestBatcher:
     async def run(self) -> None:
         """Send commands until cancelled."""
         async with trio.open_nursery() as nursery:
-            for _ in range(MUTATES_IN_FLIGHT_MAX):
-                nursery.start_soon(self._carry)
+            for _ in range(SHARED_REQUESTS_MAX):
+                nursery.start_soon(self._carry, nursery)
 
-    async def _carry(self) -> None:
+    async def _carry(self, nursery: trio.Nursery) -> None:
         while True:
-            while not self._queue or self._in_flight >= MUTATES_IN_FLIGHT_MAX:
+            while not self._queue:
                 await self._work.park()
-            await self._send(_take(self._queue))
+            taken = _take(self._queue)
+            self._in_flight += 1
+            try:
+                reply = await self._ask(taken, at_once=True)
+            finally:
+                self._in_flight -= 1
+            if not would_wait(reply):
+                _answer(taken, reply)
+                continue
+            for _, group in groupby(taken, attrgetter("call")):
+                own = list(group)
+                if own[0].may_wait:
+                    nursery.start_soon(self._send_waiting, own)
+                else:
+                    _answer(own, reply)
 
     async def _send_own(self, mutation: _Mutation) -> None:
         """Cancelled: a worker repeats the command, to learn when it is decided. Its session applies it only once."""
-        try:
-            await self._send([mutation])
-        except trio.Cancelled:
-            self._queue.appendleft(mutation)
-            raise
-        finally:
-            if self._queue:
-                self._work.unpark()
-
-    async def _send(self, taken: list[_Mutation]) -> None:
         self._in_flight += 1
         try:
-            reply = await self._leader.call(MUTATE, Mutate(taken[0].session, tuple(m.command for m in taken)))
-            outcomes = reply.body.outcomes
-        except ShoalError as error:
-            for mutation in taken:
-                mutation.error = error
-        else:
-            assert len(outcomes) == len(taken), (len(outcomes), len(taken))
-            for mutation, outcome in zip(taken, outcomes, strict=True):
-                mutation.outcome = outcome
-                mutation.directories = reply.body.directories
-            for mutation, leased in zip(taken, reply.body.leased, strict=False):
-                mutation.leased = leased
+            await self._send_waiting([mutation])
+        except trio.Cancelled:
+            self._queue.appendleft(mutation)
+            self._work.unpark()
+            raise
         finally:
             self._in_flight -= 1
+
+    async def _send_waiting(self, own: list[_Mutation]) -> None:
+        _answer(own, await self._ask(own, at_once=False))
+
+    async def _ask(self, taken: list[_Mutation], *, at_once: bool) -> Mutated | ShoalError:
+        request = Mutate(taken[0].session, tuple(one.command for one in taken), at_once)
+        try:
+            return (await self._leader.call(MUTATE, request)).body
+        except ShoalError as error:
+            return error
+
+
+def _answer(taken: list[_Mutation], reply: Mutated | ShoalError) -> None:
+    if isinstance(reply, ShoalError):
         for mutation in taken:
-            mutation.done.set()
-            if mutation.settled is not None:
-                mutation.settled()
+            mutation.error = reply
+    else:
+        for mutation, outcome in zip(taken, reply.outcomes, strict=True):
+            mutation.outcome, mutation.directories = outcome, reply.directories
+        for mutation, leased in zip(taken, reply.leased, strict=False):
+            mutation.leased = leased
+    for mutation in taken:
+        mutation.done.set()
+        if mutation.settled is not None:
+            mutation.settled()

@@ -1,11 +1,13 @@
 """A client's session with the metadata service: retries that apply once, renewals, and a lease clock.
 
 To its users the service is sometimes slow but never ambiguous. A call is repeated, with the same (slot, sequence), at
-the present leader, until it is answered or ``retry_ms`` is over. The state machine applies it once.
+the present leader, until it is answered or no leader has renewed the session for ``retry_ms``. The state machine
+applies it once. A command that got no reply is fenced before the next one is sent, so it never lands on newer ones.
 
 The session is renewed in the background. If the service has ended it (this client was cut off or paused for longer than
 the TTL), uncommitted changes are lost by contract: ``on_lost`` is called, so that its owner lets dirty files fail, and
-a new session is opened for later calls.
+a new session is opened for later calls. A commit names the session under which its bytes were written, and is never
+sent under another.
 
 **The lease clock**: the client may rely on its leases until :attr:`MdsClient.leased_until`. That is LEASE_TTLS of the
 TTL after the last successful renewal was *sent*, on a clock that also runs while the machine sleeps. The leader counts
@@ -23,8 +25,8 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 import trio
 
-from shoalfs.base.errors import SessionGone, ShoalError, from_wire, wire_code
-from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.errors import Retry, SessionGone, ShoalError, from_wire, wire_code
+from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import (
     CHANGES_TOGETHER_MAX,
     INODE_RANGE_MAX,
@@ -32,23 +34,26 @@ from shoalfs.base.limits import (
     SESSION_RENEWALS_PER_TTL,
     SESSION_TTL_MS,
     SLOTS_PER_SESSION,
-    STEP_COMMANDS_MAX,
 )
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.permits import Permits
-from shoalfs.mds.client.request_batcher import RequestBatcher
+from shoalfs.mds.client.request_batcher import Carried, RequestBatcher, would_wait
+from shoalfs.mds.client.slots import STEPS_SLOTS, Slots
+from shoalfs.mds.client.waiting_places import WaitingPlaces
 from shoalfs.mds.locks.client import LockClient
 from shoalfs.mds.messages import (
     GET_MAP,
     INVALIDATE,
     MUTATE,
     RENEW,
+    SET_LOCK,
     WRITE_BACK,
     ClaimedName,
     ClusterMap,
+    Command,
     EndSession,
     GetMap,
     Inode,
@@ -87,7 +92,7 @@ M = TypeVar("M", bound=Message)
 
 _LAST: Final = (SLOTS_PER_SESSION - 1, (1 << 64) - 1)
 """The slot and sequence number of the last command that a session can have, whatever it has sent."""
-_STEPS_SLOTS: Final = range(STEP_COMMANDS_MAX)  # their sequence numbers are those of :meth:`MdsClient.take_steps`
+_FENCE: Final = ReserveChunks(0)  # a command that the state machine refuses
 
 
 class PreviousSession(Protocol):
@@ -127,7 +132,7 @@ class SessionOwner:
     def report(self) -> Renew:
         """What a new leader has to know, without the session."""
         opens, writes = tuple(self.opens()), tuple(self.writes())
-        return Renew(SessionId(0), opens, writes, claims=tuple(self.claims()), ranges=tuple(self.ranges()))
+        return Renew(NO_SESSION, opens, writes, claims=tuple(self.claims()), ranges=tuple(self.ranges()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,29 +154,6 @@ def boot_time() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-class _Slots:
-    """The (slot, sequence) pairs of one session. A slot serves one command at a time."""
-
-    def __init__(self, used: Mapping[int, int]) -> None:
-        self.inherited = dict(used)
-        self._free = [slot for slot in range(SLOTS_PER_SESSION) if slot not in _STEPS_SLOTS]
-        self._seq = [used.get(slot, 0) for slot in range(SLOTS_PER_SESSION)]
-        self._room = trio.Semaphore(len(self._free))
-
-    async def take(self) -> tuple[int, int]:
-        try:
-            self._room.acquire_nowait()
-        except trio.WouldBlock:
-            await self._room.acquire()
-        slot = self._free.pop()
-        self._seq[slot] += 1
-        return slot, self._seq[slot]
-
-    def give(self, slot: int) -> None:
-        self._free.append(slot)
-        self._room.release()
-
-
 class MdsClient:
     """One session with the metadata service. Created by :func:`open_session`."""
 
@@ -180,6 +162,7 @@ class MdsClient:
     ) -> None:
         self._leader = leader
         self._mutations = RequestBatcher(leader)
+        self._places = WaitingPlaces(leader)
         self._client = client
         self._owner = owner
         self._previous, self._ledger = start.previous, start.ledger
@@ -200,7 +183,7 @@ class MdsClient:
         self.steps_max = 0  # as in Mutated
         self.voters = 0  # as in Renewed
         self._map = opened.map
-        self._slots = _Slots(self._ledger.opened(opened.session))
+        self._slots = Slots(self._ledger.opened(opened.session))
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
         self._next_sequence = self._end_sequence = 0
         self._next_ino = self._end_ino = 0
@@ -220,8 +203,9 @@ class MdsClient:
         """Send a read request to the leader. Raises ShoalError: what the service answers, or a transport error after
         ``retry_ms``; SessionGone if the session in the request has ended (a new one is open when this raises)."""
         session = self.session
+        is_bounded = method.number == SET_LOCK.number  # the leader lets only some of these wait
         try:
-            reply = await self._leader.call(method, request)
+            reply = await (self._leader.call if is_bounded else self._places.read)(method, request)
         except SessionGone:
             await self._reopen(session)
             raise
@@ -236,36 +220,37 @@ class MdsClient:
         return answer
 
     async def change(
-        self, op: Op, requests: Sequence[Message], reply: type[M], settled: Callable[[], None] = lambda: None
+        self,
+        op: Op,
+        requests: Sequence[Message],
+        reply: type[M],
+        settled: Callable[[], None] = lambda: None,
+        session: SessionId = NO_SESSION,
     ) -> tuple[list[tuple[M | ShoalError, bool]], tuple[Inode, ...]]:
         """Have mutations applied, at most CHANGES_TOGETHER_MAX, each once. Returns for each the reply or the error, and
         whether the session may cache its inodes; and changed directories as they are now, if the session may cache
-        them.
+        them. ``session``: they are applied under this one, or not at all.
 
         The errors: PosixError for outcomes that POSIX names, SessionGone if the session has ended (a new one is open
         when this returns). Cancelled: they may still be applied; ``settled`` is called when they have been, or cannot
         be any more.
         """
         assert len(requests) <= CHANGES_TOGETHER_MAX, len(requests)
-        session, slots = self.session, self._slots
-        taken: list[tuple[int, int]] = []
-        try:
-            commands = []
-            for request in requests:
-                # While this waits for a slot, it waits only for calls that release theirs without it.
-                taken.append(await slots.take())
-                commands.append(command_of(op, request, *taken[-1]))
-            self._ledger.sending(session, commands)
-            results = await self._mutations.carry_out(session, commands, settled)
-            for command, result in zip(commands, results, strict=True):
-                if not isinstance(result, ShoalError):
-                    self._ledger.answered(command, result.outcome)
-        finally:
-            for slot, _ in taken:
-                slots.give(slot)
+        session, slots = session or self.session, self._slots
+        if session != self.session:
+            return [(SessionGone(), False)] * len(requests), ()
+        results: list[Carried | ShoalError | None] = [None] * len(requests)
+        if self._places.is_full:
+            results = await self._send(session, slots, op, requests, settled, may_wait=False)
+        if left := [at for at, result in enumerate(results) if result is None]:
+            async with self._places:
+                sent = await self._send(session, slots, op, [requests[at] for at in left], settled, may_wait=True)
+            for at, result in zip(left, sent, strict=True):
+                results[at] = result
         answers: list[tuple[M | ShoalError, bool]] = []
         directories: dict[InodeId, Inode] = {}
         for result in results:
+            assert result is not None
             if isinstance(result, ShoalError):
                 answers.append((result, False))
             else:
@@ -275,19 +260,75 @@ class MdsClient:
             await self._reopen(session)
         return answers, tuple(directories.values())
 
-    async def settle_inherited(self) -> None:
-        """Record in the ledger the outcomes of the last commands of the process that had the session before. For each,
-        send a command with the same slot and sequence number that the leader refuses: it returns the recorded outcome
-        if the original was applied, and otherwise prevents it from being applied later. Raises ShoalError."""
-        session, refused = self.session, ReserveChunks(0)
-        commands = [command_of(Op.RESERVE_CHUNKS, refused, slot, seq) for slot, seq in self._slots.inherited.items()]
-        for command, result in zip(commands, await self._mutations.carry_out(session, commands), strict=True):
-            if isinstance(result, ShoalError) and not isinstance(result, SessionGone):
+    async def _send(
+        self,
+        session: SessionId,
+        slots: Slots,
+        op: Op,
+        requests: Sequence[Message],
+        settled: Callable[[], None],
+        *,
+        may_wait: bool,
+    ) -> list[Carried | ShoalError | None]:
+        """None for a request that would have had to wait for another client. It was not applied, and will not be."""
+        taken: list[tuple[int, int]] = []
+        results: list[Carried | ShoalError | None] = []
+        try:
+            if slots.doubtful:
+                await self._fence_doubtful(session, slots)
+            commands = []
+            for request in requests:
+                # While this waits for a slot, it waits only for calls that release theirs without it.
+                taken.append(await slots.take())
+                commands.append(command_of(op, request, *taken[-1]))
+            self._ledger.sending(session, commands)
+            carried = await self._mutations.carry_out(session, commands, settled, may_wait)
+            for command, result in zip(commands, carried, strict=True):
+                results.append(await self._outcome(session, command) if would_wait(result) else result)
+                if isinstance(last := results[-1], Carried):
+                    self._ledger.answered(command, last.outcome)
+                elif last is not None and last.retry is not Retry.NEVER:
+                    slots.doubtful[command.slot] = command.seq
+        except ShoalError as error:
+            return [error] * len(requests)
+        finally:
+            for slot, _ in taken:
+                slots.give(slot)
+        return results
+
+    async def _outcome(self, session: SessionId, command: Command) -> Carried | ShoalError | None:
+        """Fence a command that the leader has sent back. Returns its outcome if an earlier attempt was applied."""
+        (result,) = await self._fence(session, {command.slot: command.seq})
+        return None if isinstance(result, Carried) and result.outcome.code else result
+
+    async def _fence(self, session: SessionId, sent: Mapping[int, int]) -> list[Carried | ShoalError]:
+        """For each slot and sequence number, send a command that the state machine refuses. It returns the recorded
+        outcome if the original was applied, and otherwise prevents that from being applied later."""
+        commands = [command_of(Op.RESERVE_CHUNKS, _FENCE, slot, seq) for slot, seq in sent.items()]
+        return await self._mutations.carry_out(session, commands)
+
+    async def _fence_doubtful(self, session: SessionId, slots: Slots) -> dict[int, Outcome]:
+        """Returns the outcomes by their slots. Raises ShoalError."""
+        doubtful, outcomes = slots.doubtful.copy(), {}
+        for (slot, seq), result in zip(doubtful.items(), await self._fence(session, doubtful), strict=True):
+            if isinstance(result, ShoalError):
                 raise result
-            if isinstance(result, ShoalError) or result.outcome.code == wire_code(SessionGone()):
-                await self._reopen(session)
-                return
-            self._ledger.settled(command.slot, result.outcome)
+            if result.outcome.code == wire_code(SessionGone()):
+                raise SessionGone
+            outcomes[slot] = result.outcome
+            if slots.doubtful.get(slot) == seq:
+                del slots.doubtful[slot]
+        return outcomes
+
+    async def settle_doubtful(self) -> dict[int, Outcome]:
+        """Return when no command that got no reply can be applied any more: with their outcomes by slot, unless the
+        session has ended. Raises ShoalError."""
+        session = self.session
+        try:
+            return await self._fence_doubtful(session, self._slots) if self._slots.doubtful else {}
+        except SessionGone:
+            await self._reopen(session)
+            return {}
 
     async def take_steps(
         self, number: int, commands: Sequence[Sequence[Step]]
@@ -300,7 +341,7 @@ class MdsClient:
         unknown: a call with the same number and the same steps finds it out, and applies nothing twice.
         """
         session = self.session
-        sent = [command_of(Op.STEPS, Steps(tuple(one)), _STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
+        sent = [command_of(Op.STEPS, Steps(tuple(one)), STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
         with suppress(SessionGone):
             reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body
             self.steps_max = reply.steps_max
@@ -349,55 +390,59 @@ class MdsClient:
         """Send mutations, watch the leader and renew the session until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._leader.watch)
+            nursery.start_soon(self._leader.reconnect_after_cuts)
             nursery.start_soon(self._mutations.run)
             nursery.start_soon(self.renew_forever)
 
     async def renew_forever(self) -> None:
         """Renew the session until cancelled. For a new leader, invalidate what is cached under the leases of the old
         one, then report the open inodes."""
-        report = nothing = Renew(SessionId(0))
-        term = 0
         await self._ledger.wait_restored()
         while True:
-            session, sent = self.session, boot_time()
             try:
-                used, read_bytes = self._owner.take_used(), self._owner.read_bytes()
-                renew = msgspec.structs.replace(
-                    report,
-                    session=session,
-                    reported_term=term,
-                    used=used,
-                    map_epoch=self._map.epoch,
-                    read_bytes=read_bytes,
-                    slow=self._owner.slow(),
-                )
-                reply = await self._leader.call(RENEW, renew, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
-                term = reply.body.term
-                await self.locks.leader_is(reply.body.term)
+                await self._renew_until_lost()
+            except ShoalError as error:
+                log.warning("cannot renew the session, trying again: %s", error)
+                await trio.sleep(1)
+
+    async def _renew_until_lost(self) -> None:
+        """Returns when there is a new session. Raises ShoalError."""
+        session, term = self.session, 0
+        report = nothing = Renew(NO_SESSION)
+        while session == self.session:
+            sent, period_ms = boot_time(), self.ttl_ms // SESSION_RENEWALS_PER_TTL
+            renew = msgspec.structs.replace(
+                report,
+                session=session,
+                reported_term=term,
+                used=self._owner.take_used(),
+                map_epoch=self._map.epoch,
+                read_bytes=self._owner.read_bytes(),
+                slow=self._owner.slow(),
+            )
+            try:
+                reply = (await self._leader.call(RENEW, renew, 2 * period_ms)).body
+                self._leader.note_contact()
+                term = reply.term
+                await self.locks.leader_is(term)
             except SessionGone:
                 await self._reopen(session)
-                report = nothing
-                continue
-            except ShoalError as error:
-                log.warning("cannot renew the session: %s", error)
-                await trio.sleep(1)
-                continue
             if session != self.session:
-                continue
-            if reply.body.want_opens:
+                return
+            if reply.want_opens:
                 await self._owner.on_new_leader()
                 report = self._owner.report()
                 continue
             report = nothing
-            self.ttl_ms, self.takes_steps, self.voters = reply.body.ttl_ms, reply.body.takes_steps, reply.body.voters
-            self.takes_links, self.takes_whole_files = reply.body.takes_links, reply.body.takes_whole_files
-            self.takes_shared_writes = reply.body.takes_shared_writes
+            self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters
+            self.takes_links, self.takes_whole_files = reply.takes_links, reply.takes_whole_files
+            self.takes_shared_writes = reply.takes_shared_writes
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
-            if reply.body.map_update is not None:
-                self._map = map_updates.updated(self._map, reply.body.map_update)
-            if reply.body.map_epoch > self._map.epoch:
+            if reply.map_update is not None:
+                self._map = map_updates.updated(self._map, reply.map_update)
+            if reply.map_epoch > self._map.epoch:
                 await self.refresh_map()
-            pause_ms = reply.body.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
+            pause_ms = reply.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
             with trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()
 
@@ -506,7 +551,8 @@ async def open_session(
     stub = MdsClient(LeaderFinder(network, addresses, retry_ms), client, opened, owner or SessionOwner(), start)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stub.run)
-        await stub.settle_inherited()
+        for slot, outcome in (await stub.settle_doubtful()).items():
+            start.ledger.settled(slot, outcome)
         try:
             yield stub
         finally:

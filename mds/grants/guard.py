@@ -155,7 +155,7 @@ class Guard:
             with self._store.read() as txn:
                 return replies.mutated(Reach(txn, restricted), request, admitted, reply)
 
-        return m.Mutate(request.session, proposed) if proposed else Answered(_NOTHING_PROPOSED), finish
+        return m.Mutate(request.session, proposed, request.at_once) if proposed else Answered(_NOTHING_PROPOSED), finish
 
     def _adjusted(self, restricted: RestrictedClient, method: AnyMethod, request: Any, result: Any) -> Any:
         reply, payload = result if isinstance(result, tuple) else (result, b"")

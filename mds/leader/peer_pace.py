@@ -35,6 +35,11 @@ def renewal_period_ms(sessions: int, ttl_ms: int) -> int:
     return min(max(usual_ms, 1000 * sessions // RENEWALS_PER_S), longest_ms)
 
 
+def renewal_slack_ms(sessions: int, ttl_ms: int) -> int:
+    """By how much sessions that renew less often than usual outlast their TTL, so that they survive the same cuts."""
+    return renewal_period_ms(sessions, ttl_ms) - ttl_ms // SESSION_RENEWALS_PER_TTL
+
+
 def renewal_pause_ms(now_ms: int, sessions: int, ttl_ms: int) -> int:
     return _to_slot(now_ms, renewal_period_ms(sessions, ttl_ms), sessions)
 

@@ -398,6 +398,7 @@ class MdsService:
             self._writes.restore(txn, request)
         self._coherence.table.used(request.session, request.used)
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
+        sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
         return m.Renewed(
             sessions.ttl_ms,
@@ -442,7 +443,12 @@ class MdsService:
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:
-        admission = await self._coherence.admit(request.session, request.commands, self._store.read)
+        if not request.at_once:
+            admission = await self._coherence.admit(request.session, request.commands, self._store.read)
+        elif (admitted := self._coherence.admit_now(request.session, request.commands, self._store.read)) is None:
+            raise PosixError(errno.EWOULDBLOCK)
+        else:
+            admission = admitted
         answered = trio.Event()
         answer: StoredMutated | ShoalError = SessionGone()
 

@@ -178,7 +178,10 @@ class LockClient:
     async def _ask(self, method: Method[Q, LockAnswer], request: Callable[[], Q]) -> LockAnswer:
         """The reply of a leadership that knows our locks. ``request`` makes the request again for each attempt."""
         while True:
+            session = self._client.session
             answer = (await self._client.read(method, request())).body
+            if session != self._client.session:
+                continue  # what it has granted has ended with that session
             if answer.outcome == LockOutcome.RECLAIM:
                 if answer.term <= self._reclaimed_term:
                     await trio.sleep(LOCK_GRACE_RETRY_MS / 1000)  # an old leader that does not know of the new one yet

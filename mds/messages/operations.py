@@ -205,8 +205,11 @@ class Stepped(Message, frozen=True):
 
 
 class Mutate(Message, frozen=True):
+    """``at_once``: if a command would have to wait for another client, the request is refused with EWOULDBLOCK."""
+
     session: SessionId  # 0 only for OPEN_SESSION and for commands of chunkservers and operators
     commands: tuple[Command, ...]
+    at_once: bool = False
 
 
 class Mutated(Message, frozen=True):

@@ -134,6 +134,15 @@ class Network:
         except PeerUnreachable:
             self.counters["notifications_dropped"] += 1
 
+    async def is_reachable(self, address: str) -> bool:
+        """Whether the address accepts a new connection. That is closed before any handshake, so it costs the peer
+        little. The caller limits the time."""
+        try:
+            (await self._carriers.dial(address)).close()
+        except (ShoalError, UserError):
+            return False
+        return True
+
     def heard_at(self, address: str) -> float:
         """When anything was last received from this address, on trio's clock; -inf if there is no connection."""
         peer = self._peers.get(address)

@@ -26,7 +26,7 @@ def test_no_pause_is_longer_than_the_timeouts_allow(servers):
         assert abs(heartbeat_pause_ms(now_ms, servers, has_orders=True) - HEARTBEAT_MS) <= SLOT_MS // 2
 
 
-@pytest.mark.parametrize(("mounts", "period_ms"), [(101, 4_000), (500, 4_000), (750, 6_000), (10_000, 8_000)])
+@pytest.mark.parametrize(("mounts", "period_ms"), [(101, 2_000), (500, 4_000), (750, 6_000), (10_000, 8_000)])
 def test_many_mounts_renew_less_often_but_in_the_middle_of_their_leases(mounts, period_ms):
     for now_ms in range(2 * SLOT_MS):
         assert abs(renewal_pause_ms(now_ms, mounts, SESSION_TTL_MS) - period_ms) <= SLOT_MS // 2
