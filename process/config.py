@@ -236,7 +236,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """How long the kernel may cache directory entries. Before Linux 6.16 it is at most 250. Up to 250, filesystems
     that are mounted inside this mount stay in place (docs/reference/posix.md)."""
     dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
-    """Memory for written data that is not stored yet. Writers block when it is full."""
+    """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it.
     With the default, a mounted data set may use more (docs/guide/datasets.md)."""

@@ -14,7 +14,7 @@ import msgspec
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.fragments import Fragment
-from shoalfs.base.ids import ChunkId, InodeId, SessionId, TargetId
+from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Target
@@ -78,8 +78,8 @@ class Metadata(Protocol):
     async def read(self, method: Method[Q, A], request: Q) -> Answer[A]:
         """Ask the leader, again until it answers or the session's timeout ends."""
 
-    async def mutate(self, op: Op, request: Message, reply: type[M]) -> M:
-        """Apply a change at most once, even if the leader changes meanwhile.
+    async def mutate(self, op: Op, request: Message, reply: type[M], session: SessionId = NO_SESSION) -> M:
+        """Apply a change at most once, even if the leader changes meanwhile. ``session``: under this one, or never.
 
         Raises the error of the change; SessionGone if the session has ended; PeerUnreachable or DeadlineExceeded if no
         leader answered in time. After these two, or when cancelled, the change may have been applied.

@@ -1,12 +1,14 @@
-"""Releases chunks that a quota has refused: otherwise they would take space on the targets until the session ends."""
+"""Chunks that a quota has refused: each is uploaded once, however often its commit is tried, and is released when its
+bytes are given up. Otherwise it would take space on the targets until the session ends."""
 
-import errno
 import logging
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager
-from typing import Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Never, Protocol
 
-from shoalfs.base.errors import PosixError, ShoalError
+import trio
+import xxhash
+
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import CHUNK_LIST_MAX
 from shoalfs.base.method import Nothing
@@ -17,28 +19,63 @@ log = logging.getLogger("shoal.fs.refused_chunks")
 
 
 class Storable(Protocol):
+    payload: Sequence[memoryview]
     stored: Stored | None
 
 
-@asynccontextmanager
-async def discarded_if_refused(metadata: Metadata, units: Iterable[Storable]) -> AsyncIterator[None]:
-    """If the block raises EDQUOT, the units are not stored any more. They keep their bytes for another attempt."""
-    try:
-        yield
-    except PosixError as error:
-        if error.errno == errno.EDQUOT:
-            await _discard(metadata, units)
-        raise
+class RefusedChunks:
+    """Those of one file. An append, and the inline bytes, are cut into new units for each attempt, so they are found by
+    their content. ``release`` is :meth:`Discards.add`."""
+
+    __slots__ = ("_by_content", "_chunks", "_release")
+
+    def __init__(self, release: Callable[[Iterable[ChunkId]], None]) -> None:
+        self._release = release
+        self._chunks: set[ChunkId] = set()
+        self._by_content: dict[bytes, Stored] = {}
+
+    def add(self, units: Iterable[Storable], *, are_cut_again: bool) -> None:
+        for unit in units:
+            if unit.stored is not None:
+                self._chunks.add(unit.stored.chunk)
+                if are_cut_again:
+                    self._by_content[_digest(unit.payload)] = unit.stored
+
+    def take(self, payload: Sequence[memoryview]) -> Stored | None:
+        """A chunk with these bytes."""
+        return self._by_content.pop(_digest(payload), None) if self._by_content else None
+
+    def clear(self) -> None:
+        """No commit needs them any more. The leader leaves out those that were committed after all."""
+        if self._chunks:
+            self._release(self._chunks)
+            self._chunks, self._by_content = set(), {}
 
 
-async def _discard(metadata: Metadata, units: Iterable[Storable]) -> None:
-    """The leader leaves out the chunks that were committed before the refusal."""
-    chunks = []
-    for unit in units:
-        if unit.stored is not None:
-            chunks.append(unit.stored.chunk)
-            unit.stored = None
-    await discard(metadata, chunks)
+def _digest(payload: Sequence[memoryview]) -> bytes:
+    digest = xxhash.xxh3_128()
+    for part in payload:
+        digest.update(part)
+    return digest.digest()
+
+
+class Discards:
+    """Releases chunks in the background. :meth:`run` must be running."""
+
+    def __init__(self, metadata: Metadata) -> None:
+        self._metadata = metadata
+        self._chunks: list[ChunkId] = []
+        self._work = trio.Event()
+
+    def add(self, chunks: Iterable[ChunkId]) -> None:
+        self._chunks += chunks
+        self._work.set()
+
+    async def run(self) -> Never:
+        while True:
+            await self._work.wait()
+            chunks, self._chunks, self._work = self._chunks, [], trio.Event()
+            await discard(self._metadata, chunks)
 
 
 async def discard(metadata: Metadata, chunks: Sequence[ChunkId]) -> None:

@@ -3,6 +3,7 @@ affects."""
 
 import errno
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import trio
 
@@ -15,56 +16,58 @@ class Fault(PosixError):
     """An unexpected exception ended a commit or the like."""
 
 
+def is_lack_of_room(error: ShoalError) -> bool:
+    return isinstance(error, PosixError) and error.errno in _NO_ROOM
+
+
 def concerns_one_file(error: ShoalError) -> bool:
     """Whether the error concerns only this file (no free space, or a fault): others can be committed."""
-    if isinstance(error, PosixError):
-        return isinstance(error, Fault) or error.errno in _NO_ROOM
-    return isinstance(error, BadMessage | DamagedRecord)
+    return isinstance(error, Fault | BadMessage | DamagedRecord) or is_lack_of_room(error)
 
 
+@dataclass(slots=True)
 class CommitLock:
     """``async with CommitLock(...)`` holds ``lock``. Each commit takes it, so this is a class, and switches tasks
     only if another task holds the lock.
 
-    ``check`` is called before and after waiting, and raises PosixError if the file is lost. ``failed`` gets a
-    ShoalError that ends the block. ``broken`` gets any other exception, and returns the error to raise instead.
-    ``done`` is called at the end, still under the lock.
+    ``check`` is called before and after waiting, and after the block; it raises PosixError if the file is lost. So a
+    loss during a commit fails the call that would have confirmed the bytes. ``begin`` is called with the lock.
+    ``failed`` gets a ShoalError that ends the block. ``broken`` gets any other exception, and returns the error to
+    raise instead. ``done`` is called at the end, still under the lock.
     """
 
-    __slots__ = ("_broken", "_check", "_done", "_failed", "_lock")
-
-    def __init__(
-        self,
-        lock: trio.Semaphore,
-        check: Callable[[], None],
-        failed: Callable[[ShoalError], None],
-        broken: Callable[[Exception], PosixError],
-        done: Callable[[], None],
-    ) -> None:
-        self._lock, self._check, self._failed, self._broken, self._done = lock, check, failed, broken, done
+    lock: trio.Semaphore
+    check: Callable[[], None]
+    begin: Callable[[], None]
+    failed: Callable[[ShoalError], None]
+    broken: Callable[[Exception], PosixError]
+    done: Callable[[], None]
 
     async def __aenter__(self) -> None:
-        self._check()
+        self.check()
         try:
-            self._lock.acquire_nowait()
+            self.lock.acquire_nowait()
         except trio.WouldBlock:
-            await self._lock.acquire()
+            await self.lock.acquire()
         try:
-            self._check()
+            self.check()
         except PosixError:
-            self._lock.release()
+            self.lock.release()
             raise
+        self.begin()
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            if isinstance(error, ShoalError):
-                self._failed(error)
+            if error is None:
+                self.check()
+            elif isinstance(error, ShoalError):
+                self.failed(error)
             elif isinstance(error, Exception):
-                reported = self._broken(error)
-                self._failed(reported)
+                reported = self.broken(error)
+                self.failed(reported)
                 raise reported from error
         finally:
             try:
-                self._done()
+                self.done()
             finally:
-                self._lock.release()
+                self.lock.release()

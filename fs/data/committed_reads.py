@@ -70,7 +70,7 @@ class CommittedReads:
         return data
 
     async def _locate(self, start: int, end: int) -> _Located:
-        found = await self._fetcher.committed(start, end)
+        found = await self._fetcher.current(start, end)
         return _Located(found, self._contents.inode.size_bytes)
 
     async def _read(self, start: int, end: int, located: _Located) -> Buffer | ShoalError:
@@ -94,7 +94,7 @@ class CommittedReads:
         inode = self._contents.inode
         if not self._reader.has_cold or self._contents.is_inline or start >= inode.size_bytes:
             return 0
-        found = await self._fetcher.committed(start, start + 1)
+        found = await self._fetcher.current(start, start + 1)
         extent = None if isinstance(found, bytes) else next(iter(extents_of(found)), None)
         if extent is None or not self._reader.is_cold(extent.chunk):
             return 0

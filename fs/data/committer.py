@@ -22,6 +22,8 @@ and else precedes step 1. *Remains before it: the old file.*
 
 A commit without a reply may have happened. The next flush repeats it: linking the same chunk to the same place again
 changes nothing, because later writes to the file are still behind it in the backlog.
+
+Every command names :attr:`Committer.session`, so none is applied once that has ended, however long step 1 has taken.
 """
 
 import errno
@@ -30,18 +32,19 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import pairwise, takewhile
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
+from shoalfs.base.ids import NO_SESSION, ChunkId, TargetId
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced, Write
-from shoalfs.fs.chunks.refused_chunks import discarded_if_refused
+from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
@@ -60,15 +63,11 @@ from shoalfs.mds.messages import (
     SetAttr,
 )
 
-if TYPE_CHECKING:
-    from shoalfs.base.ids import ChunkId, TargetId
-from typing import Final
-
-COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after it has met this many layout conflicts or stale receipts
-
+COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
 
 log = logging.getLogger("shoal.fs.committer")
 
+T = TypeVar("T")
 StoreMany = Callable[[Sequence[Write]], Awaitable[Sequence[Stored | ShoalError]]]
 
 _UNUSED_MIN = 100  # this many more or fewer chunks to sync make no difference to an fsync
@@ -87,7 +86,10 @@ class Committer:
         backlog: Backlog,
         fetcher: ExtentFetcher,
         merger: Merger,
+        refused: RefusedChunks,
     ) -> None:
+        self.session = NO_SESSION  # under which the bytes were written; set by the holder of the file's lock
+        self.refused = refused
         self.undurable: dict[ChunkId, tuple[TargetId, ...]] = {}
         # Chunks of other files were linked since the last sync; their writers may not have synced them.
         self.cloned = False
@@ -128,6 +130,7 @@ class Committer:
         failed: the unit is unchanged."""
         while (landed := self._in_flight.get(unit)) is not None:
             await landed.wait()
+        unit.stored = unit.stored or self.refused.take(unit.payload)
         if unit.stored is not None:
             return
         self._in_flight[unit] = landed = trio.Event()
@@ -156,18 +159,12 @@ class Committer:
         """Commit everything that is in the backlog now; ``is_stored``: only its first units that are stored, if there
         are any. If ``durable``, everything that this mount committed before is also on disk afterwards. Raises
         ShoalError: then the uncommitted bytes are still in the backlog."""
-        failure: ShoalError | None = None
-        for _ in range(COMMIT_ATTEMPTS_MAX):
-            try:
-                units = self._backlog.stored if is_stored else ()
-                await self._commit_backlog(units or self._backlog.units, durable=durable)
-                break
-            except (LayoutConflict, StaleReceipt, ChunkNotReserved) as error:
-                failure = error
-                await self._refresh(error, self._backlog.units)
-        else:
-            assert failure is not None
-            raise failure
+
+        async def attempt() -> None:
+            units = self._backlog.stored if is_stored else ()
+            await self._commit_backlog(units or self._backlog.units, durable=durable)
+
+        await self._until_current(attempt, lambda: self._backlog.units)
         if durable:
             await self._sync_committed()
         elif len(self.undurable) > 2 * max(self._contents.inode.extents, _UNUSED_MIN):
@@ -232,26 +229,33 @@ class Committer:
         size = self._contents.inode.chunk_bytes
         view = memoryview(data).cast("B")
         units = [Unit([(start, view[start : start + size])]) for start in range(0, len(view), size)]
-        failure: ShoalError | None = None
-        for _ in range(COMMIT_ATTEMPTS_MAX):
-            try:
-                if self._fits_inline(self._contents.inode.size_bytes + len(view)):
-                    return await self._append_inline(view)
-                return await self._append_extents(units, durable=durable)
-            except (LayoutConflict, StaleReceipt, ChunkNotReserved) as error:
-                failure = error
-                await self._refresh(error, units)
-        assert failure is not None
-        raise failure
 
-    async def _refresh(self, error: ShoalError, units: Iterable[Unit]) -> None:
-        """After a rejected commit, fetch the state that was outdated, and discard chunks that can no longer be
-        linked."""
-        if isinstance(error, LayoutConflict):
-            await self._fetcher.refetch()
-            return
-        epochs = {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets}
-        give_up_refused(units, epochs)
+        async def attempt() -> int:
+            if self._fits_inline(self._contents.inode.size_bytes + len(view)):
+                return await self._append_inline(view)
+            return await self._append_extents(units, durable=durable)
+
+        return await self._until_current(attempt, lambda: units)
+
+    async def _until_current(self, attempt: Callable[[], Awaitable[T]], units: Callable[[], Iterable[Unit]]) -> T:
+        """Repeat a commit that is rejected because its view of the file or of the targets was outdated. An attempt that
+        has lost against another client's change does not count: the leader lets a later one win
+        (`mds/leases/layout_turns.py`)."""
+        attempts_left = COMMIT_ATTEMPTS_MAX
+        while True:
+            data_version = self._contents.inode.data_version
+            try:
+                return await attempt()
+            except (LayoutConflict, StaleReceipt, ChunkNotReserved) as error:
+                is_conflict = isinstance(error, LayoutConflict)
+                if is_conflict:
+                    await self._fetcher.refetch()
+                else:
+                    epochs = {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets}
+                    give_up_refused(units(), epochs)
+                attempts_left -= not is_conflict or self._contents.inode.data_version == data_version
+                if not attempts_left:
+                    raise
 
     def _fits_inline(self, end_bytes: int) -> bool:
         inode = self._contents.inode
@@ -266,7 +270,9 @@ class Committer:
         self._backlog.drop([unit for unit in units if not unit.parts])
         units = tuple(unit for unit in units if unit.parts)
         if self.truncation is not None and not (units and self._fits_inline(self._backlog.end_bytes)):
-            self._contents.reshaped((await self._metadata.mutate(Op.SETATTR, self.truncation, Entry)).inode)
+            self._contents.reshaped(
+                (await self._metadata.mutate(Op.SETATTR, self.truncation, Entry, self.session)).inode
+            )
             self.truncation = None
         if not units:
             return
@@ -286,16 +292,25 @@ class Committer:
             else:
                 return
         self._is_over_quota = True
-        async with discarded_if_refused(self._metadata, units):
+        with self._noting_refusal(units, are_cut_again=False):
             for unit in filter(self._backlog.has, units):
                 await self._commit_extents((unit,), durable=durable)
         self._is_over_quota = False
+
+    @contextmanager
+    def _noting_refusal(self, units: Iterable[Unit], *, are_cut_again: bool) -> Iterator[None]:
+        try:
+            yield
+        except PosixError as error:
+            if error.errno == errno.EDQUOT:
+                self.refused.add(units, are_cut_again=are_cut_again)
+            raise
 
     async def _commit_inline(self) -> None:
         units = self._backlog.units
         patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
         request = CommitInline(self._contents.inode.ino, patches, replaces=self.truncation is not None)
-        reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed)
+        reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed, self.session)
         self._contents.committed_inline(reply, patches, replaces=request.replaces)
         self.truncation = None
         self._backlog.drop(units)
@@ -316,7 +331,7 @@ class Committer:
         patches = (Patch(0, bytes(view)),)
         request = CommitInline(self._contents.inode.ino, patches, append=True)
         with self._landing():
-            reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed)
+            reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed, self.session)
         self._contents.committed_inline(reply, (Patch(reply.offset_bytes, patches[0].data),))
         return reply.offset_bytes
 
@@ -342,7 +357,7 @@ class Committer:
                 inline_version=version if index == 0 else None,
                 durable=durable,
             )
-            async with discarded_if_refused(self._metadata, fill):
+            with self._noting_refusal(fill, are_cut_again=True):
                 await self._link(request)
             self._backlog.drop(batch)
             self._remember(linked, durable=durable)
@@ -388,9 +403,8 @@ class Committer:
             inline_version=version,
             durable=durable,
         )
-        async with discarded_if_refused(self._metadata, linked):
-            with self._landing():
-                landed = await self._link(request)
+        with self._noting_refusal(linked, are_cut_again=True), self._landing():
+            landed = await self._link(request)
         self._remember(linked, durable=durable)
         return base if promote else landed
 
@@ -399,7 +413,7 @@ class Committer:
         request gave them."""
         landed = -1
         while True:
-            reply = await self._metadata.mutate(Op.COMMIT_EXTENTS, request, Committed)
+            reply = await self._metadata.mutate(Op.COMMIT_EXTENTS, request, Committed, self.session)
             shift_bytes = reply.offset_bytes if request.append else 0
             done, left = divide(request.extents, reply)
             if shift_bytes:
@@ -480,7 +494,7 @@ class Committer:
         if lacking:
             raise PosixError(errno.EIO, f"{len(lacking)} chunks could not be synced on as many targets as they need")
 
-    async def to_sync(self) -> dict["ChunkId", Unsynced]:
+    async def to_sync(self) -> dict[ChunkId, Unsynced]:
         """Chunks that were committed here and may not be on disk. Raises TargetDown if the file's pool no longer
         exists."""
         if not self.undurable:
@@ -491,7 +505,7 @@ class Committer:
             for chunk, targets in self.undurable.items()
         }
 
-    def synced(self, chunks: Iterable["ChunkId"]) -> None:
+    def synced(self, chunks: Iterable[ChunkId]) -> None:
         """These chunks are on disk, or need not be."""
         for chunk in chunks:
             self.undurable.pop(chunk, None)

@@ -4,16 +4,27 @@ A writer waits for free memory before it writes, and charges the budget afterwar
 limit is exceeded by at most one request. Write-back begins to free memory when half of the budget is used. If it cannot
 free any, waiting writers get its error: no program waits for a disk that stays full.
 
-A file without free space for its bytes accepts no more, and its memory is set aside: other writers do not wait for it.
-At most the limit can be set aside; what is beyond counts as usual, so memory stays bounded.
+**The limit follows the rate at which the bytes drain**: it is about what was committed in the last DRAIN_S, between
+LIMIT_BYTES_MIN and the configured size. So on a slow link a recall, an fsync or an unmount takes seconds and not
+minutes, and on a fast one the limit grows by half with each commit.
+
+Memory is set aside, so that other writers do not wait for it, if there is no free space for its bytes, or if their
+commit may wait for another client. At most the configured size can be set aside; what is beyond counts as usual,
+so memory stays bounded.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 import trio
 
 from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+
+DRAIN_S: Final = 4.0
+LIMIT_BYTES_MIN: Final = 4 * CHUNK_BYTES_DEFAULT  # two chunks are stored while two are written
 
 
 @dataclass(eq=False)
@@ -25,17 +36,21 @@ class _Waiter:
 class DirtyThrottle:
     """``press`` is called whenever write-back should free memory."""
 
-    def __init__(self, limit_bytes: int, press: Callable[[], None]) -> None:
-        assert limit_bytes > 0
-        self.limit_bytes = limit_bytes
+    def __init__(self, bytes_max: int, press: Callable[[], None]) -> None:
+        assert bytes_max > 0
+        self.bytes_max = bytes_max
+        self.limit_bytes = min(bytes_max, LIMIT_BYTES_MIN)
         self.used_bytes = 0  # of all files
-        self.aside_bytes = 0  # of files for which there is no free space
+        self.aside_bytes = 0
+        self.drained_bytes = 0  # since the start
+        self._recent_bytes = 0.0  # of those; it decays with the time constant DRAIN_S
+        self._recent_s = -math.inf  # when that was computed
         self._press = press
         self._waiters: list[_Waiter] = []
 
     @property
     def _counted_bytes(self) -> int:
-        return self.used_bytes - min(self.aside_bytes, self.limit_bytes)
+        return self.used_bytes - min(self.aside_bytes, self.bytes_max)
 
     @property
     def has_room(self) -> bool:
@@ -70,10 +85,18 @@ class DirtyThrottle:
         self.used_bytes += change_bytes
         self.aside_bytes += aside_bytes
         assert 0 <= self.aside_bytes <= self.used_bytes, (self.aside_bytes, self.used_bytes)
+        self._follow_rate(max(0, -change_bytes))
         if change_bytes > 0 and self.is_pressed:
             self._press()
         if self._waiters and self.has_room:
             self._wake(None)
+
+    def _follow_rate(self, drained_bytes: int) -> None:
+        now_s = trio.current_time()
+        self.drained_bytes += drained_bytes
+        self._recent_bytes = self._recent_bytes * math.exp((self._recent_s - now_s) / DRAIN_S) + drained_bytes
+        self._recent_s = now_s
+        self.limit_bytes = min(self.bytes_max, LIMIT_BYTES_MIN + int(self._recent_bytes))
 
     def refuse(self, error: ShoalError) -> None:
         """Write-back could not free memory: all waiting writers get the error."""
@@ -97,7 +120,7 @@ class Share:
         self._aside_bytes = 0
 
     def set(self, cost_bytes: int, *, aside: bool) -> None:
-        """Set the current cost. ``aside``: there is no free space for it."""
+        """Set the current cost. ``aside``: see the module."""
         aside_bytes = cost_bytes if aside else 0
         change, aside_change = cost_bytes - self.cost_bytes, aside_bytes - self._aside_bytes
         self.cost_bytes, self._aside_bytes = cost_bytes, aside_bytes

@@ -5,15 +5,16 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.interfaces import Answer, Metadata
+from shoalfs.fs.data import extent_map
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_map import Span, cut, first_data, first_hole
-from shoalfs.mds.messages import GET_EXTENTS, ExtentMap, GetExtents
+from shoalfs.mds.messages import GET_EXTENTS, ExtentMap, GetExtents, Storage
 
-STALE_PAGES_MAX: Final = 16  # pages of extents that may become stale during one read; then the read fails
+STALE_PAGES_MAX: Final = 16  # pages of extents that may become stale during one read; then it does without the cache
 
 GONE: Final = frozenset({errno.ENOENT, errno.ESTALE})  # the inode no longer exists
 _PAGE_EXTENTS = 1_000
@@ -29,7 +30,8 @@ class ExtentFetcher:
 
     async def committed(self, start: int, end: int) -> bytes | list[Span]:
         """The content of the file in [start, end): its inline bytes there (if fewer, zeros follow), or extents and
-        holes. Raises PosixError(EIO) if the file changes faster than its extents can be fetched."""
+        holes, all of the version that is known when this returns. Raises LayoutConflict if the file changes faster than
+        its extents can be fetched."""
         stale = 0
         for _ in range(_PAGES_MAX):
             found = self._known(start, end)
@@ -40,9 +42,26 @@ class ExtentFetcher:
                     stale += not await self._fetch(self._first_unknown(start, end))
             if stale > STALE_PAGES_MAX:
                 break
-        raise PosixError(
-            errno.EIO, f"the extents of inode {self._contents.inode.ino} changed each time they were fetched"
-        )
+        raise LayoutConflict(f"the extents of inode {self._contents.inode.ino} changed each time they were fetched")
+
+    async def current(self, start: int, end: int) -> bytes | list[Span]:
+        """As :meth:`committed`. Of a file that changes that fast, each page is as it was when it was requested."""
+        try:
+            return await self.committed(start, end)
+        except LayoutConflict:
+            return await self._uncached(start, end)
+
+    async def _uncached(self, start: int, end: int) -> bytes | list[Span]:
+        extents, offset = extent_map.ExtentMap(), start
+        extents.know(start, end)
+        while offset < end:
+            reply = await self._ask(offset)
+            if reply.body.inode.storage == Storage.INLINE:
+                return bytes(reply.payload[start:end])
+            for extent in reply.body.extents:
+                extents.overlay(extent)
+            offset = end if reply.body.eof else reply.body.extents[-1].end_bytes
+        return extents.lookup(start, end - start)
 
     async def seek(self, offset_bytes: int, size_bytes: int, *, hole: bool) -> int:
         """The first offset from ``offset_bytes`` on, in a file of this size, that is in a hole, or that is in data. The
@@ -50,7 +69,7 @@ class ExtentFetcher:
         start, window = offset_bytes, _SEEK_WINDOW_BYTES
         while start < size_bytes:
             end = min(start + window, size_bytes)
-            found = await self.committed(start, end)
+            found = await self.current(start, end)
             at = first_hole(found, start, end) if hole else first_data(found, start)
             if at is not None:
                 return at
@@ -111,8 +130,6 @@ class ExtentFetcher:
         before = self._contents.inode.data_version
         reply = await self._ask(offset)
         page = reply.body
-        if not page.extents and not page.eof:
-            raise PosixError(errno.EIO, "an empty page of extents that is not the last")
         end = None if page.eof else page.extents[-1].end_bytes
         known = self._contents.learn_page(page.inode, page.extents, offset, end)
         self._contents.learn(page.inode, reply.payload)
@@ -120,4 +137,7 @@ class ExtentFetcher:
 
     async def _ask(self, offset: int) -> Answer[ExtentMap]:
         request = GetExtents(self._contents.inode.ino, offset, FILE_SIZE_BYTES_MAX - offset, _PAGE_EXTENTS)
-        return await self._metadata.read(GET_EXTENTS, request)
+        reply = await self._metadata.read(GET_EXTENTS, request)
+        if not reply.body.extents and not reply.body.eof:
+            raise PosixError(errno.EIO, "an empty page of extents that is not the last")
+        return reply

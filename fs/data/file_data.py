@@ -4,7 +4,7 @@ A reader gets, from the top: dirty bytes, bytes taken for a chunk and not commit
 appended bytes, the committed extents or inline bytes, zeros. Nothing beyond the size.
 
 The main rule: written bytes leave memory only when the commit that links them has succeeded, or when it is certain that
-none can (`lose`). Each file has at most one commit or change of size at a time, under ``_lock``; reads and writes
+none may (`lose`). Each file has at most one commit or change of size at a time, under ``_lock``; reads and writes
 continue meanwhile.
 
 Cached extents are valid while the inode is leased (docs/internals/leases.md). Without a lease each read checks the data
@@ -15,7 +15,7 @@ import errno
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -25,16 +25,17 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
-from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.appends import APPENDED_BYTES_MAX, Appends
-from shoalfs.fs.data.commit_lock import CommitLock, Fault, concerns_one_file
+from shoalfs.fs.data.commit_lock import CommitLock, Fault, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.committed_reads import CommittedReads
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer, WholeFile
@@ -42,6 +43,7 @@ from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.foreign_writes import ForeignWrites
+from shoalfs.fs.data.kept_writes import KeptWrites
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Unit
 from shoalfs.fs.data.read_merge import gaps_in, join
@@ -72,7 +74,8 @@ class Services:
     """What the files of one mount share. Callbacks: ``wrote`` after each write; ``cleaned`` when a file has no dirty
     bytes left; ``inline_kept`` with the change in bytes held of small files; ``read_ahead`` as
     :meth:`Readahead.note`; ``merge`` with a range that may have many small extents; ``watch_tail``
-    before and after inline extents are committed, False if too many files have some."""
+    before and after inline extents are committed, False if too many files have some; ``discard`` with chunks that no
+    commit will link."""
 
     metadata: Metadata
     writer: ChunkWriter
@@ -85,16 +88,17 @@ class Services:
     read_ahead: Callable[["FileData", int, int, int, int], None]
     merge: Callable[["FileData", int, int], None]
     watch_tail: Callable[["FileData"], bool]
+    discard: Callable[[Iterable[ChunkId]], None]
 
 
 class FileData:
     """Errors: every method that reads or changes bytes raises ShoalError. A commit that fails in the background leaves
-    its bytes dirty and is tried again; the next flush tries it too, and raises the error. Cancelled: written bytes
-    stay; a commit in progress may have happened, and is repeated.
+    kept bytes (`fs/data/kept_writes.py`) dirty and is tried again; the next flush tries it too, and raises the error.
+    Cancelled: written bytes stay; a commit in progress may have happened, and is repeated.
 
     **Refused.** A file without free space for its bytes (ENOSPC and the like), or with a fault, accepts no more until a
     commit succeeds. Other writers do not wait for the memory that it uses. Its bytes are kept until the last writer has
-    got the error (:meth:`give_up`).
+    got the error (:meth:`give_up`), or until their lease is recalled.
 
     **Faults.** Any other exception becomes PosixError(EIO), and is treated like ENOSPC. If it interrupts the tracking
     of written bytes, none of them is ever committed: this file is lost, as when the session ends, but no other
@@ -107,7 +111,10 @@ class FileData:
         self._fetcher = ExtentFetcher(services.metadata, contents)
         watch = partial(services.watch_tail, self)
         self.merger = Merger(services.metadata, services.writer, services.reader, contents, self._fetcher, watch)
-        self._committer = Committer(services.metadata, services.writer, contents, backlog, self._fetcher, self.merger)
+        refused = RefusedChunks(services.discard)
+        self._committer = Committer(
+            services.metadata, services.writer, contents, backlog, self._fetcher, self.merger, refused
+        )
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._contents = contents
         self._dirty = DirtyRanges(inode.chunk_bytes)
@@ -117,6 +124,9 @@ class FileData:
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._lock = trio.Semaphore(1, max_value=1)  # a trio.Lock could not be released by another task
+        self.kept = KeptWrites()
+        self.dropped: PosixError | None = None  # a new one whenever bytes that were not kept are dropped
+        self._written_in = NO_SESSION  # the session under which the file became dirty
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
@@ -291,7 +301,8 @@ class FileData:
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
         """The bytes at this offset: at most ``size_bytes``, fewer only at the end of the file. Raises PosixError(EIO)
         if no replica returns some of them."""
-        self._raise_if_lost()
+        if self._lost is not None and not is_lack_of_room(self._lost):  # else it is just shorter
+            self._raise_if_lost()
         if self._committer.truncation:
             await self.flush(durable=False)
         end = min(offset_bytes + size_bytes, self.size_bytes)
@@ -345,29 +356,43 @@ class FileData:
 
     # --- writing --------------------------------------------------------------------------------------------
 
-    async def write(self, offset_bytes: int, data: Buffer) -> int:
-        """Accept ``data``; it is visible on this mount at once. Waits while this mount has too many uncommitted bytes.
-        Raises PosixError(EFBIG), the error that prevents earlier bytes of this file from being committed, and the error
-        that prevents this mount from committing anything."""
-        if offset_bytes + len(data) > FILE_SIZE_BYTES_MAX:
-            raise PosixError(errno.EFBIG)
+    async def wait_room(self) -> None:
+        """Wait while this mount has too many uncommitted bytes; a :meth:`write` that follows at once does not wait.
+        Raises the error that prevents earlier bytes of this file from being committed, and the error that prevents this
+        mount from committing anything."""
         if self._refused is not None:
             await self.flush(durable=False)  # there may be free space now
         await self._services.budget.wait_room()
         self._raise_if_lost()
         if self._refused is not None:
             raise PosixError(self._refused.errno, str(self._refused))
-        self._put(offset_bytes, data, time.time_ns())
+
+    async def write(self, offset_bytes: int, data: Buffer, *, is_kept: bool = True) -> int:
+        """Accept ``data``; it is visible on this mount at once. Without ``is_kept`` the caller flushes, and the bytes
+        are committed unless :attr:`dropped` has changed by then. Raises PosixError(EFBIG), and as :meth:`wait_room`."""
+        if offset_bytes + len(data) > FILE_SIZE_BYTES_MAX:
+            raise PosixError(errno.EFBIG)
+        await self.wait_room()
+        self._put(offset_bytes, data, time.time_ns(), is_kept=is_kept)
         return len(data)
 
-    def _put(self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False) -> None:
+    def _put(
+        self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False, is_kept: bool = True
+    ) -> None:
         try:
             self._dirty.write(offset_bytes, data, is_given=is_given)
-            self._written_ns = written_ns
-            self._recharge()
-            self._services.wrote(self)
+            self._wrote(written_ns, is_kept=is_kept)
         except Exception as error:
             raise self.break_off(error) from error
+
+    def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:
+        if not self._share.cost_bytes:
+            self._written_in = self._services.metadata.session
+        if is_kept:
+            self.kept.add()
+        self._written_ns = written_ns
+        self._recharge()
+        self._services.wrote(self)
 
     def shown(self) -> Inode:
         """:attr:`inode`, for a program. The modification time that it gets stays the same after the commit."""
@@ -375,11 +400,6 @@ class FileData:
         if not now.size_bytes or (self._written_ns and self.is_dirty):
             self._services.metadata.keep_times(now)
         return now
-
-    def _keep_date(self) -> None:
-        """Keep the time of the last write if the commit comes much later."""
-        if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
-            self._services.metadata.keep_times(self.inode)
 
     def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
         """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
@@ -396,55 +416,57 @@ class FileData:
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             return False
         appends.add(data)
-        self._written_ns = time.time_ns()
-        self._recharge()
-        self._services.wrote(self)
+        self._wrote(time.time_ns())
         return True
 
     async def _commit_appends(self, *, durable: bool) -> None:
         """Begins every commit. Appends that come meanwhile may stay, unless other writes have come after them."""
-        await self._appends.commit(self._lose_appends, durable=durable)
-        if self._dirty or self._backlog:
-            await self._appends.commit(self._lose_appends, durable=durable)
 
-    def _lose_appends(self) -> None:
-        self.lose(PosixError(errno.EIO, "appended bytes may or may not be in the file: their commit got no reply"))
+        def lose() -> None:
+            self.lose(PosixError(errno.EIO, "appended bytes may or may not be in the file: their commit got no reply"))
+
+        await self._appends.commit(lose, durable=durable)
+        if self._dirty or self._backlog:
+            await self._appends.commit(lose, durable=durable)
 
     async def append(self, data: Buffer, *, durable: bool = False) -> int:
         """Append ``data`` to the file in one commit, even if other mounts append too. Returns its offset. Bytes written
         here before are committed first. After PeerUnreachable or DeadlineExceeded the data may have been appended."""
         if self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             raise PosixError(errno.EFBIG)
-        await self._services.budget.wait_room()
-        self._services.budget.charge(len(data))
+        session, budget = self._services.metadata.session, self._services.budget
+        await budget.wait_room()
+        budget.charge(len(data), len(data))  # set aside, because the commit may wait for another client
         self._appends_waiting += 1
         try:
-            async with self._committing():
-                await self._commit_appends(durable=False)
-                self._take(self._dirty.take_all)
-                await self._committer.commit(durable=False)
-            async with self._changing():
-                # Bytes written meanwhile go to the offsets that the program gave, as if written after the append.
-                landed = await self._committer.append(data, durable=durable) if data else self.size_bytes
-                self._look_at_pieces()
-                return landed
+            with self.kept.paused():
+                await self.flush(durable=False)
+                async with self._exclusive(session):
+                    # Bytes written meanwhile go to the offsets that the program gave, as if written after the append.
+                    landed = await self._committer.append(data, durable=durable) if data else self.size_bytes
+                    self._look_at_pieces()
+                    return landed
         finally:
             self._appends_waiting -= 1
-            self._services.budget.charge(-len(data))
+            budget.charge(-len(data), -len(data))
 
-    async def flush(self, *, durable: bool) -> None:
+    async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
         """Commit everything written before this call through any handle of this mount. If ``durable``, it is on the
-        disks of ``min_ack`` targets and of a quorum of the metadata service when this returns."""
+        disks of ``min_ack`` targets and of a quorum of the metadata service when this returns. ``is_last_try``: the
+        lease ends, so what cannot be committed is lost."""
         if not (self.needs_fsync if durable else self.is_dirty):
             # No commit is in progress either: bytes stay in the backlog until its reply. Closing a file that was only
             # read comes here, and must not cost a task switch.
             self._raise_if_lost()
             return
-        async with self._committing():
-            self._keep_date()
+        async with self._exclusive(is_last_try=is_last_try):
+            kept = self.kept.count
+            if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
+                self._services.metadata.keep_times(self.inode)
             await self._commit_appends(durable=durable or self._syncs_long)
             self._take(self._dirty.take_all)
             await self._committer.commit(durable=durable or self._syncs_long)
+            self.kept.ended(kept)
             self._look_at_pieces()
 
     def begin_whole(self) -> WholeFile | None:
@@ -481,7 +503,7 @@ class FileData:
         again."""
         try:
             if isinstance(result, ShoalError):
-                self._turn_failed(result, of_all=True)
+                self._turn_failed(self._written_in, result, of_all=True)
             elif result is not None:
                 self._committer.committed_whole(whole, result)
             self._recharge()
@@ -508,7 +530,7 @@ class FileData:
     async def commit_backlog(self, *, is_stored: bool = False) -> None:
         """Commit what is already taken for chunks, but not the window that is still being filled. ``is_stored``: only
         as far as it is stored, if any is."""
-        async with self._committing():
+        async with self._exclusive():
             await self._commit_appends(durable=self._syncs_long)
             await self._committer.commit(durable=self._syncs_long, is_stored=is_stored)
             self._look_at_pieces()
@@ -525,10 +547,11 @@ class FileData:
 
     def store_full_windows(self, queue: StoreQueue) -> None:
         """Have complete windows stored on the chunkservers before the commit."""
+        session = self._written_in
 
         def failed(error: Exception) -> None:
             if isinstance(error, SessionGone):
-                self.lose(error)
+                self._turn_failed(session, error, of_all=False)
             else:  # the bytes stay in the backlog, and the next commit tries again
                 self._note_failure(error if isinstance(error, ShoalError) else self._fault(error))
                 self._recharge()
@@ -545,13 +568,11 @@ class FileData:
         bits. ``may_wait``: it is the truncation at an open, under the write lease, which may be committed like
         a write."""
         if may_wait and self._contents.is_inline and self._lock.value and not (self.is_dirty or self._lost):
-            self._written_ns = time.time_ns()
-            self._committer.truncation = msgspec.structs.replace(
-                request, who=ROOT_CREDENTIALS, mtime_ns=self._written_ns
-            )
-            self._recharge()
-            self._services.wrote(self)
+            now_ns = time.time_ns()
+            self._committer.truncation = msgspec.structs.replace(request, who=ROOT_CREDENTIALS, mtime_ns=now_ns)
+            self._wrote(now_ns)
             return self.inode
+        session = self._services.metadata.session
         if self._committer.truncation:
             await self.flush(durable=False)
         others = (request.mode, request.uid, request.gid) != (None, None, None)
@@ -563,10 +584,10 @@ class FileData:
                     raise  # otherwise writers get the error, and the attributes are still set
         if request.size_bytes is not None and request.size_bytes > FILE_SIZE_BYTES_MAX:
             raise PosixError(errno.EFBIG)
-        async with self._changing():
+        async with self._exclusive(session):
             while self._appends and (request.size_bytes or 0) > self._contents.inode.size_bytes:
                 await self._commit_appends(durable=False)  # they would land behind the new end
-            entry = await self._services.metadata.mutate(Op.SETATTR, request, Entry)
+            entry = await self._services.metadata.mutate(Op.SETATTR, request, Entry, session)
             if request.size_bytes is None:
                 self._contents.learn(entry.inode)
             else:
@@ -584,38 +605,38 @@ class FileData:
 
     async def allocate(self, request: Allocate) -> None:
         """As fallocate(2). Bytes written here are committed first, so that a hole removes them too."""
-        if self.is_dirty:
+        session = self._services.metadata.session
+        with self.kept.paused():
             await self.flush(durable=False)
-        async with self._changing():
-            while True:
-                reply = await self._services.metadata.mutate(Op.ALLOCATE, request, Committed)
-                self._contents.reshaped(reply.inode)
-                if not reply.left:
-                    break
-                first, end = reply.left_from_bytes, request.offset_bytes + request.length_bytes
-                request = msgspec.structs.replace(request, offset_bytes=first, length_bytes=end - first)
+            async with self._exclusive(session):
+                while True:
+                    reply = await self._services.metadata.mutate(Op.ALLOCATE, request, Committed, session)
+                    self._contents.reshaped(reply.inode)
+                    if not reply.left:
+                        break
+                    first, end = reply.left_from_bytes, request.offset_bytes + request.length_bytes
+                    request = msgspec.structs.replace(request, offset_bytes=first, length_bytes=end - first)
 
     async def clone(self, request: CloneRange) -> int:
         """Let a range of this file share the bytes of a range of another, which must be committed. Returns how many
         bytes. Raises LayoutConflict if they have to be copied."""
-        if self.is_dirty:
+        session = self._services.metadata.session
+        with self.kept.paused():
             await self.flush(durable=False)
-        async with self._changing():
-            with self._committer.cloning():
-                reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned)
-                while reply.again:
-                    reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned)
-            if reply.length_bytes:
-                self._contents.reshaped(reply.inode)
+            async with self._exclusive(session):
+                with self._committer.cloning():
+                    reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
+                    while reply.again:
+                        reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
+                if reply.length_bytes:
+                    self._contents.reshaped(reply.inode)
         return reply.length_bytes
 
     async def seek(self, offset_bytes: int, *, hole: bool) -> int:
         """The first offset from ``offset_bytes`` on that is in a hole, or that is in data; the end of the file begins a
         hole. Raises PosixError(ENXIO) beyond the end, and if no data follows. Bytes written here are committed
         first."""
-        if self.is_dirty:
-            await self.flush(durable=False)
-        self._raise_if_lost()
+        await self.flush(durable=False)
         return await self._fetcher.seek(offset_bytes, self.size_bytes, hole=hole)
 
     def discard(self) -> None:
@@ -625,6 +646,7 @@ class FileData:
         self._drop_uncommitted()
 
     def _drop_uncommitted(self) -> None:
+        self._contents.mixed |= self.is_dirty  # the kernel has pages that were never committed
         self._committer.truncation = None
         self._appends.clear()
         self._dirty.truncate(0)
@@ -646,7 +668,6 @@ class FileData:
         if self._refused is None or not self._is_refusal_reported:
             return
         log.warning("inode %d: truncated, the rest could not be written: %s", self.ino, self._refused)
-        self._contents.mixed = True  # the kernel has pages that were never committed
         self._drop_uncommitted()
 
     def _fault(self, error: Exception) -> PosixError:
@@ -669,12 +690,12 @@ class FileData:
         return lost
 
     def lose(self, error: ShoalError) -> None:
-        """The session or the inode no longer exists. Uncommitted bytes can never be committed: they are dropped, and
-        all further calls on this file fail, because a reader would not get what was written."""
+        """The session, the lease or the inode no longer exists. Uncommitted bytes may never be committed: they are
+        dropped, and all further calls on this file fail, because a reader would not get what was written."""
         if self.is_dirty:
             log.error("inode %d: uncommitted writes are lost: %s", self.ino, error)
             self._lost = error
-            self.discard()
+            self._drop_uncommitted()
         self._contents.forget()
 
     def refuse(self, error: ShoalError) -> None:
@@ -703,32 +724,43 @@ class FileData:
         cost = self._cost_bytes
         if not cost:
             self._refused, self._is_refusal_reported = None, False
+            self.kept.ended(self.kept.count)
+            self._committer.refused.clear()
             if self._share.cost_bytes:
                 self._services.cleaned(self)
-        self._share.set(cost, aside=self._refused is not None)
+        self._share.set(cost, aside=self._refused is not None or not self.kept)
 
     def _raise_if_lost(self) -> None:
         if self._lost is not None:
             raise PosixError(self._lost.errno, str(self._lost))
 
-    def _changing(self) -> CommitLock:
-        """A context with exclusive access to the committed file. An error that no retry can fix ends the file."""
-        return CommitLock(
-            self._lock, self._raise_if_lost, partial(self._turn_failed, of_all=False), self._fault, self._recharge
-        )
+    def _exclusive(self, session: SessionId = NO_SESSION, *, is_last_try: bool = False) -> CommitLock:
+        """A context with exclusive access to the committed file: for one call that began under ``session``, or else for
+        a commit of written bytes, whose failure concerns all handles."""
+        committer = self._committer
 
-    def _committing(self) -> CommitLock:
-        """As ``_changing``, for bytes of several handles: all of them have to get the error of a failure."""
-        return CommitLock(
-            self._lock, self._raise_if_lost, partial(self._turn_failed, of_all=True), self._fault, self._recharge
-        )
+        def begin() -> None:
+            committer.session = session or self._written_in
 
-    def _turn_failed(self, error: ShoalError, *, of_all: bool) -> None:
+        def failed(error: ShoalError) -> None:
+            self._turn_failed(committer.session, error, of_all=not session)
+            if is_last_try:
+                self.lose(error)
+
+        return CommitLock(self._lock, self._raise_if_lost, begin, failed, self._fault, self._recharge)
+
+    def _turn_failed(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
+        if isinstance(error, SessionGone) and self._written_in > session:
+            return  # the bytes that are here now are of a later one
         if of_all:
             self._note_failure(error)
             if isinstance(error, PosixError) and error.errno in GONE:  # its bytes can never be committed
                 self.lose(error)
                 self.discard()
+            elif self.is_dirty and not self.kept:
+                self.dropped = PosixError(error.errno, str(error))
+                self._drop_uncommitted()
+                self._contents.forget()
         if isinstance(error, SessionGone):
             self.lose(error)
 

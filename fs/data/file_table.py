@@ -25,6 +25,7 @@ from shoalfs.fs.chunks.block_cache import BlockCache
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.chunks.read_engine import ReadEngine
+from shoalfs.fs.chunks.refused_chunks import Discards
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.chunks.slow_targets import SlowTargets
 from shoalfs.fs.data.extent_mover import ExtentMover
@@ -70,6 +71,7 @@ class FileTable:
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
+        self._discards = Discards(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
         self._is_open = is_open
         self._inline_bytes = 0  # of all files here
@@ -85,7 +87,7 @@ class FileTable:
             metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively
         )
         self._write_back = WriteBack(budget.dirty_bytes, writer)
-        self.pressed = self._write_back.pressed
+        self.pressed, self.progress = self._write_back.pressed, self._write_back.progress
         self.budget = self._write_back.budget
         self._services = Services(
             metadata=metadata,
@@ -99,6 +101,7 @@ class FileTable:
             read_ahead=self.readahead.note,
             merge=self._merger.ask,
             watch_tail=self._merger.watch_tail,
+            discard=self._discards.add,
         )
         self._services.reader.limit_gets(budget.gets)
         self.writer = self._services.writer
@@ -200,6 +203,7 @@ class FileTable:
             nursery.start_soon(self.readahead.run)
             nursery.start_soon(self._merger.run)
             nursery.start_soon(self._bad_replicas.run)
+            nursery.start_soon(self._discards.run)
             nursery.start_soon(self._forget_files)
             if self.engine is not None:
                 nursery.start_soon(self.engine.run)
@@ -239,12 +243,12 @@ class FileTable:
         file = self._files.get(ino)
         return ino in self.plain.dirty if file is None else file.is_dirty
 
-    async def write_back(self, ino: InodeId) -> bool:
-        """Commit what was written to the file before this call. False: that failed, and write-back tries again."""
-        file = self.find(ino)
-        if file is None:
-            return True
-        return not await _flush_each([file], durable=False)
+    async def commit_kept(self) -> list[tuple[FileData, ShoalError]]:
+        """Commit all bytes whose writes have returned, once. Returns the files that still have some, with the error."""
+        self.plain.restore_dirty()
+        files = [file for file in self._files.values() if file.kept]
+        results = await settle_all([partial(file.flush, durable=False) for file in files], FLUSHES_IN_FLIGHT_MAX)
+        return [(file, error) for file, error in zip(files, results, strict=True) if error is not None and file.kept]
 
     def created(self, inode: Inode) -> None:
         """The leader has committed a file that was created locally, with these attributes."""
@@ -317,9 +321,5 @@ class FileTable:
 
 
 async def _flush_each(files: list[FileData], *, durable: bool) -> list[ShoalError]:
-    failures: list[ShoalError] = []
-    for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
-        batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
-        results = await settle_all([partial(file.flush, durable=durable) for file in batch])
-        failures += [result for result in results if isinstance(result, ShoalError)]
-    return failures
+    results = await settle_all([partial(file.flush, durable=durable) for file in files], FLUSHES_IN_FLIGHT_MAX)
+    return [result for result in results if isinstance(result, ShoalError)]

@@ -7,6 +7,8 @@ It has three tasks:
 * **relieve** commits when half of the budget is used. It begins with bytes that are on chunkservers already, which
   frees much memory for little work. If that is not enough it commits the files that have been dirty for longest.
 
+Bytes that are not kept are left to their calls, whose commits may wait for other clients (`fs/data/kept_writes.py`).
+
 Each file records its own failures. If no memory could be freed, the waiting writers get the error.
 """
 
@@ -74,6 +76,11 @@ class WriteBack:
         """Wait until writers use more than half of the budget."""
         await self._pressed.wait()
 
+    def progress(self) -> int:
+        """A number that changes whenever bytes are stored or committed."""
+        units = (unit for file in self._since for unit in file.backlog.units)
+        return 2 * self.budget.drained_bytes + sum(unit.payload_bytes for unit in units if unit.stored)
+
     def _press(self) -> None:
         self._pressed.set()
 
@@ -131,7 +138,8 @@ class WriteBack:
 
     def _stored_bytes(self) -> dict[FileData, int]:
         """Of the files whose first uncommitted bytes are stored."""
-        return {file: size for file in self._since if (size := sum([one.payload_bytes for one in file.backlog.stored]))}
+        files = filter(_needs_write_back, self._since)
+        return {file: size for file in files if (size := sum([one.payload_bytes for one in file.backlog.stored]))}
 
     async def _relieve_once(self) -> ShoalError | None:
         """Commit until less than half of the budget is used, or all files were tried. Returns the last error, if
@@ -151,7 +159,8 @@ class WriteBack:
     async def _flush(self, file: FileData, *, durable: bool) -> None:
         async with self._slots:
             try:
-                await file.flush(durable=durable)
+                if _needs_write_back(file):
+                    await file.flush(durable=durable)
             finally:
                 # Bytes that are dirty now, new or left by a failure, are due after another period.
                 self._since.pop(file, None)
@@ -160,4 +169,10 @@ class WriteBack:
 
     async def _commit_backlog(self, file: FileData, *, is_stored: bool = False) -> None:
         async with self._slots:
-            await file.commit_backlog(is_stored=is_stored)
+            if _needs_write_back(file):
+                await file.commit_backlog(is_stored=is_stored)
+
+
+def _needs_write_back(file: FileData) -> bool:
+    """Also the bytes of a call that was cancelled."""
+    return bool(file.kept) or not file.kept.pauses

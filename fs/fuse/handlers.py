@@ -261,7 +261,7 @@ class Operations(pyfuse3.Operations):
             mtime_ns=_time(attr.st_mtime_ns, now=mtime_now) if fields.update_mtime else None,
             by_handle=fh is not None,
         )
-        changed = await self._vfs.attributes.setattr(request)
+        changed = await self._vfs.attributes.setattr(request, fh if fields.update_size else None)
         if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
             await self._vfs.attributes.before_unconditional_reply(changed.ino)
         seen, left_s = self._vfs.attributes.for_kernel(changed)

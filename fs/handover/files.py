@@ -50,7 +50,7 @@ class KeptFiles:
 
     async def make_room(self, table: FileTable) -> None:
         """Commit the files of the journal. Each records its own failure."""
-        files = [file for ino in self.journal.inodes if (file := table.find(ino)) and not file.is_refused]
+        files = [file for ino in self.journal.inodes if (file := table.find(ino)) and file.kept and not file.is_refused]
         for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
             batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
             await settle_all([partial(file.flush, durable=False) for file in batch])
@@ -84,13 +84,12 @@ class KeptFile(FileData):
             self.is_outdated = False
         return await super().read(offset_bytes, size_bytes)
 
-    async def write(self, offset_bytes: int, data: Buffer) -> int:
-        """Without the write lease the caller commits the bytes before it replies."""
-        count = await super().write(offset_bytes, data)
+    async def write(self, offset_bytes: int, data: Buffer, *, is_kept: bool = True) -> int:
+        """Without ``is_kept`` the caller commits the bytes before it replies. They are recorded only if they may lie
+        over recorded ones."""
+        count = await super().write(offset_bytes, data, is_kept=is_kept)
         kept = self._kept
-        if self._core.metadata.has_write_lease(self.ino) and not kept.journal.add(
-            self.ino, offset_bytes, data, self._written_ns
-        ):
+        if self.kept and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
             await self.flush(durable=False)
             await kept.make_room(self._core.files)
         return count
@@ -108,9 +107,9 @@ class KeptFile(FileData):
         requests.current().is_appending = lambda: self._committer.is_landing
         return await super().append(data, durable=durable)
 
-    async def flush(self, *, durable: bool) -> None:
+    async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
         before = self._kept.journal.mark()
-        await super().flush(durable=durable)
+        await super().flush(durable=durable, is_last_try=is_last_try)
         self._kept.journal.remove(self.ino, before)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:

@@ -21,7 +21,7 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError, UnknownMethod
-from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.base.snapshot_numbers import is_list
@@ -72,7 +72,7 @@ class Listener(Protocol):
     async def settle(self, request: object, /) -> None:
         """Commit those that matter to the request. Raises ShoalError."""
 
-    async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
+    async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         """Apply the mutation with :meth:`MetadataCache.mutate_together`, after those that must precede it."""
 
     def changing(self, requests: Sequence[Message]) -> AbstractContextManager[None]:
@@ -409,16 +409,18 @@ class MetadataCache:
 
     # --- changing ----------------------------------------------------------------------------------------------------
 
-    async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
-        """As :meth:`MdsClient.mutate`. The cache is corrected before this returns or raises."""
+    async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId = NO_SESSION) -> M:
+        """As :meth:`Metadata.mutate`. The cache is corrected before this returns or raises."""
         if (outcome := self._applied_before(op)) is not None:
             answer = msgspec.msgpack.decode(outcome, type=reply)
             found = effects(request, answer)  # others may have changed all that since, so nothing of it is cached
             self._cache.drop(found.names, {*found.stale, *(inode.ino for inode in found.updated)})
             return answer
-        return await self._listener.mutate(op, request, reply)
+        return await self._listener.mutate(op, request, reply, session)
 
-    async def mutate_together(self, op: m.Op, requests: Sequence[Message], reply: type[M]) -> list[M | ShoalError]:
+    async def mutate_together(
+        self, op: m.Op, requests: Sequence[Message], reply: type[M], session: SessionId = NO_SESSION
+    ) -> list[M | ShoalError]:
         """Apply mutations of different names and inodes in one request, at most CHANGES_TOGETHER_MAX. Returns for each
         the reply or the error. Pending files that matter to them must be committed already. The cache is corrected
         before this returns, and before it raises Cancelled."""
@@ -429,7 +431,7 @@ class MetadataCache:
 
         with self._cache.asking() as asking, self._listener.changing(requests):
             try:
-                answers, directories = await self._session.change(op, requests, reply, doubt)
+                answers, directories = await self._session.change(op, requests, reply, doubt, session)
                 found: list[tuple[Effects, bool]] = []
                 for request, (answer, leased) in zip(requests, answers, strict=True):
                     if isinstance(answer, ShoalError):

@@ -6,6 +6,7 @@ counts the opens of an inode, or this module does: before the number is read her
 (OPENED_NATIVELY and up). Such a handle becomes a :class:`FileHandle` when something is done with it.
 """
 
+import errno
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -16,6 +17,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.invalidation import Invalidator
@@ -45,6 +47,11 @@ class FileHandle:
         access = flags & os.O_ACCMODE
         is_append, is_sync = bool(flags & os.O_APPEND), bool(flags & (os.O_SYNC | os.O_DSYNC))
         return cls(file, access != os.O_WRONLY, access != os.O_RDONLY, is_append, is_sync, losses_seen=losses_seen)
+
+    def check_locks(self) -> None:
+        """Raises PosixError(EIO) if it is ``lost``. A call that has waited checks again before it changes the file."""
+        if self.lost:
+            raise PosixError(errno.EIO, "the session with its locks was lost")
 
 
 @dataclass

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from typing import TypeVar, cast
 
 from shoalfs.base.errors import ShoalError, StaleReceipt
+from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
@@ -52,7 +53,7 @@ class CacheListener:
         self._creates = creates
         self._names = names
 
-    async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
+    async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         with self._names.at_leader(request):
             await self._names.before(request)
             if (committed := await self._commit_earlier(request)) is not None:
@@ -61,7 +62,7 @@ class CacheListener:
                 self._creates.written(request.ino)
             if isinstance(request, m.CommitInline | m.CommitExtents):
                 request = self._creates.with_kept_time(request)
-            (answer,) = await self._metadata.mutate_together(op, (request,), reply)
+            (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
             if isinstance(answer, ShoalError):
                 raise answer
             if self._directories is not None:

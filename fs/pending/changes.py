@@ -193,7 +193,10 @@ class PendingChanges:
 
     async def before_overwrite(self, file: m.Inode) -> None:
         """Request the write lease of a small file that is being truncated. A program that replaces one after the other
-        gets those of their neighbours with one request."""
+        gets those of their neighbours with one request. Not where the leader creates all files: a holder's next process
+        would not know that it has to release them."""
+        if not self._creates_locally:
+            return
         self._directories.changed_attributes()
         if not self._core.metadata.has_write_lease(file.ino):
             await self._entries.ask_beside(file.parent)

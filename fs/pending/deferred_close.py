@@ -316,6 +316,8 @@ class DeferredCloses:
             if file is not None and file.is_dirty and file.committed_inode.nlink and (closed.handles or closed.error):
                 self._waiting[ino] = closed
                 continue
+            if file is not None and file.is_lost:  # its close may have returned no error
+                self._steps.losses.note((ino, file.committed_inode.parent))
             for _ in range(closed.handles):
                 self._released(ino, file)
 

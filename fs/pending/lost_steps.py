@@ -30,6 +30,10 @@ class LostSteps:
     def add(self, inodes: Iterable[InodeId]) -> None:
         """Steps that had changed these inodes are lost."""
         self.count += 1
+        self.note(inodes)
+
+    def note(self, inodes: Iterable[InodeId]) -> None:
+        """Something of these inodes is lost that concerns no other, and that no open handle will report."""
         self._unreported.update(dict.fromkeys(inodes))
         while len(self._unreported) > _UNREPORTED_MAX:
             self._unreported.popitem(last=False)
@@ -49,4 +53,4 @@ class LostSteps:
 
 
 def _error() -> PosixError:
-    return PosixError(errno.EIO, "earlier changes of names are lost: see the mount's log")
+    return PosixError(errno.EIO, "earlier changes are lost: see the mount's log")

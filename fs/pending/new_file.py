@@ -43,7 +43,7 @@ class NewFile:
     request: m.Create  # with its inode number, without content
     due_s: float  # from then on it may be sent without content
     has_claim: bool = False  # it was created under one (`fs/pending/claimed_names.py`)
-    is_recalled: bool = False  # that claim
+    is_recalled: bool = False  # that claim, or the lease of its directory
     directory_ns: int | None = None  # the time that its name has given the directory
     number: int = 0  # in the list
     has_place: bool = False  # later steps wait for it

@@ -4,7 +4,8 @@ A write that lies in such a range stays in memory, as under the lease of the who
 range first, with those that the next writes will probably need (`fs/pending/write_pattern.py`).
 
 **No commit under a lease may wait for another mount**, or two recalls could wait for each other. A write without a
-lease, and a truncation, wait for the other holders. So the mount first commits what it has under its ranges.
+lease, and a truncation, wait for the other holders. So the mount first commits what it has under its ranges, and
+keeps nothing under them until that call has ended (`fs/data/kept_writes.py`).
 """
 
 from collections import defaultdict
@@ -18,7 +19,7 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, RANGES_PER_SESSION_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.write_pattern import Expected, WritePattern
+from shoalfs.fs.pending.write_pattern import WritePattern
 from shoalfs.mds import messages as m
 
 _END: Final = 1 << 63
@@ -39,20 +40,24 @@ class RangeLeases:
         # Ranges that are over here, until their bytes are committed.
         self._owed: dict[InodeId, list[tuple[int, int]]] = {}
         self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # of open files
-        self._unleased: set[InodeId] = set()  # open files in which all uncommitted bytes were written without a lease
 
     def covers(self, ino: InodeId, start: int, end: int) -> bool:
-        """Whether a write to these bytes need not be committed at once."""
+        """Whether this mount has the write lease of these bytes."""
         if ino in self._cache.writes:
             return True
         held = self._held.get(ino)
         return held is not None and not held.gaps(start, end)
 
-    def around(self, ino: InodeId, offset_bytes: int) -> tuple[int, int]:
-        """A range that this mount may write without a commit, and that has this byte; else an empty one."""
-        if ino in self._cache.writes:
+    def keeps(self, file: FileData, start: int, end: int) -> bool:
+        """Whether a write to these bytes need not be committed at once."""
+        return file.ino in self._cache.writes or (not file.kept.pauses and self.covers(file.ino, start, end))
+
+    def around(self, file: FileData, offset_bytes: int) -> tuple[int, int]:
+        """A range for which :meth:`keeps` holds, and that has this byte; else an empty one."""
+        if file.ino in self._cache.writes:
             return 0, FILE_SIZE_BYTES_MAX
-        piece = next(self._held[ino].pieces(offset_bytes, _END), None) if ino in self._held else None
+        held = None if file.kept.pauses else self._held.get(file.ino)
+        piece = None if held is None else next(held.pieces(offset_bytes, _END), None)
         return (piece.start, piece.end) if piece is not None and piece.start == offset_bytes else (0, 0)
 
     def note_write(self, ino: InodeId, start: int, end: int, writes: int = 1) -> bool:
@@ -62,21 +67,12 @@ class RangeLeases:
         self._patterns[ino].note(start, end, writes)
         return self.covers(ino, start, end)
 
-    async def before_write(self, file: FileData, start: int, end: int, *, wants_lease: bool) -> None:
-        """Request a lease for the write, if it has none. :meth:`covers` says whether it has one then."""
+    async def request(self, file: FileData, start: int, end: int) -> None:
+        """Request a lease for a write that has none. :meth:`covers` says whether it has one then."""
         ino = file.ino
-        if wants_lease and start < end and not self.covers(ino, start, end):
-            expected = self._patterns[ino].expected()
-            if sum(map(len, self._held.values())) >= RANGES_PER_SESSION_MAX:
-                await self.give_up(max(self._held, key=lambda one: len(self._held[one])))
-            await self._request(file, start, end, expected)
-        if not self.covers(ino, start, end):
-            await self.give_up(ino)
-            if not file.is_dirty and ino not in self._held:
-                self._unleased.add(ino)
-
-    async def _request(self, file: FileData, start: int, end: int, expected: Expected) -> None:
-        ino, (ahead_bytes, stride_bytes, repeats) = file.ino, expected
+        ahead_bytes, stride_bytes, repeats = self._patterns[ino].expected()
+        if sum(map(len, self._held.values())) >= RANGES_PER_SESSION_MAX:
+            await self.give_up(max(self._held, key=lambda one: len(self._held[one])))
         asked = m.WantedRange(start, end, ahead_bytes, stride_bytes=stride_bytes, repeats=repeats)
 
         def wanted() -> m.WantedRange | None:
@@ -91,7 +87,6 @@ class RangeLeases:
             held = self._held.setdefault(ino, RangeMap())
             for one in (start, answer.end_bytes), *asked.repeated(answer.end_bytes, answer.repeats):
                 held.set(*one, True)
-            self._unleased.discard(ino)
 
         await self._metadata.request_write_lease(ino, wanted, granted)
 
@@ -111,18 +106,13 @@ class RangeLeases:
             self._owed.setdefault(ino, []).extend((start, end) for start, end, _ in held.pieces(0, _END))
 
     def committed(self, ino: InodeId) -> None:
-        """What was written under ranges that are over is committed, or the leader does not wait for it any longer."""
+        """What was written under ranges that are over is committed, or lost."""
         self._owed.pop(ino, None)
-
-    def owes_nothing(self, ino: InodeId) -> bool:
-        """Whether the uncommitted bytes of the file are all of calls that have not returned."""
-        return ino in self._unleased and ino not in self._held and ino not in self._owed
 
     def closed(self, ino: InodeId) -> None:
         self._held.pop(ino, None)
         self._owed.pop(ino, None)
         self._patterns.pop(ino, None)
-        self._unleased.discard(ino)
 
     def session_lost(self) -> None:
         self._held.clear()

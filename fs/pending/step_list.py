@@ -13,11 +13,12 @@ or a task waits.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
 * While the list has only a few pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
   Not so for claimed files: such a CREATE could share a request with a mutation that waits for another mount's claim.
-* With a step or file that the leader refuses, all later steps are lost, as if the mount had died there.
+* With a step or file that the leader refuses, all later steps are lost, as if the mount had died there. A file for
+  which there is no room is tried again, unless a recall waits for it.
 
 **Invariant**: for each inode that a step here changes, and each directory of a pending file, the leader counts this
 session as the holder of the write lease, or will with the step that makes the inode, or the file's name is claimed;
-unless a recall has timed out, or the session is lost.
+unless the session is lost.
 """
 
 import errno
@@ -465,7 +466,7 @@ class StepList:
             if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
                 self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)
             self._sender.created(request, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
-        elif is_final(result):
+        elif is_final(result) or (file.is_recalled and not attempt.has_content and isinstance(result, PosixError)):
             self._remove(file)
             if file.has_place:
                 self._lose_steps(file.number, result)
@@ -494,7 +495,7 @@ class StepList:
         if self.files:
             log.error("%d pending creates are lost: the session has ended", len(self.files))
         self._batch = None
-        if count := self.steps + self.places:
+        if count := self.steps + len(self.files):
             self._sender.lost({*self._shown, *self._in}, count, error)
         for entry in list(self._entries.values()):
             if isinstance(entry, NewFile) and entry.attempt is not None:
@@ -589,6 +590,7 @@ class Sender:
         self._cache.drop_write(ino)
         self._hooks.revoke_native()  # the native extension may have attributes that include this file
         self._metadata.recalls.drop_answers()
+        self._losses.note((request.parent,))
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
 

@@ -1,15 +1,25 @@
 """WriteRecalls: commits what a write lease has let this mount keep, when the leader recalls the lease.
 
 The leader does that before another client accesses the file or directory (docs/internals/leases.md).
+
+**A recall is done only when nothing that was kept under the lease can still land**: it is committed, or it is dropped
+and its programs get the error. Until then each reply says that the work goes on, and the leader asks again.
 """
 
 import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import Final
 
 import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import WRITE_BACK_TTLS
+from shoalfs.fs.data.commit_lock import concerns_one_file
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Unknown
 from shoalfs.fs.pending.commits import Commits
@@ -21,6 +31,16 @@ from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.write_recalls")
+
+_AGAIN_S: Final = 0.1
+
+
+@dataclass(slots=True)
+class _Work:
+    """A write-back. It outlasts the request that has started it."""
+
+    reply: m.WrittenBack | None = None  # once it has succeeded
+    ended: trio.Event = field(default_factory=trio.Event)
 
 
 class WriteRecalls:
@@ -41,6 +61,7 @@ class WriteRecalls:
         self._session = core.session
         self._cache = core.cache
         self._files = core.files
+        self._kernel = core.kernel
         self._steps = steps
         self._native = native
         self._commits = commits
@@ -48,6 +69,7 @@ class WriteRecalls:
         # Files whose write lease was recalled while they had uncommitted bytes. The leader grants the lease to no other
         # client before this mount has replied, so a new leader must know of these files as well.
         self._owed: set[InodeId] = set()
+        self._work: dict[tuple[InodeId, int], _Work] = {}  # in progress, by inode and serial
         self._running = trio.Event()
         self._nursery: trio.Nursery | None = None
 
@@ -70,8 +92,7 @@ class WriteRecalls:
         write is committed.
 
         The commit continues if this call is cancelled (the connection broke, or the leader is gone), or replies that it
-        takes too long. A commit that is cut short may still be applied, and repeating it later would overwrite what
-        others wrote since.
+        needs more time.
         """
         session = self._session
         if request.session != session.session:
@@ -79,54 +100,86 @@ class WriteRecalls:
         ino = request.ino
         if request.look is not None:
             return await self._look(ino, request.look.name)
+        if ino != m.ALL_WRITES:
+            self._end_leases(ino)
+        await self._running.wait()
+        with trio.move_on_after(session.ttl_ms * WRITE_BACK_TTLS / 1000):
+            work = self._work.get(key := (ino, request.serial))
+            if work is not None and not request.serial:  # it may be that of an earlier lease
+                await work.ended.wait()
+                work = None
+            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_or_drop, ino)
+            work = work or await self._start(key, commit)
+            await work.ended.wait()
+            if work.reply is not None:
+                self._owed.discard(ino)
+                self._ranges.committed(ino)
+                return work.reply
+        return m.WrittenBack(done=False, progress=self._files.progress() + self._steps.batches)
+
+    def _end_leases(self, ino: InodeId) -> None:
         if ino in self._cache.writes:
             self._owed.add(ino)
         self._cache.drop_write(ino)
         self._ranges.recalled(ino)
-        if ino not in self._owed and self._ranges.owes_nothing(ino):
-            return m.WrittenBack(done=True)  # a write without a lease may be waiting for the client that recalls
         for file in self._steps.files_in(ino).values():
             file.is_recalled = True
-        if self._cache.has_quotas and ino != m.ALL_WRITES:
+        if self._cache.has_quotas:
             self._drop_born_below(ino)
-        await self._running.wait()
-        ended, done = trio.Event(), False
 
-        async def write_back() -> None:
-            nonlocal done
+    async def _start(self, key: tuple[InodeId, int], commit: Callable[[], Awaitable[m.WrittenBack]]) -> _Work:
+        work = self._work[key] = _Work()
+
+        async def run() -> None:
             try:
-                if ino == m.ALL_WRITES:
-                    done = await self._commit_everything()
-                    return
-                written = await self._files.write_back(ino)
-                if written and ino not in self._cache.writes:
-                    self._owed.discard(ino)
-                done = await self._commits.commit_all_in(ino) and written
+                work.reply = await commit()
+            except ShoalError as error:
+                log.warning("cannot write back %s yet: %s", f"inode {key[0]}" if key[0] else "for a snapshot", error)
             finally:
-                ended.set()
+                work.ended.set()
+                if self._work.get(key) is work:
+                    del self._work[key]
 
-        with trio.move_on_after(session.ttl_ms * WRITE_BACK_TTLS / 1000):
-            if self._nursery is None:
-                await write_back()
-            else:
-                self._nursery.start_soon(write_back)
-                await ended.wait()
-        self._owed.discard(ino)  # whatever the reply is, the leader grants the lease to others
-        self._ranges.committed(ino)
-        return m.WrittenBack(done and ended.is_set())
+        if self._nursery is None:
+            await run()
+        else:
+            self._nursery.start_soon(run)
+        return work
 
-    async def _commit_everything(self) -> bool:
-        """For a snapshot: commit what programs have changed before this call. The leases stay."""
+    async def _commit_or_drop(self, ino: InodeId) -> m.WrittenBack:
+        if (file := self._files.find(ino)) is not None and file.kept:
+            with suppress(ShoalError):  # it is logged, and the file's programs get it
+                await file.flush(durable=False, is_last_try=True)
+            if file.is_lost:
+                self._kernel.forget_pages(ino)
+        while not await self._commits.commit_all_in(ino):
+            for pending in self._steps.files.values():  # one that the leader refuses holds up the steps behind it
+                pending.is_recalled |= pending.has_place
+            await trio.sleep(_AGAIN_S)
+        await self._session.settle_doubtful()
+        return m.WrittenBack(done=True)
+
+    async def _commit_everything(self) -> m.WrittenBack:
+        """For a snapshot: commit what programs have changed before this call. The leases stay, and so do the changes
+        for which there is no space. Raises ShoalError."""
         self._native.revoke(None)
+        refused = await self._unless_refused(self._commits.commit_closed())
+        for file, error in await self._files.commit_kept():
+            if not concerns_one_file(error):
+                raise error
+            refused.add(file.ino)
+        refused |= await self._unless_refused(self._commits.commit_these(tuple(self._steps.files)))
+        return m.WrittenBack(done=True, refused=tuple(islice(refused, m.REFUSED_LISTED_MAX)))
+
+    async def _unless_refused(self, committing: Awaitable[None]) -> set[InodeId]:
+        """Returns the inodes whose changes are held up by a file that cannot be created. Raises other errors."""
         try:
-            await self._commits.commit_closed()
-            errors = await self._files.flush_all(durable=False)
-            await self._commits.commit_these(tuple(self._steps.files))
+            await committing
         except ShoalError as error:
-            errors = [error]
-        for failure in errors[:1]:
-            log.warning("cannot commit all changes for a snapshot: %s", failure)
-        return not errors
+            if not concerns_one_file(error):
+                raise
+            return {*self._steps.inodes, *self._steps.directories}
+        return set()
 
     async def _look(self, ino: InodeId, name: bytes | None) -> m.WrittenBack:
         """Another client reads the directory. Without the directory in the reply, a recall follows."""

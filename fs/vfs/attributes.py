@@ -80,9 +80,9 @@ class Attributes:
                     if ino in self._changing:
                         self._changing.recalled(ino, None)
 
-    async def setattr(self, request: m.SetAttr) -> m.Inode:
+    async def setattr(self, request: m.SetAttr, handle: int | None = None) -> m.Inode:
         """Change attributes. Earlier writes are committed first, so that this does not change the times that are set
-        now."""
+        now. ``handle``: of an ftruncate(2), which relies on its locks as a write does."""
         if request.asks_nothing:
             await self._check_empty_chown(request)
         if request.atime_ns is not None and self.access_times is not None:
@@ -96,10 +96,13 @@ class Attributes:
         file = self._file_table.find(request.ino)
         if request.size_bytes is not None:
             self._handles.invalidator.opens(request.ino)  # from now on reads must return the new content
-            await self._pending.ranges.give_up(request.ino)
         if file is None:
             return await self.change(m.Op.SETATTR, request)
-        return await file.setattr(request)
+        with file.kept.paused():
+            await self._pending.ranges.give_up(request.ino)
+            if handle is not None and self._handles.has(handle):
+                self._handles.file(handle).check_locks()
+            return await file.setattr(request)
 
     async def _check_empty_chown(self, request: m.SetAttr) -> None:
         """The kernel lets anybody call chown(-1, -1), and leaves it to the mount to clear the set-id bits. Unless the

@@ -41,6 +41,7 @@ class FileRanges:
             usage = await self._usage()
             if usage.capacity_bytes and length_bytes > usage.free_bytes:
                 raise PosixError(errno.ENOSPC)
+        handle.check_locks()
         await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode))
 
     async def seek(self, number: int, offset_bytes: int, whence: int) -> int:
@@ -70,6 +71,7 @@ class FileRanges:
         await self._look(source.file.ino)
         if source.file.is_dirty:
             await source.file.flush(durable=False)
+        target.check_locks()
         request = CloneRange(source.file.ino, target.file.ino, offset_bytes, target_bytes, length)
         try:
             done = await target.file.clone(request)
@@ -83,6 +85,5 @@ class FileRanges:
         handle = self._handles.file(number)
         if not handle.write:
             raise PosixError(errno.EBADF)
-        if handle.lost:
-            raise PosixError(errno.EIO)
+        handle.check_locks()
         return handle

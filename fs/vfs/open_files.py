@@ -12,7 +12,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
@@ -132,7 +132,6 @@ class OpenFiles:
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
         """For O_TRUNC. A small file is then replaced by one command, when its new bytes are committed."""
         ino, inode, session = file.ino, file.committed_inode, self._session
-        await self._pending.ranges.give_up(ino)
         may_wait = session.takes_shared_writes and session.takes_steps and inode.storage is m.Storage.INLINE
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
         if may_wait:
@@ -147,7 +146,9 @@ class OpenFiles:
             self._pending.written(ino)
         else:
             may_wait = False
-        await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
+        with file.kept.paused():
+            await self._pending.ranges.give_up(ino)
+            await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
 
     def _open_here(self, ino: InodeId) -> m.Inode | None:
         """The inode, if everything that the leader would return is cached under a lease. The leader need not know of
@@ -259,8 +260,7 @@ class OpenFiles:
         handle = self._handles.file(number)
         if not handle.read and not handle.write:
             raise PosixError(errno.EBADF)
-        if handle.lost:
-            self.check_lockable(number)
+        handle.check_locks()
         file, ino = handle.file, handle.file.ino
         self.fresh.add(ino)
         if ino in self._changing or self._metadata.known(ino) is None:
@@ -278,8 +278,7 @@ class OpenFiles:
         handle = self._handles.file(number)
         if not handle.write:
             raise PosixError(errno.EBADF)
-        if handle.lost:
-            self.check_lockable(number)
+        handle.check_locks()
         ino, is_cached = handle.file.ino, not (handle.append or handle.is_direct)
         self.fresh.add(ino)
         if is_cached:
@@ -312,28 +311,43 @@ class OpenFiles:
             if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
                 if known.version > file.committed_inode.version:
                     file.refresh(known)
-                if file.append_in_memory(data):
+                if not handle.lost and file.append_in_memory(data):
                     self._pending.written(ino)
                     return file.size_bytes - len(data)
+        handle.check_locks()
         return await file.append(data, durable=handle.sync)
 
     async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
         """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""
         file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
         end_bytes = offset_bytes + len(data)
-        needs_leader = not leases.note_write(ino, offset_bytes, end_bytes) or handle.sync
-        with self._handles.waiting_write(ino) if needs_leader else nullcontext():
-            if needs_leader:
-                await leases.before_write(file, offset_bytes, end_bytes, wants_lease=not handle.sync)
-            count = await file.write(offset_bytes, data)
-        # While that waited for memory, a program may have got older times, or the lease may have been recalled.
-        self._pending.written(ino)
-        if not handle.is_direct:
-            await self._changing.written(ino, offset_bytes, offset_bytes + count)
-        if handle.sync or not leases.covers(ino, offset_bytes, end_bytes):
+
+        async def accept(*, is_kept: bool) -> None:
+            """The file has room, so nothing comes between the check of the locks and the write."""
+            handle.check_locks()
+            await file.write(offset_bytes, data, is_kept=is_kept)
+            self._pending.written(ino)  # while this waited, a program may have got older times
+            if not handle.is_direct:
+                await self._changing.written(ino, offset_bytes, end_bytes)
+
+        if not leases.note_write(ino, offset_bytes, end_bytes) and data and not handle.sync:
             with self._handles.waiting_write(ino):
-                await file.flush(durable=handle.sync)
-        return count
+                await leases.request(file, offset_bytes, end_bytes)
+        if not handle.sync and leases.keeps(file, offset_bytes, end_bytes):
+            await file.wait_room()
+            if leases.keeps(file, offset_bytes, end_bytes):  # the lease may have been recalled meanwhile
+                await accept(is_kept=True)
+                return len(data)
+        with self._handles.waiting_write(ino), file.kept.paused():
+            if not leases.covers(ino, offset_bytes, end_bytes):
+                await leases.give_up(ino)
+            await file.wait_room()
+            dropped = file.dropped
+            await accept(is_kept=False)
+            await file.flush(durable=handle.sync)
+        if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
+            raise PosixError(file.dropped.errno, str(file.dropped))
+        return len(data)
 
     async def _drop_set_id(self, inode: m.Inode) -> None:
         """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the
@@ -413,8 +427,7 @@ class OpenFiles:
 
     def check_lockable(self, number: int) -> None:
         """Raises PosixError(EIO) for a handle whose locks were lost: see :meth:`OpenHandles.lose`."""
-        if self._handles.file(number).lost:
-            raise PosixError(errno.EIO, "the session with its locks was lost")
+        self._handles.file(number).check_locks()
 
     async def commit(self, ino: InodeId) -> None:
         """Commit what this mount has written to the file."""

@@ -84,7 +84,7 @@ class WriteGathering:
         ino = inode.ino
         if inode.mode & _SET_ID or (ino in self._pending and self._pending.has_changed(ino)):
             return
-        start, end = self._pending.ranges.around(ino, offset_bytes)
+        start, end = self._pending.ranges.around(handle.file, offset_bytes)
         if offset_bytes + size_bytes <= end and self._changing.takes_writes_at_once(ino):
             self._fresh.add(ino)
             self._is_open = True

@@ -23,7 +23,7 @@ class SnapshotClient:
     async def directory(self, path: bytes) -> InodeId:
         return (await self._leader.call(m.RESOLVE, m.ResolvePath(path))).body.inode.ino
 
-    async def take(self, path: bytes, name: str, *, is_for_backup: bool = False) -> m.Snapshot:
+    async def take(self, path: bytes, name: str, *, is_for_backup: bool = False) -> m.TakenSnapshot:
         """Returns when it is durable. Raises EEXIST if the name is in use."""
         request = m.CreateSnapshot(name, await self.directory(path), path, secrets.token_bytes(16), is_for_backup)
         try:

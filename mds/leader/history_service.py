@@ -2,8 +2,9 @@
 
 The steps of taking one (docs/internals/snapshots.md):
 
-1. All sessions commit what they keep under leases.
-2. CREATE_SNAPSHOT: from this entry on, rows are kept for it.
+1. The sessions that write below its root commit what they keep under leases.
+2. CREATE_SNAPSHOT: from this entry on, rows are kept for it. If a rename has brought another writer's files there
+   meanwhile, that one commits too, and the snapshot is created again.
 3. All targets sync, because a commit may refer to chunks that are only in a page cache.
 4. CONFIRM_SNAPSHOT: clients see it.
 
@@ -32,7 +33,7 @@ from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.leases.commit_all import commit_all
+from shoalfs.mds.leases.commit_all import Writers
 from shoalfs.mds.model.history.coverage import all_snapshots
 from shoalfs.mds.query import history
 from shoalfs.mds.redundancy import used_chunks
@@ -50,6 +51,7 @@ _RETRY_S: Final = 10.0  # after a schedule has failed
 _SYNC_MS: Final = 10_000  # of one attempt; a target that hangs is declared down meanwhile
 _SYNC_PAUSE_S: Final = 0.2
 _SYNCS_AT_ONCE: Final = 64
+_MISSING_MAX: Final = 1_000  # clients that are named for one snapshot
 _SCHEDULED_TOGETHER_MAX: Final = 100
 _ABANDONED_NS: Final = 7 * 86_400 * 10**9  # the snapshot of a backup that was killed, and never ran again
 _SILENT: Final = (m.TargetState.DOWN, m.TargetState.OUT)
@@ -102,7 +104,7 @@ class HistoryService:
 
     # --- taking ------------------------------------------------------------------------------------------------------
 
-    async def _take_one(self, call: Call, request: m.CreateSnapshot, payload: memoryview) -> m.Snapshot:
+    async def _take_one(self, call: Call, request: m.CreateSnapshot, payload: memoryview) -> m.TakenSnapshot:
         await self._metadata.leading()
         with self._store.read() as txn:
             if not SNAPSHOTS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
@@ -114,21 +116,24 @@ class HistoryService:
             raise result
         return result
 
-    async def _take(self, requests: list[m.CreateSnapshot]) -> list[m.Snapshot | PosixError]:
+    async def _take(self, requests: list[m.CreateSnapshot]) -> list[m.TakenSnapshot | PosixError]:
         """Each snapshot, or why it was refused. Raises ShoalError if none can be taken."""
         coherence, tokens = self._state.coherence, Counter(request.token for request in requests)
         assert coherence is not None, "this node leads"
-        sessions, targets = set[SessionId](), dict[TargetId, str]()
+        writers = Writers(coherence, self._state.sessions, self._store.read, {request.root for request in requests})
+        sessions, targets = writers.waiting, dict[TargetId, str]()
         self._taking += tokens
         try:
             with trio.move_on_after(m.TAKE_MS / 1000):
-                await commit_all(coherence, self._state.sessions, sessions)
+                await writers.commit()
                 made = [await self._create(request) for request in requests]
+                while await writers.commit_moved():
+                    made = [await self._create(request) for request in requests]
                 if pending := [one for one in made if _is_pending(one)]:
                     await self._sync_targets(targets)
                 if coherence.is_over and pending:
                     raise NotLeader
-                return [await self._confirm(one) for one in made]
+                return [await self._confirm(one, writers) for one in made]
         finally:
             self._taking -= tokens
         if targets:
@@ -145,12 +150,16 @@ class HistoryService:
         except PosixError as error:
             return error
 
-    async def _confirm(self, made: m.Snapshot | PosixError) -> m.Snapshot | PosixError:
-        if isinstance(made, PosixError) or not _is_pending(made):
+    async def _confirm(self, made: m.Snapshot | PosixError, writers: Writers) -> m.TakenSnapshot | PosixError:
+        if isinstance(made, PosixError):
             return made
-        made = await self._propose(m.Op.CONFIRM_SNAPSHOT, m.ConfirmSnapshot(made.generation), m.Snapshot)
-        log.info("snapshot %s is taken", made.name)
-        return made
+        missing = writers.missing(made.root)[:_MISSING_MAX]
+        if _is_pending(made):
+            made = await self._propose(m.Op.CONFIRM_SNAPSHOT, m.ConfirmSnapshot(made.generation), m.Snapshot)
+            log.info("snapshot %s is taken", made.name)
+            for writes in missing:
+                log.warning("snapshot %s may lack writes: %s", made.name, writes)
+        return m.TakenSnapshot(**msgspec.structs.asdict(made), missing=missing)
 
     def _map(self) -> MapIndex:
         with self._store.read() as txn:
@@ -201,7 +210,7 @@ class HistoryService:
             m.CreateSnapshot(f"{one.name}-{stamp}", one.root, one.path, secrets.token_bytes(16), schedule=one.name)
             for one in due[:_SCHEDULED_TOGETHER_MAX]
         ]
-        results: list[m.Snapshot | PosixError]
+        results: list[m.TakenSnapshot | PosixError]
         try:
             results = await self._take(requests) if requests else []
         except PosixError as error:

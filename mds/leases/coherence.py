@@ -23,7 +23,6 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 import errno
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
 
 import msgspec
 import trio
@@ -35,6 +34,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.grace import Grace
+from shoalfs.mds.leases.layout_turns import LayoutTurns
 from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
@@ -46,8 +46,6 @@ from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
-
-GRACE_QUESTION_TTLS: Final = 0.25  # of the TTL: in the grace period, a read waits this long for sessions' reports
 
 log = logging.getLogger("shoal.mds.coherence")
 
@@ -91,6 +89,7 @@ class Admission:
             stepped: set[InodeId] = set()
             leased = self._coherence.lease_outcomes(change, self._commands, outcomes, stepped)
             directories = self._coherence.lease_directories(change, stepped)
+            self._coherence.turns.applied(change, self._commands, outcomes)
         self._coherence.end(change)
         return leased, directories
 
@@ -108,6 +107,7 @@ class Coherence:
         self.holdups = Holdups(now_ms, self.contention.waited)
         self.sharing = Sharing(nursery, self, now_ms)
         self.looks = Looks(self, self.sharing, now_ms)
+        self.turns = LayoutTurns(nursery, self, sessions, now_ms)
         self._sessions = sessions
         self._is_current = is_current
         self._ended = trio.lowlevel.ParkingLot()  # tasks that wait for a change to end
@@ -271,11 +271,10 @@ class Coherence:
         return ino in self.sharing.inodes and bool(self.sharing.others(session, ino, name))
 
     async def settle(self, session: SessionId, ino: InodeId, name: bytes | None = ATTRIBUTES) -> None:
-        """Return when all that other sessions wrote there before this call is committed, as far as it can be. In a
-        grace period the writers are not known: this waits for their reports, for at most GRACE_QUESTION_TTLS."""
+        """Return when all that other sessions wrote there before this call is committed, or never will be. In a grace
+        period the writers are not known, so this first waits for their reports."""
         if self._sessions.in_grace(session):
-            give_up = trio.current_time() + self._sessions.ttl_ms * GRACE_QUESTION_TTLS / 1000
-            await self._grace.wait_for_reports(session, give_up)
+            await self._grace.wait_for_reports(session)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             with self.holdups.waiting(session, writer, "write", ino):
@@ -377,7 +376,7 @@ class Coherence:
         touched = self._touched(view, commands)
         if not touched:
             return Admission(self, None, commands)
-        if self._sessions.in_grace(session) or self.table.blocked(touched):
+        if self._sessions.in_grace(session) or self.table.blocked(touched) or self.turns.holds_back(session, touched):
             return None
         if self.table.written_directory(session, touched) is not None or self.sharing.claimed(session, touched):
             return None
@@ -401,7 +400,7 @@ class Coherence:
                 await self.settle(session, directory)
             elif (claimed := self.sharing.claimed(session, touched)) is not None:
                 await self.settle(session, *claimed)
-            elif self.table.blocked(touched):
+            elif self.table.blocked(touched) or self.turns.holds_back(session, touched):
                 await self._ended.park()
             else:
                 break

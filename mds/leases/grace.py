@@ -1,6 +1,5 @@
 """Grace: lets requests wait until all other sessions have reported to a new leader what they hold."""
 
-import math
 from collections.abc import Callable
 from typing import Final
 
@@ -21,25 +20,22 @@ class Grace:
         self._before_last_report = trio.Semaphore(GRACE_LOOKERS_MAX)
         self._for_last_report = trio.Semaphore(GRACE_LOOKERS_MAX)
 
-    async def wait_for_reports(self, session: SessionId, give_up: float = math.inf) -> None:
+    async def wait_for_reports(self, session: SessionId) -> None:
         """Wait for the reports of all other sessions, or for the end of this leadership. All mounts may be waiting,
         while the thread is needed for their reports: so only a few tasks poll, and a few resume in each iteration of
         the event loop. The last session to report does not wait for itself, so it must not get behind those that do."""
-        await self._wait_while(lambda: self._sessions.unreported > 1, self._before_last_report, give_up)
-        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report, give_up)
+        await self._wait_while(lambda: len(self._sessions.unreported) > 1, self._before_last_report)
+        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report)
 
-    async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore, give_up: float) -> None:
+    async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore) -> None:
         if not lasts():
             return
         if queue.value:
             queue.acquire_nowait()
         else:
-            with trio.move_on_at(give_up) as timeout:
-                await queue.acquire()
-            if timeout.cancelled_caught:
-                return
+            await queue.acquire()
         try:
-            while lasts() and self._is_current() and trio.current_time() < give_up:  # noqa: ASYNC110 - a pure table
+            while lasts() and self._is_current():  # noqa: ASYNC110 - a pure table
                 await trio.sleep(_LOOK_S)
         finally:
             queue.release()

@@ -3,15 +3,16 @@
 One message to a session is in flight at a time; recalls that come meanwhile travel together in the next one. So many
 concurrent mutations cost one round trip to each session concerned.
 
-A session that gives no acknowledgement for RECALL_TIMEOUT_TTLS is fenced
-(:meth:`~shoalfs.mds.leases.session_table.SessionTable.fence`), and ends when its TTL is over: a client that is cut
-off relies on its leases until then. So no caller waits forever.
+**A recall ends with the session's reply, or with the session.** One that is cut off ends with its TTL: until then its
+client relies on its leases. One that renews for RECALL_TIMEOUT_TTLS and does not reply is fenced
+(:meth:`~shoalfs.mds.leases.session_table.SessionTable.fence`), so that it expires, too.
 
-The recall of a write lease (:meth:`Recalls.write_back`) is a message of its own, because a client may need seconds to
-commit its written bytes, and no acknowledgement may wait for that.
+The recall of a write lease (:meth:`Recalls.write_back`) is a message of its own, because a client may need long to
+commit its written bytes, and no acknowledgement may wait for that. It is repeated as long as the client makes progress.
 """
 
 import logging
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -20,7 +21,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS
+from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS, WRITE_BACK_STALL_TTLS
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import (
@@ -42,6 +43,7 @@ RECALL_ATTEMPT_MS: Final = 2_000  # an invalidation that is not acknowledged in 
 log = logging.getLogger("shoal.mds.recalls")
 
 _LOOK_MS: Final = 500
+_ASK_AGAIN_S: Final = 1.0  # from one request to write back to the next, at least
 _PAUSE_S = 0.05  # between attempts, when there is no connection to the session
 
 
@@ -68,13 +70,21 @@ class Recalls:
         self._is_current = is_current
         self._links: dict[SessionId, Connection] = {}
         self._lines: dict[SessionId, _Line] = {}
-        self.behind: set[SessionId] = set()  # they have failed to write back, and may keep bytes without a lease
+        self._attempts: dict[trio.CancelScope, SessionId] = {}
         self.sent = 0  # messages
         self.items_recalled = 0  # names, inodes and directories in these messages
 
     def heard(self, session: SessionId, connection: Connection) -> None:
         """Note that a request of the session came over this connection: recalls go back over it."""
-        self._links[session] = connection
+        if self._links.get(session) is not connection:
+            self._links[session] = connection
+            self._end_attempts(session)
+
+    def _end_attempts(self, session: SessionId) -> None:
+        """No reply will come over the connection that they use."""
+        for attempt, asked in self._attempts.items():
+            if asked == session:
+                attempt.cancel()
 
     def link(self, session: SessionId) -> Connection | None:
         """The connection over which the session's last request arrived."""
@@ -82,7 +92,7 @@ class Recalls:
 
     def ended(self, session: SessionId) -> None:
         self._links.pop(session, None)
-        self.behind.discard(session)
+        self._end_attempts(session)
 
     def push(
         self, session: SessionId, what: WriteSet, acknowledged: Callable[[], None], *, everything: bool = False
@@ -130,30 +140,34 @@ class Recalls:
         await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens)
 
     def write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
-        """Have the session commit its written bytes of ``ino``. ``done`` is called once it has or cannot, or once it or
+        """Have the session commit its written bytes of ``ino``. ``done`` is called once it keeps none, or once it or
         the leadership has ended."""
         self._nursery.start_soon(self._write_back, session, ino, done)
 
     async def _write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
-        attempt_ms = int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS)
-        reply = await self._call(session, WRITE_BACK, WriteBack(session, ino), attempt_ms)
-        if reply is not None and not reply.done:
-            log.warning("session %d could not write back inode %d when its lease was recalled", session, ino)
-            self.behind.add(session)
+        progress, since = None, trio.current_time()
+        while (reply := await self._ask_write_back(WriteBack(session, ino))) is not None and not reply.done:
+            if reply.progress != progress:
+                progress, since = reply.progress, trio.current_time()
+            elif trio.current_time() - since > self._sessions.ttl_ms * WRITE_BACK_STALL_TTLS / 1000:
+                self._fence(session, f"makes no progress with the write-back of inode {ino}")
         done()
 
-    async def write_back_all(self, session: SessionId) -> bool:
-        """Have the session commit all that it has changed so far. True also if it or the leadership has ended."""
-        was_behind = session in self.behind
-        self.behind.discard(session)
-        attempt_ms, is_done = int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS), False
-        try:
-            reply = await self._call(session, WRITE_BACK, WriteBack(session, ALL_WRITES), attempt_ms)
-            is_done = reply is None or reply.done
-        finally:
-            if was_behind and not is_done:
-                self.behind.add(session)
-        return is_done
+    async def write_back_all(self, session: SessionId) -> WrittenBack | None:
+        """Have the session commit all that it has changed so far, however long that takes. None: it or the leadership
+        has ended."""
+        request = WriteBack(session, ALL_WRITES, serial=1 + secrets.randbits(62))
+        while True:
+            reply = await self._ask_write_back(request)
+            if reply is None or reply.done:
+                return reply
+
+    async def _ask_write_back(self, request: WriteBack) -> WrittenBack | None:
+        attempt_ms, sent = int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS), trio.current_time()
+        reply = await self._call(request.session, WRITE_BACK, request, attempt_ms)
+        if reply is not None and not reply.done:
+            await trio.sleep_until(sent + _ASK_AGAIN_S)
+        return reply
 
     async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
         """Query the holder of a directory's write lease, without retries and without revoking the lease.
@@ -176,24 +190,28 @@ class Recalls:
         on_answer: Callable[[A], None] | None = None,
     ) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended."""
-        give_up = trio.current_time() + self._sessions.ttl_ms * RECALL_TIMEOUT_TTLS / 1000
-        while self._is_current() and self._sessions.knows(session):
-            if trio.current_time() >= give_up and self._sessions.accepts(session):
-                log.warning(
-                    "session %d did not acknowledge %s in time: it is fenced, and ends when its TTL expires",
-                    session,
-                    method.name,
-                )
-                self._sessions.fence(session)
-            link = self._links.get(session)
-            if link is not None:
-                try:
+        sessions, since_ms = self._sessions, None
+        while self._is_current() and sessions.knows(session):
+            since_ms = sessions.contact_ms(session) if since_ms is None else since_ms
+            if sessions.contact_ms(session) - since_ms >= sessions.ttl_ms * RECALL_TIMEOUT_TTLS:
+                self._fence(session, f"does not acknowledge {method.name}")
+            if (link := self._links.get(session)) is not None:
+                with trio.CancelScope() as attempt:
+                    self._attempts[attempt] = session
                     self.sent += 1
-                    return (await link.call(method, request, timeout_ms=attempt_ms, on_answer=on_answer)).body
-                except ShoalError as error:
-                    log.debug("session %d did not acknowledge: %s", session, error)
+                    try:
+                        return (await link.call(method, request, timeout_ms=attempt_ms, on_answer=on_answer)).body
+                    except ShoalError as error:
+                        log.debug("session %d did not acknowledge: %s", session, error)
+                    finally:
+                        del self._attempts[attempt]
             await trio.sleep(_PAUSE_S)
         return None
+
+    def _fence(self, session: SessionId, reason: str) -> None:
+        if self._sessions.accepts(session):
+            log.warning("session %d %s: it is fenced, and ends when its TTL expires", session, reason)
+            self._sessions.fence(session)
 
 
 def _take_batch(waiting: list[_Recall]) -> list[_Recall]:

@@ -7,13 +7,14 @@ TTL has passed, every orphan counts as open.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final
 
 from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import SESSION_RENEWALS_PER_TTL
 from shoalfs.mds.messages import SLOW_REPORTED_MAX, SlowTarget
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
@@ -26,6 +27,7 @@ class _Live:
     renewed_ms: int
     reported: bool  # its opens are known and its old caches dropped: it has reported, or was opened under this leader
     is_fenced: bool = False  # fenced: it did not drop its caches in time, so its requests are rejected, and it expires
+    contact_ms: int = 0  # see :meth:`SessionTable.contact_ms`
     opens: set[InodeId] = field(default_factory=set)
     owner: str = ""  # the identity that may use it: see LinkInfo.peer
     read_bytes: int | None = None  # as its last renewal reported
@@ -36,6 +38,7 @@ class _Live:
 class SessionTable:
     def __init__(self, ttl_ms: int) -> None:
         self.ttl_ms = ttl_ms
+        self.slack_ms = 0  # a session that has reported lives so much longer
         self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
         # Invariant: the number of sessions that have the inode in their ``opens``; no zero entries.
         self._holders: Counter[InodeId] = Counter()
@@ -90,14 +93,22 @@ class SessionTable:
         if session in self._live:
             self._live[session].is_fenced = True
 
+    def contact_ms(self, session: SessionId) -> int:
+        """A clock of a known session that runs only while its renewals arrive."""
+        return self._live[session].contact_ms
+
+    def client(self, session: SessionId) -> str:
+        """The name of a known session's client, for operators."""
+        return self._live[session].client
+
     def has_reported(self, session: SessionId) -> bool:
         live = self._live.get(session)
         return live is not None and live.reported
 
     @property
-    def unreported(self) -> int:
-        """How many sessions have yet to report."""
-        return len(self._unreported)
+    def unreported(self) -> Set[SessionId]:
+        """The sessions that have yet to report."""
+        return self._unreported
 
     def in_grace(self, besides: SessionId) -> bool:
         """Whether a session other than ``besides`` may hold leases that the present leader does not know of."""
@@ -109,6 +120,7 @@ class SessionTable:
         if live.read_bytes is not None and now_ms > live.renewed_ms:
             more_bytes = min(max(0, read_bytes - live.read_bytes), _READ_BYTES_MAX)
             live.read_bytes_per_s = 1000 * more_bytes // (now_ms - live.renewed_ms)
+        live.contact_ms += min(now_ms - live.renewed_ms, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
         live.renewed_ms, live.read_bytes = now_ms, read_bytes
         if opens is not None and not live.reported:
             live.reported = True
@@ -154,7 +166,12 @@ class SessionTable:
 
     def expired(self, now_ms: int) -> list[SessionId]:
         """Sessions that were not renewed within their TTL."""
-        return sorted(takewhile(lambda session: now_ms - self._live[session].renewed_ms > self.ttl_ms, self._live))
+
+        def is_over(session: SessionId) -> bool:
+            live = self._live[session]
+            return now_ms - live.renewed_ms > self.ttl_ms + (self.slack_ms if live.reported else 0)
+
+        return sorted(takewhile(is_over, self._live))
 
     def describe(self, now_ms: int) -> list[tuple[SessionId, str, int, int]]:
         """(session, client, opens, milliseconds since the last renewal) of each, for status."""

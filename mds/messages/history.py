@@ -6,7 +6,7 @@
 import enum
 from typing import Final
 
-from shoalfs.base.ids import InodeId, TargetId
+from shoalfs.base.ids import InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
 
 SNAPSHOTS_MAX: Final = 4_096
@@ -48,6 +48,24 @@ class Snapshot(Message, frozen=True):
 
     def is_of(self, path: bytes) -> bool:
         return self.path == recorded_path(path)
+
+
+class MissingWrites(Message, frozen=True):
+    """A snapshot may lack writes of this client: its session has ended, or else there is no space for them."""
+
+    session: SessionId
+    client: str
+    has_ended: bool
+
+    def __str__(self) -> str:
+        why = "it has stopped responding" if self.has_ended else "a quota or a pool is full"
+        return f"session {self.session} ({self.client!r}) has not committed its last writes: {why}"
+
+
+class TakenSnapshot(Snapshot, frozen=True):
+    """The reply to the request that takes it. ``missing`` is not stored."""
+
+    missing: tuple[MissingWrites, ...] = ()
 
 
 class CreateSnapshot(Message, frozen=True):

@@ -36,9 +36,9 @@ from shoalfs.mds.messages.history import (
     CreateSnapshot,
     ListSnapshots,
     ScheduleListing,
-    Snapshot,
     SnapshotListing,
     SyncTarget,
+    TakenSnapshot,
 )
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
@@ -155,7 +155,7 @@ READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, O
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)
 GET_USAGE: Final = Method(350, "mds.get_usage", GetUsage, AccountStatus, roles=CLIENTS)
 LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
-TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, Snapshot, roles=OPERATORS)
+TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, TakenSnapshot, roles=OPERATORS)
 LIST_SNAPSHOTS: Final = Method(353, "mds.list_snapshots", ListSnapshots, SnapshotListing, roles=OPERATORS)
 LIST_SCHEDULES: Final = Method(354, "mds.list_schedules", Nothing, ScheduleListing, roles=OPERATORS)
 SYNC_TARGET: Final = Method(230, "chunk.sync_target", SyncTarget, Nothing, roles=frozenset({MDS}))

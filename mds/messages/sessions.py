@@ -284,21 +284,30 @@ class WriteBack(Message, frozen=True):
     """The leader recalls a write lease: commit the written bytes of this inode, or the files that were created in it,
     and keep no more of them without a new lease or claim. With ``look`` a busy holder may keep the lease: it then
     reports what its programs see, and commits only for a listing. For ALL_WRITES, from cluster version 10 on: commit
-    all that was changed under any lease or claim, and keep the leases."""
+    all that was changed under any lease or claim before the first request with this ``serial``, and keep the leases."""
 
     session: SessionId
     ino: InodeId
     look: Look | None = None
+    serial: int = 0
+
+
+REFUSED_LISTED_MAX: Final = 1_024
 
 
 class WrittenBack(Message, frozen=True):
-    """``done``: all earlier writes are committed. False: they could not be, in time or at all, and the client goes on
-    trying. ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads
-    to ``child``, which is 0 if it does not exist, and None if that is unknown."""
+    """``done``: all earlier writes are committed, or are dropped and their programs get an error. False: the client is
+    still at work, and has to be asked again; ``progress`` changes whenever it has stored or committed something.
+
+    ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads to
+    ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first
+    REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space."""
 
     done: bool
     directory: Inode | None = None
     child: InodeId | None = None
+    progress: int = 0
+    refused: tuple[InodeId, ...] = ()
 
 
 class EvictSession(Message, frozen=True):

@@ -3,6 +3,7 @@
 import os
 from typing import Annotated, Any, Final
 
+import msgspec
 import typer
 
 from shoalfs.base.errors import UserError
@@ -51,8 +52,10 @@ def create(
     if not name.isascii():
         raise UserError(f"snapshot create: {name}: a name has only ASCII letters, digits and _ . + @ -")
     made = ask(reach, f"snapshot create: {directory} {name}", lambda snapshots: snapshots.take(path, name))
+    for writes in made.missing:
+        say(f"warning: snapshot {name} may lack writes: {writes}: take another when that is resolved")
     if output is Format.JSON:
-        print_json(as_row(made))
+        print_json(as_row(made) | {"missing_writes": [msgspec.structs.asdict(one) for one in made.missing]})
     else:
         say(f"snapshot {name} is in {os.path.join(directory, '.snapshots', name)}")
 

@@ -146,7 +146,7 @@ class Session:
             page, inline = reads.get_extents(txn, msgspec.structs.replace(request, count=min(request.count, 3)))
         return Reply(page, memoryview(inline))
 
-    async def mutate(self, op: m.Op, request: Any, reply: Any) -> Any:
+    async def mutate(self, op: m.Op, request: Any, reply: Any, session: int = 0) -> Any:
         await trio.lowlevel.checkpoint()
         answer = self.now(op, request)
         if self._cluster.lose_answers and op in LOSABLE and is_whole(request, answer):

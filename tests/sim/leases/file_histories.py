@@ -2,13 +2,11 @@
 Pure.
 
 **Registers**: eight bytes at some place of a file are one register for all mounts (linearizability, Herlihy and Wing
-1990): a write is seen by every read that begins after it has returned. Three exceptions, which the page names:
+1990): a write is seen by every read that begins after it has returned. Two exceptions, which the page names:
 
 * a program beside the writer, on its mount, may read what a write(2) is about to write before it has returned;
 * what a mount kept is **lost** with its session. A write that was not committed when the session ended may be taken for
-  one whose answer never came, and what its own mount read of it is no matter of the others;
-* what a mount kept is committed **late** if it could not be called back: the mount did not report to a new leader for a
-  quarter of a TTL, or said that it could not commit. Then the same holds until it is committed.
+  one whose answer never came, and what its own mount read of it is no matter of the others.
 
 The world notes for which writes an exception may be made (:attr:`FileCall.excused`); that it makes few is for the tests
 to say.

@@ -17,7 +17,6 @@ from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.parts import PartOptions, Parts
-from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient
 from sim.broken import Broken
@@ -52,12 +51,6 @@ class FileMount(Hindered, Inside):
         self.programs: Programs
         self.scope = trio.CancelScope()
 
-    async def _noted_write_back(self, request: m.WriteBack) -> m.WrittenBack:
-        answer = await self._write_back(request)
-        if not answer.done and request.look is None:  # a recall follows a look that was declined
-            self.world.excuse("could not commit", self.session.session, request.ino)
-        return answer
-
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
         self.started: list[Running] = []
         options = PartOptions(ordered_names=self.world.ordered_names, clock=trio.current_time)
@@ -74,10 +67,6 @@ class FileMount(Hindered, Inside):
         with self.scope:
             async with parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts:
                 Inside.__init__(self, parts)
-                self._write_back, self.pending.handle_write_back = (
-                    self.pending.handle_write_back,
-                    self._noted_write_back,
-                )
                 self.programs = Programs(self.vfs, self.compiled)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(parts.run)

@@ -31,7 +31,6 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_store import load_map
-from shoalfs.mds.leases.coherence import GRACE_QUESTION_TTLS
 from shoalfs.mds.model import extents, inline
 from shoalfs.mds.model.store_format import Layout
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -104,15 +103,11 @@ class FileWorld:
                 call.excused = "session ended"
         return call
 
-    def excuse(self, why: str, session: SessionId, ino: InodeId | None = None) -> None:
-        """What the session has written (to one file) and is not committed may be committed late, or be lost."""
-        for call in self._write_of.values():
-            open_ = call.session == session and call.committed == math.inf and not call.excused
-            if open_ and ino in (None, self.files[call.register[0]]):
+    def excuse(self, why: str, session: SessionId) -> None:
+        """What the session has written and not committed is lost."""
+        for call in (*self._write_of.values(), *self.histories.log):
+            if call.session == session and call.committed == math.inf:
                 call.excused = why
-        for append in self.histories.log:
-            if append.session == session and append.committed == math.inf and ino in (None, self.files[LOG]):
-                append.excused = why
 
     def heard_of_loss(self, session: SessionId) -> None:
         """A mount was told that its session is fenced, or has ended."""
@@ -211,7 +206,7 @@ class FileWorld:
         """For scripts. The mounts notice it at once."""
         node = next(node for node in NODES if node != self.group.leader)
         self.group.depose()
-        self._elect(self.nursery, node)
+        self.group.elect(node)
         for mount in self.mounts:
             mount.line.reset()
         await trio.lowlevel.checkpoint()
@@ -219,7 +214,7 @@ class FileWorld:
     async def _begin(self, nursery: trio.Nursery) -> None:
         for node in NODES:
             await self._start_node(nursery, node)
-        self._elect(nursery, NODES[0])
+        self.group.elect(NODES[0])
         nursery.start_soon(self._keep_targets_up)
         self.mounts = [FileMount(self, number) for number in range(self.mount_count)]
         for mount in self.mounts:
@@ -266,23 +261,6 @@ class FileWorld:
 
         await nursery.start(run)
 
-    def _elect(self, nursery: trio.Nursery, node: int) -> None:
-        self.group.elect(node)
-        nursery.start_soon(self._note_late_reports, self.group.term)
-
-    async def _note_late_reports(self, term: int) -> None:
-        """Whoever has not reported to the leader of ``term`` after a quarter of a TTL is not waited for by questions:
-        what it has written, or writes before it reports, they need not see."""
-        await trio.sleep(GRACE_QUESTION_TTLS * TTL_S - 0.01)
-        while self.group.term == term and self.group.leader:
-            table = self.group.states[self.group.leader].sessions
-            late = [session for session in self._sessions if not table.has_reported(session)]
-            for session in late:
-                self.excuse("did not report", session)
-            if not late:
-                return
-            await trio.sleep(0.02)
-
     async def _read_all(self) -> None:
         """At the end all mounts agree."""
         for mount in self.mounts:
@@ -298,7 +276,7 @@ class FileWorld:
     async def _heal(self, nursery: trio.Nursery) -> None:
         """The metadata service first: a mount that starts waits for it."""
         if not self.group.leader:
-            self._elect(nursery, self.chance.choice(NODES))
+            self.group.elect(self.chance.choice(NODES))
         for node, scope in list(self._nodes.items()):
             if scope.cancelled_caught:
                 await self._start_node(nursery, node)
@@ -356,7 +334,7 @@ class FileWorld:
             self._nodes[node].cancel()
         await trio.sleep(chance.choice((0.0, 0.1, 1.0)))
         if not self.group.leader:
-            self._elect(nursery, next(n for n in NODES if n != node) if crash else chance.choice(NODES))
+            self.group.elect(next(n for n in NODES if n != node) if crash else chance.choice(NODES))
         if crash:
             await trio.sleep(chance.choice((0.1, 1.0)))
             await self._start_node(nursery, node)

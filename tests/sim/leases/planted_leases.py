@@ -20,6 +20,7 @@ from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
@@ -131,7 +132,7 @@ def a_lease_that_is_called_back_is_used_on(patch: Patch) -> None:
 def written_back_is_said_before_it_is_done(patch: Patch) -> None:
     async def handle(self: Any, request: Any) -> m.WrittenBack:
         self._cache.drop_write(request.ino)
-        self._nursery.start_soon(self._files.write_back, request.ino)
+        self._nursery.start_soon(self._commit_or_drop, request.ino)
         await trio.lowlevel.checkpoint()
         return m.WrittenBack(done=True)
 
@@ -163,10 +164,9 @@ def a_commit_that_was_called_back_ends_with_the_connection(patch: Patch) -> None
         if request.session != self._session.session:
             return m.WrittenBack(done=True)
         self._cache.drop_write(request.ino)
-        done = False
         with trio.move_on_after(self._session.ttl_ms * 0.2 / 1000):
-            done = await self._files.write_back(request.ino)
-        return m.WrittenBack(done)
+            await self._commit_or_drop(request.ino)
+        return m.WrittenBack(done=True)
 
     patch.setattr(WriteRecalls, "handle_write_back", handle)
 
@@ -174,6 +174,8 @@ def a_commit_that_was_called_back_ends_with_the_connection(patch: Patch) -> None
 @mistake("evict", "cut", "stop")
 def a_lost_session_is_no_matter_to_what_was_written(patch: Patch) -> None:
     patch.setattr(FileTable, "lose_all", lambda self, error: None)
+    change = MdsClient.change
+    patch.setattr(MdsClient, "change", lambda self, *arguments: change(self, *arguments[:4]))
 
 
 # --- files -----------------------------------------------------------------------------------------------------------

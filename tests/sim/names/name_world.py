@@ -70,7 +70,7 @@ class NameWorld(FileWorld):
             self.untold[call.name] = None
         self.counts["made here" if ino not in self._known else "made there"] += 1
 
-    def excuse(self, why: str, session: SessionId, ino: InodeId | None = None) -> None:
+    def excuse(self, why: str, session: SessionId) -> None:
         """What the session has made and not told of may come late, or never."""
         for call in self.calls:
             if call.session == session and call.kind == "make" and call.told == math.inf and not call.excused:

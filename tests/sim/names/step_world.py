@@ -51,7 +51,7 @@ class StepWorld(FileWorld):
         self._changing.add(mount)
         return Changer(mount)
 
-    def excuse(self, why: str, session: SessionId, ino: InodeId | None = None) -> None:
+    def excuse(self, why: str, session: SessionId) -> None:
         for tree in self.trees:
             if tree.session == session and not tree.excused:
                 tree.excused = why

@@ -417,10 +417,10 @@ class Client:
         page = m.ExtentMap(file.inode, tuple(reaching[: request.count]), len(reaching) <= request.count)
         return Reply(page, memoryview(file.inline))
 
-    async def mutate(self, op, request, reply) -> Any:
+    async def mutate(self, op, request, reply, session=0) -> Any:
         await trio.lowlevel.checkpoint()
         self._service.calls[op] += 1
-        if self.gone:
+        if self.gone or session not in (0, self.session):
             raise SessionGone
         error = self._service.before(op, request)
         if error is not None:

@@ -326,3 +326,19 @@ async def test_commit_of_chunks_in_falling_order_is_checked_for_merges(nursery, 
     await trio.sleep(1)
     assert not caplog.records
     assert "merges" in mount.counters
+
+
+async def test_read_of_a_file_that_changes_during_every_fetch_succeeds() -> None:
+    world = World()
+    writer, data = await new_file(world, world.mount()), noise(2 * CHUNK)
+    await writer.write(0, data)
+    await writer.flush(durable=False)
+    reader, read = await world.opened(world.mount(), writer.ino), world.clients[-1].read
+
+    async def overtaken(method, request):
+        reply = await read(method, request)
+        reader.refresh(world.service.change(world.service.files[writer.ino]))
+        return reply
+
+    world.clients[-1].read = overtaken
+    assert bytes(await reader.read(0, len(data))) == data

@@ -258,7 +258,7 @@ async def test_so_many_wait_and_no_more(cluster, nothing_by_itself, monkeypatch)
         monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 5)
         mutate, gate = one.sender._mutate, trio.Event()
 
-        async def held(op, requests, reply):
+        async def held(op, requests, reply, *_):
             await gate.wait()
             return await mutate(op, requests, reply)
 
@@ -279,7 +279,7 @@ async def test_a_close_that_waits_for_room_does_not_wait_for_its_own_commit(clus
         monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 5)
         mutate, gate, closed = one.sender._mutate, trio.Semaphore(0), trio.Event()
 
-        async def held(op, requests, reply):
+        async def held(op, requests, reply, *_):
             await gate.acquire()
             return await mutate(op, requests, reply)
 
@@ -328,12 +328,12 @@ async def failing(cluster, monkeypatch):
         mutate, creates, metadata, is_full = one.sender._mutate, one.sender, one.metadata, [FULL]
         mutate_one = metadata.mutate
 
-        async def full(op, requests, reply):
+        async def full(op, requests, reply, *_):
             if is_full[0]:
                 return [is_full[0] for _ in requests]
             return await mutate(op, requests, reply)
 
-        async def full_one(op, request, reply):
+        async def full_one(op, request, reply, *_):
             if is_full[0] and op in (m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS):
                 raise is_full[0]
             return await mutate_one(op, request, reply)
@@ -474,7 +474,7 @@ async def wait_until(holds):
 async def test_a_leader_that_cannot_be_reached_loses_nothing(cluster, monkeypatch):
     async with alone(cluster) as (one, directory):
 
-        async def away(op, requests, reply):
+        async def away(op, requests, reply, *_):
             return [PeerUnreachable("no leader") for _ in requests]
 
         with monkeypatch.context() as patch:

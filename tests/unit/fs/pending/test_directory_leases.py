@@ -384,7 +384,7 @@ async def test_a_new_leader_is_told_what_was_made(cluster):
             assert await two.read_file(b"f", directory) == b"datamore"
 
 
-async def late(op, requests, reply):
+async def late(op, requests, reply, *_):
     """Longer than the leader waits."""
     await trio.sleep(1.5)
     return [PeerUnreachable("the leader was not to be reached")] * len(requests)

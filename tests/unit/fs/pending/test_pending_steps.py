@@ -145,7 +145,7 @@ async def test_an_open_file_that_finds_no_room_fails_no_other_call(mount, monkey
     (stuck, _), (other, _) = await one.make(b"stuck", top), await one.make(b"other", top)
     creates, mutate = one.sender, one.sender._mutate
 
-    async def full(op, requests, reply):
+    async def full(op, requests, reply, *_):
         return [PosixError(errno.EDQUOT)] if requests[0].ino == stuck else await mutate(op, requests, reply)
 
     monkeypatch.setattr(creates, "_mutate", full)
@@ -163,7 +163,7 @@ async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mou
     inos = [(await one.make(name, top))[0] for name in (b"a", b"b")]
     given_up = trio.Event()
 
-    async def away(op, requests, reply):
+    async def away(op, requests, reply, *_):
         await (given_up if requests[0].ino == inos[0] else trio.Event()).wait()
         return [PeerUnreachable("no leader")]
 

@@ -164,22 +164,62 @@ async def test_rename_and_chown_under_leases_are_refused_at_the_call(cluster):
                 await one.vfs.rename(ROOT, source, b"large", target, b"large", 0)
 
 
-async def test_refused_chunks_become_garbage_and_the_bytes_are_committed_once_there_is_room(cluster):
+@pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["in place", "appended"])
+async def test_refused_chunks_are_uploaded_once_and_committed_when_there_is_room(cluster, flags):
     await cluster.quotas.set(b"/", m.Limits(size_bytes=5 * MIB))
-    data = os.urandom(12 * MIB)
+    data = os.urandom(7 * MIB)
     async with cluster.client() as one:
-        await leased(one)
-        _, handle = await one.make(b"f")
-        await one.vfs.files.write(handle, 0, data)
-        with pytest.raises(PosixError, match="quota on the size"):
-            await one.vfs.files.fsync(handle)
+        handle = await refused(one, data, flags)
         assert (await cluster.quotas.get(b"/")).usage.size_bytes == 4 * MIB
-        assert (await cluster.leader.call(m.STATUS, m.GetStatus())).body.garbage_chunks >= 2
+        stored = await one.metadata.chunk_sequence()
+        for _ in range(3):
+            with pytest.raises(PosixError, match="quota on the size"):
+                await one.vfs.files.fsync(handle)
         await cluster.quotas.set(b"/", m.Limits(size_bytes=12 * MIB))
         await one.vfs.files.fsync(handle)
+        assert await one.metadata.chunk_sequence() == stored + 1
         await one.close(handle)
     async with cluster.client() as other:
         assert await other.read_file(b"f") == data
+
+
+async def refused(one, data, flags=0):
+    """A handle on the file "f", which keeps all but 4 MiB of these bytes because of a quota."""
+    await leased(one)
+    _, handle = await one.make(b"f", flags=os.O_RDWR | flags)
+    await one.vfs.files.write(handle, 0, data[: 4 * MIB])
+    await one.vfs.files.fsync(handle)
+    await one.vfs.files.write(handle, 4 * MIB, data[4 * MIB :])
+    with pytest.raises(PosixError, match="quota on the size"):
+        await one.vfs.files.fsync(handle)
+    return handle
+
+
+async def test_refused_bytes_are_dropped_at_a_recall_and_never_land_on_newer_ones(cluster):
+    await cluster.quotas.set(b"/", m.Limits(size_bytes=5 * MIB))
+    async with cluster.client() as one, cluster.client() as other:
+        handle = await refused(one, b"a" * 7 * MIB)
+        theirs, _ = await other.open(b"f", os.O_RDWR)
+        await cluster.quotas.set(b"/", m.Limits(size_bytes=12 * MIB))
+        await other.vfs.files.write(theirs, 4 * MIB, b"newer")
+        await other.close(theirs)
+        with pytest.raises(PosixError, match="quota on the size"):
+            await one.vfs.files.fsync(handle)
+        assert await one.read_file(b"f") == b"a" * 4 * MIB + b"newer"
+        with trio.fail_after(10):
+            while not (await cluster.leader.call(m.STATUS, m.GetStatus())).body.garbage_chunks:
+                await trio.sleep(0.01)
+
+
+async def test_refused_write_without_a_lease_does_not_land_later(cluster):
+    await cluster.quotas.set(b"/", m.Limits(size_bytes=10))
+    async with cluster.client() as one:
+        _, handle = await one.make(b"f")
+        with pytest.raises(PosixError, match="quota on the size"):
+            await one.vfs.files.write(handle, 0, b"more than ten bytes")
+        await cluster.quotas.set(b"/", m.Limits(size_bytes=MIB))
+        await one.close(handle)
+        assert await one.read_file(b"f") == b""
 
 
 async def far_from_its_limit(cluster, one):

@@ -1,11 +1,13 @@
 """Write leases over real services: who writes alone commits when it likes; whoever looks finds what was written."""
 
+import errno
 import os
 
 import pytest
 import trio
 
 from harness.in_process.vfs_world import world
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import CONTENDED_WRITES
@@ -126,20 +128,19 @@ async def test_writes_at_one_time_from_both_mounts_are_all_there(cluster):
             assert bytes(await vfs.files.read(handle, 0, 4_000)) == expected
 
 
-async def test_write_that_cannot_be_committed_delays_others_briefly(cluster):
-    """The bytes stay where they are; who asks is told what is committed."""
+async def test_write_back_without_progress_costs_the_session_and_never_lands(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.leases.recalls.WRITE_BACK_STALL_TTLS", 0.2)
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
-        inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        ino, number = await one.make(b"f")
         await one.vfs.files.write(number, 0, b"kept")
-        one.recalls._files = type("Stuck", (), {"write_back": for_ever, "is_dirty": lambda *_: True})()
-        with trio.fail_after(TTL_MS / 1000):
-            assert (await two.vfs.attributes.getattr(inode.ino)).size_bytes == 0
-        assert not one.metadata.has_write_lease(inode.ino)
-        assert one.session.session in await live_sessions(cluster)
-        one.recalls._files = one.data_path
-        await one.close(number)
-        assert await two.read_file(b"f") == b"kept"
+        session, one.recalls._commit_or_drop = one.session.session, for_ever
+        with trio.fail_after(4 * TTL_MS / 1000):
+            assert (await two.vfs.attributes.getattr(ino)).size_bytes == 0
+        assert one.session.session != session
+        with pytest.raises(PosixError) as lost:
+            await one.close(number)
+        assert (lost.value.errno, await two.read_file(b"f")) == (errno.EIO, b"")
 
 
 async def test_a_mount_that_has_ended_its_work_answers_a_recall(cluster):
@@ -157,7 +158,7 @@ async def test_dead_writer_is_waited_for_until_its_session_ends(cluster):
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"lost")
         session = one.session.session
-        one.recalls._files = type("Stuck", (), {"write_back": for_ever, "is_dirty": lambda *_: True})()
+        one.recalls._commit_or_drop = for_ever
         one.session.ttl_ms = 1_000_000  # it does not even say that it cannot
         one.session._leader.call = for_ever  # as a process that is stopped
         began = trio.current_time()

@@ -192,7 +192,7 @@ async def test_rejected_create_is_not_repeated_with_its_directory(cluster):
         assert ino in one.new_files
         await repeated(one, ROOT_INODE, b"inner")
 
-        async def rejected(op, requests, reply):
+        async def rejected(op, requests, reply, *_):
             return [PosixError(errno.EPERM)]
 
         one.sender._mutate = rejected
