@@ -49,7 +49,7 @@ RECEIVE_SCRATCH_BYTES: Final = 96 * KIB  # per connection; one read takes severa
 # Unsent bytes of a connection. Beyond, notifications wait; if these are answers, the peer's requests wait, too.
 SEND_QUEUED_BYTES_MAX: Final = 8 * MIB
 STALL_TIMEOUT_MS: Final = 30_000  # if no byte moves for this long inside a frame, the connection is closed
-DIAL_TIMEOUT_MS: Final = 5_000  # connect, TLS handshake and hello together
+DIAL_TIMEOUT_MS: Final = 5_000  # for each of connect, TLS handshake and hello
 REDIAL_MS_MAX: Final = 2_000  # a peer that has returned is found within this time
 RDMA_CREDITS: Final = 32  # messages under way in one direction: receives posted for one peer
 RDMA_CREDITS_KEPT: Final = 4  # of these, for messages that only return credits and slots
@@ -60,7 +60,7 @@ RDMA_SIGNAL_EVERY: Final = 8  # sends per signalled completion
 LINKS_REPORTED_MAX: Final = 1_000  # connections in one answer; the name and reason of each take 600 bytes at most
 LINK_REASON_CHARS_MAX: Final = 200
 LISTEN_BACKLOG: Final = 1_024
-REQUEST_TIMEOUT_MS_DEFAULT: Final = 10_000
+REQUEST_TIMEOUT_MS_DEFAULT: Final = 10_000  # without progress
 REQUEST_TIMEOUT_MS_MAX: Final = 600_000
 
 # --- metadata service ------------------------------------------------------------------------------------------------

@@ -78,9 +78,9 @@ class Forwarder:
         self._addresses = addresses
         self._held_bytes = 0  # Invariant: at most FORWARDED_BYTES_MAX
 
-    async def forward(self, request: PutChain, payload: memoryview, deadline: float) -> tuple[ChainLink, ...]:
-        """Store the chunk on ``request.targets``, none of which is here. Returns the result of each before
-        ``deadline``, errors of peers included. The payload must not change meanwhile."""
+    async def forward(self, request: PutChain, payload: memoryview, timeout_s: float) -> tuple[ChainLink, ...]:
+        """Store the chunk on ``request.targets``, none of which is here. Returns the result of each, errors of
+        peers included. ``timeout_s`` is that of the sender. The payload must not change meanwhile."""
         if not request.targets:
             return ()
         if self._held_bytes + len(payload) > FORWARDED_BYTES_MAX:
@@ -92,7 +92,7 @@ class Forwarder:
 
             async def send(target: TargetId, left: Sequence[TargetId]) -> Sequence[ChainLink]:
                 return await self._send(
-                    target, msgspec.structs.replace(request, targets=tuple(left)), payload, deadline
+                    target, msgspec.structs.replace(request, targets=tuple(left)), payload, timeout_s
                 )
 
             passed = await pass_on([(target, target) for target in request.targets], send)
@@ -104,20 +104,15 @@ class Forwarder:
         return passed.links
 
     async def _send(
-        self, target: TargetId, request: PutChain, payload: memoryview, deadline: float
+        self, target: TargetId, request: PutChain, payload: memoryview, timeout_s: float
     ) -> Sequence[ChainLink]:
-        # Each target that is left has an equal share of the time, and so has this server: if a target hangs, there is
-        # time to try the next one, and to answer.
-        left_ms = (deadline - trio.current_time()) * 1000
-        timeout_ms = int(left_ms * len(request.targets) / (len(request.targets) + 1))
-        if timeout_ms <= 0:
-            raise DeadlineExceeded("no time is left to forward the chunk")
+        # A shorter timeout than the sender's: if a target hangs, this server can still try the next one, and answer.
+        timeout_ms = max(1, int(1000 * timeout_s * len(request.targets) / (len(request.targets) + 1)))
         try:
             address: str | None = None
             with trio.move_on_after(timeout_ms / 1000):
                 address = await self._addresses.of(target)
-            timeout_ms = min(timeout_ms, int((deadline - trio.current_time()) * 1000))
-            if address is None or timeout_ms <= 0:
+            if address is None:
                 raise DeadlineExceeded(f"the metadata service did not say in time where target {target} is")
             reply = await self._network.call(address, PUT_CHAIN, request, payload, timeout_ms=timeout_ms)
         except ShoalError:

@@ -26,10 +26,11 @@ from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.rpc.connection import Connection
+from shoalfs.transport.rpc.progress import NOTICE_MS
 from shoalfs.transport.rpc.service import Service
 
 READ_CONNECTIONS_MAX: Final = 16_384  # beside the ordinary ones, and within a quarter of the process's descriptors
-SLOW_READER_MS: Final = 5_000  # while no thread is idle, a peer that keeps one waiting for longer is disconnected
+SLOW_READER_MS: Final = 5_000  # while no thread is idle, a peer that takes nothing for longer is disconnected
 
 _COLLECT_S: Final = 1.0
 _PAUSE_S: Final = 0.05  # between two collections, however many connections end
@@ -112,6 +113,8 @@ class NativeReads:
             if timing and REGISTRY.is_timing:
                 add_timing(REGISTRY.served[method], timing)
                 add_timing(connection.served, timing)
+        if report.on_peer_ms >= NOTICE_MS:
+            connection.progress.note_slow()
         if report.error == errno.EBADMSG:
             counters["frames_bad"] += 1
             _log.warning("closing the connection of %s: it is for reads, and a frame is no such request", connection)

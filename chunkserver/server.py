@@ -116,7 +116,15 @@ async def run(
                 await nursery.start(follow_revocations, options.machine, leader, service.rpc)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)
             peers = ChunkClient(network)
-            heartbeats = HeartbeatLoop(leader, options.node, options.rack, options.advertise or address, manager, peers)
+            heartbeats = HeartbeatLoop(
+                leader,
+                options.node,
+                options.rack,
+                options.advertise or address,
+                manager,
+                peers,
+                service.rpc.waiting_peers,
+            )
             nursery.start_soon(heartbeats.run)
             _log.info("%s serves %d targets on %s", options.node, len(manager.targets.living), address)
             with REGISTRY.reading(partial(metrics.of_targets, manager.targets)):

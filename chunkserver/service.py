@@ -114,9 +114,19 @@ class ChunkService:
         target = self._target(number)
         if call.peer.role != CHUNKSERVER:
             target.jobs.note()
+        self._wait_for_disk(call, number)
         return target
 
+    def _wait_for_disk(self, call: Call, number: TargetId) -> None:
+        call.wait_while(partial(self._is_working, number))
+
+    def _is_working(self, number: TargetId) -> bool:
+        """Whether the target's queue moves, however long it is."""
+        targets = self._targets.living.values()
+        return any(target.id == number and not (target.is_stalled or target.failed) for target in targets)
+
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
+        self._wait_for_disk(call, request.target)
         return ChunkStored(await self._store(request.target, request, payload), PUT_LARGE_BYTES_MAX)
 
     async def _put_many(self, call: Call, request: PutChunks, payload: memoryview) -> ChunksStored:
@@ -125,6 +135,7 @@ class ChunkService:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are stored at a time, each with its size")
         if min(sizes_bytes) < 0 or sum(sizes_bytes) != len(payload):
             raise BadMessage(f"the sizes of the chunks are not the {len(payload)} bytes that came")
+        self._wait_for_disk(call, request.puts[0].target)
         parts = [payload[end - size : end] for size, end in zip(sizes_bytes, accumulate(sizes_bytes), strict=True)]
         with suppress(ShoalError):  # then each chunk gets a result of its own below
             if receipts := await self._store_together(request.puts, parts):
@@ -161,12 +172,15 @@ class ChunkService:
         here, *others = request.targets
         links: dict[TargetId, ChainLink] = {}
 
+        # The calls to the other targets have their own timeouts.
+        call.wait_while(lambda: len(links.keys() - {here}) < len(others) or self._is_working(here))
+
         async def store() -> None:
             links[here] = await self._result(here, request, payload)
 
         async def forward() -> None:
             rest = msgspec.structs.replace(request, targets=tuple(others))
-            for link in await self._forwarder.forward(rest, payload, call.deadline):
+            for link in await self._forwarder.forward(rest, payload, call.timeout_s):
                 links[link.target] = link
 
         async with trio.open_nursery() as nursery:
@@ -244,9 +258,11 @@ class ChunkService:
     async def _sync(self, call: Call, request: SyncChunks, payload: memoryview) -> ChunksSynced:
         _check_ids(*request.chunks)
         target = self._target(request.target)
+        self._wait_for_disk(call, target.id)
         return ChunksSynced(await target.sync(request.chunks, skips_missing=request.skips_missing))
 
     async def _sync_target(self, call: Call, request: SyncTarget, payload: memoryview) -> Nothing:
+        self._wait_for_disk(call, request.target)
         await self._target(request.target).sync(None)
         return Nothing()
 
@@ -264,6 +280,7 @@ class ChunkService:
         if len(request.chunks) > CHUNK_LIST_MAX:
             raise BadMessage(f"at most {CHUNK_LIST_MAX} chunks")
         target = self._target(request.target)
+        self._wait_for_disk(call, target.id)
         verify = partial(_verify_one, target, deep=request.deep)
         return ChunksVerified(tuple([await verify(chunk) for chunk in request.chunks]))
 

@@ -31,8 +31,15 @@ from shoalfs.base.errors import (
     UserError,
     wire_code,
 )
-from shoalfs.base.limits import CHUNK_BYTES_MAX, COLD_GET_TIMEOUT_MS, GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
-from shoalfs.base.method import Method, Nothing
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import (
+    CHUNK_BYTES_MAX,
+    COLD_GET_TIMEOUT_MS,
+    GET_MANY_BYTES_MAX,
+    GET_MANY_CHUNKS_MAX,
+    REQUEST_TIMEOUT_MS_DEFAULT,
+)
+from shoalfs.base.method import A, Method, Nothing, Q
 from shoalfs.chunkserver.cache.peers import ranked, seed_of
 from shoalfs.chunkserver.cache.rights import PeerRights
 from shoalfs.chunkserver.cache.store import CacheStore
@@ -58,6 +65,7 @@ from shoalfs.chunkserver.client.messages import (
 from shoalfs.chunkserver.client.node_cache import Blocks, blocks_around, cut_many
 from shoalfs.chunkserver.forwarder import Addresses
 from shoalfs.transport.rpc.client_pool import Network
+from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.cache.service")
@@ -104,6 +112,7 @@ class CacheService:
         self._fills: dict[Wanted, _Fill] = {}
         self._claims: OrderedDict[Wanted, str] = OrderedDict()
         self._asked: list[GetChunk] = []  # of peers, now
+        self._fetches = 0  # from chunkservers, now
         self._peer_slots, self._origin_slots = trio.CapacityLimiter(_FILLS_MAX), trio.CapacityLimiter(_FILLS_MAX)
         self._counts: Counter[str] = Counter()
         self.local, self.remote = Service(), Service()
@@ -121,6 +130,7 @@ class CacheService:
     # --- requests ----------------------------------------------------------------------------------------------------
 
     async def _answer(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        call.wait_while(self._is_fetching)
         blocks = await self._get(_check(replace(request, relay="")), self._peers_for(request))
         return ChunkRead(blocks_around(request)[1], request.chunk_bytes, blocks.hashes), blocks.data
 
@@ -139,6 +149,11 @@ class CacheService:
             raise BadMessage("the request names no cache of this group")
         if self._rights is not None:
             await self._rights.require(call, request)
+        call.wait_while(lambda: self._fetches > 0)  # not for other peers, or caches could wait for each other for ever
+
+    def _is_fetching(self) -> bool:
+        """Fetches have their own timeouts."""
+        return bool(self._fetches or self._asked)
 
     async def _answer_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, Payload]:
         wanted = request.wanted
@@ -150,6 +165,7 @@ class CacheService:
             _check(GetChunk(request.target, one.chunk, 0, one.chunk_bytes, permit, False, *one[1:]))
             for one, permit in zip(wanted, request.permits or [b""] * len(wanted), strict=True)
         ]
+        call.wait_while(self._is_fetching)
         found = await (self._get_each(gets) if self._seeds else self._fill_together(request))
         missing = FoundChunk(code=wire_code(ChunkMissing()))
         results = tuple(missing if one is None else FoundChunk(len(one.data), one.hashes) for one in found)
@@ -265,8 +281,7 @@ class CacheService:
             raise TargetFull("the cache is full")
         async with self._origin_slots:
             try:
-                address = await self._targets.of(request.target)
-                found = cut_many(wanted, *await self._cluster.call(address, GET_MANY, replace(request, wanted=())))
+                found = cut_many(wanted, *await self._fetch(request.target, GET_MANY, replace(request, wanted=())))
             except (ShoalError, UserError) as error:
                 self._targets.doubt(request.target)
                 raise ChunkMissing(str(error)) from None
@@ -331,12 +346,21 @@ class CacheService:
         self._counts["from_peers"] += len(blocks.data)
         return blocks
 
+    async def _fetch(
+        self, target: TargetId, method: Method[Q, A], request: Q, timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT
+    ) -> Reply[A]:
+        address = await self._targets.of(target)
+        self._fetches += 1
+        try:
+            return await self._cluster.call(address, method, request, timeout_ms=timeout_ms)
+        finally:
+            self._fetches -= 1
+
     async def _from_chunkserver(self, request: GetChunk) -> Blocks | None:
         """None: the client asks the target itself, and reports what is wrong with it."""
         plain = GetChunk(request.target, request.chunk, 0, request.chunk_bytes, request.permit)
         try:
-            address = await self._targets.of(request.target)
-            blocks = _verified(request, *await self._cluster.call(address, GET, plain, timeout_ms=COLD_GET_TIMEOUT_MS))
+            blocks = _verified(request, *await self._fetch(request.target, GET, plain, COLD_GET_TIMEOUT_MS))
         except (ShoalError, UserError) as error:
             log.debug("chunk %#x did not come from target %d: %s", request.chunk, request.target, error)
             self._targets.doubt(request.target)

@@ -261,11 +261,11 @@ class ChunkClient:
             raise ProtocolViolation(f"{target.address} answered for {len(body.chunks)} chunks of {len(wanted)}")
         return _cut(target, wanted, body.chunks, payload)
 
-    async def fetch(self, source: CopySource, order: CopyOrder, *, timeout_ms: int) -> Fetched:
+    async def fetch(self, source: CopySource, order: CopyOrder) -> Fetched:
         """Fetch the whole chunk that ``order`` names from one of its sources. Raises ChunkMissing, and ChunkCorrupt if
         wrong bytes came."""
         request = GetChunk(source.target, order.chunk, 0, order.chunk_bytes)
-        body, payload = await self.call(source.address, GET, request, timeout_ms=timeout_ms)
+        body, payload = await self.call(source.address, GET, request, timeout_ms=COLD_GET_TIMEOUT_MS)
         if body.offset_bytes or len(payload) != order.chunk_bytes:
             raise ChunkCorrupt(f"target {source.target} answered with another range of chunk {order.chunk:#x}")
         if await hash_chunk(payload) != order.chunk_hash:

@@ -12,6 +12,7 @@ import logging
 import math
 import time
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NoReturn
 
@@ -87,8 +88,16 @@ class HeartbeatLoop:
     scopes are of the same targets."""
 
     def __init__(
-        self, leader: LeaderFinder, node: str, rack: str, address: str, manager: TargetManager, peers: ChunkClient
+        self,
+        leader: LeaderFinder,
+        node: str,
+        rack: str,
+        address: str,
+        manager: TargetManager,
+        peers: ChunkClient,
+        waiting_peers: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._waiting_peers = waiting_peers
         self._leader = leader
         self._node = node
         self._rack = rack
@@ -206,7 +215,7 @@ class HeartbeatLoop:
         members = [self._targets[uuid] for uuid in self._scopes if self._membership.is_registered(uuid)]
         await self._looks.look(members, nursery)
         conditions = {target.uuid: self._looks.take(target) for target in members}
-        heartbeat = self._membership.heartbeat(conditions)
+        heartbeat = msgspec.structs.replace(self._membership.heartbeat(conditions), waiting_peers=self._waiting_peers())
         if not heartbeat.targets:
             return
         reply = await self._leader.call(HEARTBEAT, heartbeat)

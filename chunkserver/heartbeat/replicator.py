@@ -24,8 +24,6 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient, Fetched, hash_c
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import CopyFailed, CopyOrder, CopySource, FragmentSource
 
-COPY_TIMEOUT_MS: Final = 60_000  # enough for the largest chunk at 1 MiB/s
-
 _log: Final = logging.getLogger("shoal.chunkserver.replicator")
 _OURSELVES: Final = TargetId(0)
 _FULL_LOGGED_EVERY_S: Final = 600.0  # a full target refuses every chunk, and the leader orders each again
@@ -125,7 +123,7 @@ async def _fetch(
     None."""
     try:
         wanted = CopyOrder(order.chunk, order.chunk_bytes, chunk_hash, (source,))
-        return await client.fetch(source, wanted, timeout_ms=COPY_TIMEOUT_MS)
+        return await client.fetch(source, wanted)
     except ShoalError as error:
         _log.warning("chunk %#x from target %d: %s", order.chunk, source.target, error)
         failures.append(CopyFailed(order.chunk, source.target, wire_code(error)))

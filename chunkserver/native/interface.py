@@ -23,7 +23,8 @@ class Report(NamedTuple):
     connection: ConnectionHandle
     error: int  # the errno with which it has ended, or 0. EBADMSG: the peer has violated the protocol
     is_busy: bool
-    is_in_the_way: bool  # no thread is idle, and one has waited for this peer for longer than ``slow_ms``
+    is_in_the_way: bool  # no thread is idle, and this peer has made no progress for longer than ``slow_ms``
+    on_peer_ms: int  # for so long a thread has been sending the present answer, or receiving the request
     counts: tuple[int, ...]  # of COUNTERS
     timings: tuple[bytes, bytes]  # of GET and of GET_MANY, for add_timing()
 

@@ -279,7 +279,9 @@ static bool report_on(const struct served *served, PyObject *capsule, int64_t sl
 {
     struct connection *connection = PyCapsule_GetPointer(capsule, "connection");
     int64_t since_ms = connection->on_peer_since_ms;
-    bool is_busy = connection->is_busy, is_in_the_way = since_ms && since_ms < slow_before_ms, is_appended;
+    long long on_peer_ms = since_ms ? stream_now_ms() - since_ms : 0;
+    bool is_in_the_way = since_ms && Py_MAX(since_ms, stream_taken_ms(connection->stream)) < slow_before_ms;
+    bool is_busy = connection->is_busy, is_appended;
     struct connection_report report;
     PyObject *item;
 
@@ -293,8 +295,8 @@ static bool report_on(const struct served *served, PyObject *capsule, int64_t sl
     } else if (!is_busy && !report.requests && !report.declined && !report.malformed) {
         return true;
     }
-    item = Py_BuildValue("OiNN(KKKK)(NN)", capsule, report.error, PyBool_FromLong(is_busy),
-                         PyBool_FromLong(is_in_the_way), report.requests, report.expired, report.declined,
+    item = Py_BuildValue("OiNNL(KKKK)(NN)", capsule, report.error, PyBool_FromLong(is_busy),
+                         PyBool_FromLong(is_in_the_way), on_peer_ms, report.requests, report.expired, report.declined,
                          report.malformed, from_timing(&report.get), from_timing(&report.get_many));
     is_appended = item && !PyList_Append(list, item);
     Py_XDECREF(item);

@@ -101,16 +101,10 @@ static void make_answer(struct worker *worker, struct connection *connection)
     mutex_unlock(&connection->mutex);
 }
 
-/* Returns the deadline. */
-static int64_t begin_waiting_on_peer(struct connection *connection)
-{
-    return (connection->on_peer_since_ms = stream_now_ms()) + STALL_TIMEOUT_MS;
-}
-
 /* Returns the errno with which the connection ends, or 0. */
 static int serve_request(struct worker *worker, struct connection *connection)
 {
-    int64_t deadline_ms = begin_waiting_on_peer(connection);
+    int64_t deadline_ms = (connection->on_peer_since_ms = stream_now_ms()) + STALL_TIMEOUT_MS;
     struct frame *frame = &worker->request.frame;
     struct answer *answer = &worker->answer;
     unsigned char header[FRAME_HEADER_BYTES];
@@ -127,7 +121,8 @@ static int serve_request(struct worker *worker, struct connection *connection)
         return error;
     connection->on_peer_since_ms = 0;
     make_answer(worker, connection);
-    return stream_send(connection->stream, answer->parts, answer->count, begin_waiting_on_peer(connection));
+    connection->on_peer_since_ms = stream_now_ms();
+    return stream_send(connection->stream, answer->parts, answer->count, STALL_TIMEOUT_MS);
 }
 
 /* --- connections --- */

@@ -12,6 +12,7 @@ from shoalfs.mds.messages import BEING_OPENED, OBJECT_STORE, Absence, ClusterMap
 
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
 _STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
+_SATURATED_NAMED_MAX: Final = 5
 # Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
 _REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
 
@@ -108,7 +109,19 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
-    return lines + slow_targets(found) + single_copies(found) + scarce_metadata(found)
+    return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
+
+
+def saturated(found: MdsStatus) -> list[str]:
+    """Servers for which several clients wait. A single client may have a slow link itself."""
+    nodes = {target.id: target.node for target in found.map.targets if target.state is TargetState.UP}
+    waiting = {nodes[one.target]: one.waiting_peers for one in found.usage if one.target in nodes}
+    busy = sorted((node for node, count in waiting.items() if count > 1), key=lambda node: (-waiting[node], node))
+    if not busy:
+        return []
+    named = ", ".join(f"{node} ({waiting[node]} clients wait)" for node in busy[:_SATURATED_NAMED_MAX])
+    more = f" and {len(busy) - _SATURATED_NAMED_MAX} more" if len(busy) > _SATURATED_NAMED_MAX else ""
+    return [f"links or disks are saturated on {named}{more}: calls are slower: see `shoal top`, or add chunkservers"]
 
 
 def slow_targets(found: MdsStatus) -> list[str]:

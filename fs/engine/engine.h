@@ -164,7 +164,7 @@ void remote_request(struct engine *engine, struct server *server);
 /* Goes on with a link that workers_wait() has returned. */
 void remote_continue(struct engine *engine, struct link *link);
 /* Makes a link fail whose server has sent too little for too long. In Python's thread, without the lock. */
-void remote_end_if_late(struct link *link);
+void remote_end_if_late(struct link *link, int timeout_ms);
 
 /* --- requests.c --- */
 

@@ -91,7 +91,7 @@ PyObject *close_links(PyObject *self, int64_t idle_ms)
 
         next = LIST_NEXT(link, in_engine);
         if (link->state == BUSY)
-            remote_end_if_late(link);
+            remote_end_if_late(link, engine->timeout_ms);
         if (link->state != DEAD && !is_unused(link, since_ms))
             continue;
         engine_lock(engine);

@@ -64,8 +64,7 @@ static int send_request(const struct batch *batch, int timeout_ms)
     (batch->count > 1 ? pack_get_many : pack_get)(&to, batch);
     frame.control_bytes = (uint32_t)(CONTROL_BYTES_MAX - to.left);
     frame_encode(bytes, &frame);
-    return stream_send(batch->link->stream, &(struct iovec){bytes, (size_t)(to.at - bytes)}, 1,
-                       stream_now_ms() + timeout_ms);
+    return stream_send(batch->link->stream, &(struct iovec){bytes, (size_t)(to.at - bytes)}, 1, timeout_ms);
 }
 
 static int send_requests(const struct engine *engine, struct link *link)
@@ -113,11 +112,15 @@ static bool unwatch(struct link *link)
 }
 
 /* Bytes that no worker has taken yet are not the server's fault: this process may have been stopped. */
-void remote_end_if_late(struct link *link)
+void remote_end_if_late(struct link *link, int timeout_ms)
 {
+    int64_t overdue_ms;
+
     mutex_lock(&link->handover);
-    if (link->is_watched && !link->is_late && stream_now_ms() >= link->watched_until_ms &&
-        !poll(&(struct pollfd){link->watched_fd, POLLIN, 0}, 1, 0)) {
+    overdue_ms = stream_now_ms() - link->watched_until_ms;
+    if (link->is_watched && !link->is_late && overdue_ms >= 0 &&
+        !poll(&(struct pollfd){link->watched_fd, POLLIN, 0}, 1, 0) &&
+        !stream_is_moving(link->stream, timeout_ms, overdue_ms)) {
         link->is_late = true;
         stream_interrupt(link->stream);
     }

@@ -31,10 +31,11 @@ static int fill(const struct engine *engine, struct link *link, void *buffer, si
     int failure = stream_take(link->stream, (char *)buffer + reply->done_bytes, end - reply->done_bytes, &count);
 
     reply->done_bytes += count;
-    if (failure || reply->done_bytes < end)
-        return failure ? failure : EAGAIN;
-    note_progress(engine, reply);
-    return 0;
+    if (count)
+        note_progress(engine, reply);
+    if (failure)
+        return failure;
+    return reply->done_bytes < end ? EAGAIN : 0;
 }
 
 /* --- the control: what the payload has for each item -------------------------------------------------------------- */

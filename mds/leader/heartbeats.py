@@ -63,7 +63,8 @@ class Heartbeats:
         known = {r.target: r for r in request.targets if (t := index.targets.get(r.target)) and t.epoch == r.epoch}
         is_large = sum(report.chunks for report in known.values()) >= BESIDE_CHUNKS_MIN
         beside = self._beside if is_large and self._beside is not None and self._beside.works else None
-        asked = [found for report in known.values() if (found := self._hear(txn, index, report, now_ms))]
+        waiting = request.waiting_peers
+        asked = [found for report in known.values() if (found := self._hear(txn, index, report, now_ms, waiting))]
         if asked:
             self._compare(txn, asked, beside)
         if any(report.copied for report in request.targets):
@@ -87,12 +88,14 @@ class Heartbeats:
         pause_ms = peer_pace.heartbeat_pause_ms(now_ms, index.servers, has_orders=has_orders)
         return m.HeartbeatReply(index.epoch, tuple(orders), pause_ms)
 
-    def _hear(self, txn: ReadTxn, index: MapIndex, report: m.TargetReport, now_ms: int) -> Comparison | None:
+    def _hear(
+        self, txn: ReadTxn, index: MapIndex, report: m.TargetReport, now_ms: int, waiting_peers: int
+    ) -> Comparison | None:
         state, target = self._state, report.target
         hash_bytes = len(report.inventory_hashes)
         if hash_bytes and hash_bytes != used_chunks.HASH_BYTES * id_count(report.inventory):
             raise BadMessage("an inventory has a hash of 16 bytes for each chunk")
-        state.targets.report(report, now_ms)
+        state.targets.report(report, now_ms, waiting_peers)
         if report.deleted:
             state.garbage.confirm(target, report.deleted)
             state.evictions.confirm(target, report.deleted)
@@ -194,7 +197,16 @@ class Heartbeats:
     def usage(self, index: MapIndex) -> tuple[m.TargetUsage, ...]:
         now_ms, rates = self._now_ms(), self._state.targets.rates
         return tuple(
-            m.TargetUsage(t, u.capacity_bytes, u.used_bytes, u.chunks, now_ms - u.seen_ms, u.failed, *rates(t, now_ms))
+            m.TargetUsage(
+                t,
+                u.capacity_bytes,
+                u.used_bytes,
+                u.chunks,
+                now_ms - u.seen_ms,
+                u.failed,
+                *rates(t, now_ms),
+                u.waiting_peers,
+            )
             for t in index.targets
             if (u := self._state.targets.usage(t)) is not None
         )

@@ -34,6 +34,7 @@ class TargetUsage(Message, frozen=True):
     failed: str = ""  # why it is out of service, as its chunkserver reported last
     reads_per_s: int = 0  # of chunks or parts of them, in about the last second
     writes_per_s: int = 0
+    waiting_peers: int = 0  # of its server, see Heartbeat
 
 
 class SessionInfo(Message, frozen=True):

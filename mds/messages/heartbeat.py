@@ -99,6 +99,7 @@ class TargetReport(Message, frozen=True):
 class Heartbeat(Message, frozen=True):
     node: str
     targets: tuple[TargetReport, ...]
+    waiting_peers: int = 0  # that have had to wait for this server's link or disks in the last seconds
 
 
 class CopySource(Message, frozen=True):

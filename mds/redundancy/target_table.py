@@ -41,6 +41,7 @@ class Usage(msgspec.Struct, frozen=True, gc=False):
     failed: str
     scrub: ScrubReport
     counts: tuple[Counts, Counts]  # the last two that are far enough apart for a rate
+    waiting_peers: int = 0  # of its server
 
 
 def _rate(count: int, passed_ms: int) -> int:
@@ -75,14 +76,21 @@ class TargetTable:
             self._failed.remove(target)
             del self._usage[target]  # else it would be declared down for what is over
 
-    def report(self, report: TargetReport, now_ms: int) -> None:
+    def report(self, report: TargetReport, now_ms: int, waiting_peers: int = 0) -> None:
         """For rates, heartbeats that follow each other quickly are taken together."""
         before, new = self._usage.pop(report.target, None), Counts(now_ms, report.reads, report.writes)
         counts = (new, new) if before is None else before.counts
         if now_ms - counts[1].at_ms >= HEARTBEAT_MS // 2:
             counts = counts[1], new
         self._usage[report.target] = Usage(
-            report.capacity_bytes, report.used_bytes, report.chunks, now_ms, report.failed, report.scrub, counts
+            report.capacity_bytes,
+            report.used_bytes,
+            report.chunks,
+            now_ms,
+            report.failed,
+            report.scrub,
+            counts,
+            waiting_peers,
         )
         if report.failed:
             self._failed.add(report.target)

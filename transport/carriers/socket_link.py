@@ -16,6 +16,7 @@ from shoalfs.base.errors import PeerUnreachable
 from shoalfs.transport.carriers.payloads import Kind, Result, is_job, run_job, stop_jobs
 from shoalfs.transport.wire.link import LinkInfo, size_of, stall_limit, unsent_part
 
+TCP_USER_TIMEOUT_MS: Final = 20_000  # bytes that the peer does not take for so long break the connection (tcp(7))
 _BUFFERS_PER_SEND: Final = 1024  # IOV_MAX of Linux
 _SOCKET_BUFFER_BYTES: Final = 4 << 20  # asked for; the kernel's wmem_max and rmem_max may allow less
 
@@ -91,6 +92,10 @@ class SocketLink:
                 self._unsent = unsent_part(self._unsent, sent)
             else:
                 self._send(self._unsent)
+
+    def allow_pauses(self, allowed: bool) -> None:
+        if self._sock.family != socket.AF_UNIX:
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if allowed else TCP_USER_TIMEOUT_MS)
 
     async def move(self, kind: Kind, buffers: Sequence[Buffer], session: object = None) -> Result:
         """Send or fill the buffers in a job, as far as that gets; with a ``session``, over TLS."""

@@ -22,12 +22,11 @@ from shoalfs.base.errors import PeerUnreachable, UserError
 from shoalfs.base.limits import LISTEN_BACKLOG
 from shoalfs.transport.carriers import socket_link
 from shoalfs.transport.carriers.local_peer import Stranger, as_peer, user_of_peer
-from shoalfs.transport.carriers.socket_link import SocketLink, connect
+from shoalfs.transport.carriers.socket_link import TCP_USER_TIMEOUT_MS, SocketLink, connect
 from shoalfs.transport.carriers.tls import Contexts, TlsContexts, TlsLink, TlsPaths
 from shoalfs.transport.rdma.negotiation import Accepted, Choice, Dialled, Transport
 from shoalfs.transport.wire.link import Link, LinkInfo
 
-TCP_USER_TIMEOUT_MS: Final = 20_000  # unacknowledged bytes older than this break the connection (tcp(7))
 TCP_KEEPALIVE_IDLE_S: Final = 10
 TCP_KEEPALIVE_INTERVAL_S: Final = 5
 TCP_KEEPALIVE_PROBES: Final = 3  # an idle connection to a dead host is closed after 10 + 3 * 5 s

@@ -282,6 +282,9 @@ class TlsLink:
                 self._encrypt()
             await self._below.drain()
 
+    def allow_pauses(self, allowed: bool) -> None:
+        self._below.allow_pauses(allowed)
+
     async def _send_in_job(self) -> bool:
         """False: nothing was sent."""
         if (below := self._below_for_job(sum(map(len, self._plain)))) is None:

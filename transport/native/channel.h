@@ -16,7 +16,8 @@
 struct channel {
     int socket_fd; /* of the stream, whose end is that of the channel; -1 until one has adopted it */
     atomic_bool is_interrupted;
-    int (*send)(struct channel *, struct iovec *parts, size_t count, int64_t deadline_ms);
+    _Atomic int64_t taken_ms;
+    int (*send)(struct channel *, struct iovec *parts, size_t count, int timeout_ms);
     int (*receive)(struct channel *, void *buffer, size_t size, int64_t deadline_ms);
     int (*take)(struct channel *, void *buffer, size_t size, size_t *count);
     int (*watch)(struct channel *); /* a descriptor that becomes readable; -1: there is none */

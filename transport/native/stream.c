@@ -8,6 +8,8 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <openssl/err.h>
 #include <openssl/ssl.h>
 #include <pthread.h>
@@ -21,6 +23,8 @@
 #define BULK_BYTES (144u << 10) /* eight records and a frame's head; it stays in the processor's cache */
 #define GATHERED_BYTES (64 << 10)
 #define SMALL_BYTES 4096 /* for requests, and for the heads of replies without TLS */
+#define LOOK_MS 1000 /* a socket takes bytes long before it counts as writable */
+#define ROUND_TRIPS 4 /* in which TCP repairs a loss */
 
 struct stream {
     int fd;
@@ -28,7 +32,9 @@ struct stream {
     struct channel *channel;
     bool is_server;
     bool gathers; /* the socket counts as readable only with GATHERED_BYTES */
+    _Atomic int64_t taken_ms;
     /* Of the call under way: */
+    int timeout_ms; /* of sending */
     int64_t deadline_ms;
     bool may_wait; /* for input */
     int error;
@@ -65,9 +71,11 @@ static bool fail(struct stream *stream, int error)
 static bool wait_for(struct stream *stream, short event)
 {
     int64_t left_ms = stream->deadline_ms - stream_now_ms();
-    int ready = poll(&(struct pollfd){.fd = stream->fd, .events = event}, 1, (int)MAX(0, MIN(left_ms, INT_MAX)));
+    int ready = poll(&(struct pollfd){.fd = stream->fd, .events = event}, 1, (int)MAX(0, MIN(left_ms, LOOK_MS)));
 
-    return ready > 0 || (ready < 0 && errno == EINTR) || fail(stream, ready ? errno : ETIMEDOUT);
+    if (ready < 0)
+        return errno == EINTR || fail(stream, errno);
+    return ready || left_ms > LOOK_MS || fail(stream, ETIMEDOUT);
 }
 
 static bool may_retry(struct stream *stream, short event)
@@ -78,15 +86,18 @@ static bool may_retry(struct stream *stream, short event)
 
 static bool send_raw(struct stream *stream, struct iovec *parts, size_t count)
 {
-    while (count) {
+    for (bool has_waited = false; count;) {
         ssize_t sent =
             sendmsg(stream->fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = count}, MSG_DONTWAIT | MSG_NOSIGNAL);
 
         if (sent < 0) {
             if (!may_retry(stream, POLLOUT))
                 return false;
+            has_waited = true;
             continue;
         }
+        if (has_waited && stream->timeout_ms)
+            stream->deadline_ms = (stream->taken_ms = stream_now_ms()) + stream->timeout_ms;
         for (; count && (size_t)sent >= parts->iov_len; parts++, count--)
             sent -= (ssize_t)parts->iov_len;
         if (count)
@@ -250,11 +261,12 @@ static unsigned char *output_of_thread(void)
     return output;
 }
 
-int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_t deadline_ms)
+int stream_send(struct stream *stream, struct iovec *parts, size_t count, int timeout_ms)
 {
     if (stream->channel)
-        return stream->channel->send(stream->channel, parts, count, deadline_ms);
-    stream->deadline_ms = deadline_ms;
+        return stream->channel->send(stream->channel, parts, count, timeout_ms);
+    stream->timeout_ms = timeout_ms;
+    stream->deadline_ms = stream_now_ms() + timeout_ms;
     if (!stream->tls.ssl) {
         send_raw(stream, parts, count);
         return stream->error;
@@ -266,6 +278,11 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
     flush(stream);
     stream->output = NULL;
     return stream->error;
+}
+
+int64_t stream_taken_ms(const struct stream *stream)
+{
+    return stream->channel ? stream->channel->taken_ms : stream->taken_ms;
 }
 
 static size_t receive(struct stream *stream, char *buffer, size_t size)
@@ -289,6 +306,7 @@ int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t dea
     if (stream->channel)
         return stream->channel->receive(stream->channel, buffer, size, deadline_ms);
     stream->deadline_ms = deadline_ms;
+    stream->timeout_ms = 0;
     stream->may_wait = true;
     receive(stream, buffer, size);
     return stream->error;
@@ -310,6 +328,17 @@ void stream_expect(struct stream *stream, size_t bytes)
     if (gathers != stream->gathers &&
         !setsockopt(stream->fd, SOL_SOCKET, SO_RCVLOWAT, &(int){gathers ? GATHERED_BYTES : 1}, sizeof(int)))
         stream->gathers = gathers;
+}
+
+bool stream_is_moving(const struct stream *stream, int timeout_ms, int64_t overdue_ms)
+{
+    struct tcp_info info;
+    socklen_t size = sizeof info;
+
+    if (stream->channel || getsockopt(stream->fd, IPPROTO_TCP, TCP_INFO, &info, &size))
+        return false;
+    return MIN(overdue_ms, (int64_t)info.tcpi_last_data_recv - timeout_ms) <
+           (int64_t)info.tcpi_rtt * ROUND_TRIPS / 1000;
 }
 
 int stream_fd(const struct stream *stream)

@@ -31,8 +31,12 @@ void stream_close(struct stream *stream);
 /* Ends the connection, and so makes a call fail that waits in another thread. The caller excludes stream_close(). */
 void stream_interrupt(struct stream *stream);
 
-/* Sends all parts, of which there are at most IOV_MAX, and changes ``parts``. Over TLS each part begins a record. */
-int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_t deadline_ms);
+/* Sends all parts, of which there are at most IOV_MAX, and changes ``parts``. Over TLS each part begins a record.
+ * ``timeout_ms`` limits the time in which the peer takes nothing. */
+int stream_send(struct stream *stream, struct iovec *parts, size_t count, int timeout_ms);
+
+/* When the peer last took bytes for which stream_send() had to wait. Any thread may ask. */
+int64_t stream_taken_ms(const struct stream *stream);
 
 /* Receives exactly ``size`` bytes. Small amounts come from a buffer, so it is cheap to receive a frame piece by piece.
  */
@@ -43,6 +47,10 @@ int stream_take(struct stream *stream, void *buffer, size_t size, size_t *count)
 
 /* At least so many bytes will come. If they are many, its watchers are not woken for each packet. */
 void stream_expect(struct stream *stream, size_t bytes);
+
+/* Whether TCP explains why a watcher has had no input for ``timeout_ms`` and ``overdue_ms`` more: round trips are long,
+ * or too few bytes have come to wake it. */
+bool stream_is_moving(const struct stream *stream, int timeout_ms, int64_t overdue_ms);
 
 /* Its socket. */
 int stream_fd(const struct stream *stream);

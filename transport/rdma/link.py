@@ -271,6 +271,9 @@ class VerbsLink:
                 await self._wait()
             self._progress()
 
+    def allow_pauses(self, allowed: bool) -> None:
+        """Nothing is posted without credit, so the device never waits for a peer that does not read."""
+
     def _send(self) -> bool:
         """Post messages while there is credit. True: nothing is left to send."""
         if self._unsent and self._pair.peer_gone:

@@ -170,6 +170,9 @@ class _Switch:
     async def drain(self) -> None:
         await self._path.drain()
 
+    def allow_pauses(self, allowed: bool) -> None:
+        self._path.allow_pauses(allowed)
+
     def close(self) -> None:
         self._path.close()
 

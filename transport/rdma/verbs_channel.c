@@ -256,10 +256,11 @@ static bool is_alive(struct verbs_channel *verbs)
     return !verbs->error;
 }
 
-static int send_parts(struct channel *channel, struct iovec *parts, size_t count, int64_t deadline_ms)
+static int send_parts(struct channel *channel, struct iovec *parts, size_t count, int timeout_ms)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
     size_t left = 0;
+    int64_t deadline_ms = 0; /* 0: it does not wait */
 
     while (count--)
         left += parts[count].iov_len;
@@ -270,7 +271,11 @@ static int send_parts(struct channel *channel, struct iovec *parts, size_t count
         if (may_post(verbs, RDMA_CREDITS_KEPT) && (!is_bulk || verbs->slots_used < RDMA_BULK_SLOTS)) {
             parts = post(verbs, parts, size, is_bulk);
             left -= size;
+            if (deadline_ms)
+                channel->taken_ms = stream_now_ms();
+            deadline_ms = 0;
         } else {
+            deadline_ms = deadline_ms ? deadline_ms : stream_now_ms() + timeout_ms;
             wait_until(verbs, deadline_ms);
         }
     }

@@ -86,18 +86,16 @@ class Network:
         *,
         timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
     ) -> Reply[A]:
-        """Call the peer at ``address``, as :meth:`Connection.call`; ``timeout_ms`` includes dialling.
+        """Call the peer at ``address``, as :meth:`Connection.call`. A new connection counts as progress.
 
         Also raises WrongCluster, VersionMismatch and NotAllowed if the peer refuses this process, UserError if the
         address can never work, Overloaded if there are too many connections. Repeats nothing.
         """
         peer = self._peer(address)
         if peer.connection is None:
-            deadline = trio.current_time() + timeout_ms / 1000
-            with trio.move_on_at(deadline):
+            with trio.move_on_after(timeout_ms / 1000):
                 await self._wait_connected(peer)
-            timeout_ms = round((deadline - trio.current_time()) * 1000)
-        if peer.connection is None or timeout_ms <= 0:
+        if peer.connection is None:
             raise DeadlineExceeded(str(peer.failure or f"{method} to {address}: not connected in time"))
         return await peer.connection.call(method, request, payload, timeout_ms=timeout_ms)
 
@@ -215,8 +213,8 @@ class Network:
         try:
             with trio.fail_after(DIAL_TIMEOUT_MS / 1000):
                 link = await self._carriers.dial(address)
-                connection = Connection(link, hello, self._service, self._room, dialler=True)
-                await connection.greet()
+            connection = Connection(link, hello, self._service, self._room, dialler=True)
+            await connection.greet(DIAL_TIMEOUT_MS)
         except trio.TooSlowError:
             raise PeerUnreachable(f"{address}: no connection within {DIAL_TIMEOUT_MS} ms") from None
         return connection, link

@@ -11,7 +11,6 @@ import itertools
 import logging
 from collections.abc import Callable
 from functools import partial
-from math import inf
 from typing import Any, Final, Generic, NamedTuple
 
 import msgspec
@@ -33,7 +32,6 @@ from shoalfs.base.limits import (
     LINK_REASON_CHARS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
     REQUEST_TIMEOUT_MS_MAX,
-    STALL_TIMEOUT_MS,
 )
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.registry import REGISTRY
@@ -42,13 +40,26 @@ from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.carriers.local_peer import Stranger
 from shoalfs.transport.rpc.outbox import Outbox
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
+from shoalfs.transport.rpc.progress import Progress
 from shoalfs.transport.rpc.refusals import Refusals
 from shoalfs.transport.rpc.service import Call, Prompt, Service
 from shoalfs.transport.rpc.waiters import Waiters
 from shoalfs.transport.wire.frame import Decoder, Frame, Kind
 from shoalfs.transport.wire.link import Link, buffers_of, size_of
 from shoalfs.transport.wire.link_status import LinkStatus
-from shoalfs.transport.wire.session import Answered, Asked, Event, Greeted, Hello, Late, Refused, Rejected, Session
+from shoalfs.transport.wire.session import (
+    WAIT_FRAME,
+    Answered,
+    Asked,
+    Event,
+    Greeted,
+    Hello,
+    Late,
+    Refused,
+    Rejected,
+    Session,
+    Waiting,
+)
 
 NOTIFIES_QUEUED_MAX: Final = 1_024  # notifications of a connection that wait for their handler
 
@@ -69,6 +80,11 @@ class Reply(NamedTuple, Generic[A]):
 def _is_failure(outcome: object) -> bool:
     """An errno is an answer, and so is the address of the leader."""
     return isinstance(outcome, ShoalError) and not isinstance(outcome, (PosixError, NotLeader))
+
+
+async def _send_first(link: Link, head: bytes) -> None:
+    if not link.send_now([head]):
+        await link.drain()
 
 
 class Connection:
@@ -93,15 +109,14 @@ class Connection:
         self.served = Timing()  # the requests of this peer, while the process times them
         self._refusals = Refusals()
         self._fault: ShoalError | None = None  # why sending failed; this ends the connection
+        self.progress = Progress(link, self._say_wait, self._broken)
         # Calls:
-        self._waiters = Waiters(self._session.abandon)
+        self._waiters = Waiters(self._session.abandon, self.progress)
         self._on_answers: dict[int, Callable[[Any], None]] = {}  # by request
         self._want_credit = trio.lowlevel.ParkingLot()
-        self._outbox = Outbox(link, self._broken)
+        self._outbox = Outbox(link, self._broken, self.progress.is_peer_slow)
         # Receiving: the part of the payload budget that is reserved for the large frame being received.
         self._reserved_bytes = 0
-        self._stalled_at = inf  # when the frame that is being received counts as stalled
-        self._between_frames = trio.lowlevel.ParkingLot()  # the timer for that
         self._notify_in, self._notify_out = trio.open_memory_channel[Asked](NOTIFIES_QUEUED_MAX)
 
     def __repr__(self) -> str:
@@ -151,7 +166,7 @@ class Connection:
         timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
         on_answer: Callable[[A], None] | None = None,
     ) -> Reply[A]:
-        """Send a request and wait for its answer. If too many requests are outstanding, wait for credit first.
+        """Send a request and wait for its answer, at most for ``timeout_ms`` without progress (progress.py).
         ``on_answer`` gets the answer before any request that the peer sent after it is served; this call returns later.
 
         Raises the error that the peer answered; DeadlineExceeded; PeerUnreachable if the connection is or gets closed;
@@ -161,25 +176,24 @@ class Connection:
         payload's buffers may still be queued then: they must not be changed afterwards.
         """
         assert 0 < timeout_ms <= REQUEST_TIMEOUT_MS_MAX, timeout_ms
-        deadline = trio.current_time() + timeout_ms / 1000
+        began, buffers = trio.current_time(), buffers_of(payload)
         await trio.lowlevel.checkpoint_if_cancelled()
-        if not self._session.may_request:
-            with trio.move_on_at(deadline):
-                while not self._session.may_request and self._ended is None:
-                    await self._want_credit.park()
-        request_id = self._ask(method, request, payload, deadline)
+        sent = began
+        if not self._session.may_request or (buffers and self._outbox.backlogged):
+            sent = await self._wait_turn(method, timeout_ms, has_payload=bool(buffers))
+        request_id = self._ask(method, request, buffers, timeout_ms)
         if on_answer is not None:
             self._on_answers[request_id] = on_answer
         try:
-            answer = await self._waiters.answer_to(request_id, deadline)
+            answer = await self._waiters.answer_to(request_id, sent, timeout_ms / 1000)
         finally:
             self._on_answers.pop(request_id, None)
         if REGISTRY.is_timing:
-            took_s = trio.current_time() - (deadline - timeout_ms / 1000)
+            took_s = trio.current_time() - began
             failed, received_bytes = (
                 (True, 0) if answer is None else (_is_failure(answer.outcome), answer.payload.nbytes)
             )
-            REGISTRY.called[method.name].add(took_s, failed, received_bytes, size_of(buffers_of(payload)))
+            REGISTRY.called[method.name].add(took_s, failed, received_bytes, size_of(buffers))
         if answer is None:
             raise DeadlineExceeded(f"{method} to {self._link.name}: no answer within {timeout_ms} ms")
         if isinstance(answer.outcome, ShoalError):
@@ -210,14 +224,28 @@ class Connection:
         self._interrupt()
         self._interrupt = self._scope.cancel
 
-    def _ask(self, method: AnyMethod, request: msgspec.Struct, payload: Payload, deadline: float) -> int:
+    async def _wait_turn(self, method: AnyMethod, timeout_ms: int, *, has_payload: bool) -> float:
+        """Wait for credit; with a payload also for a short queue, so that small requests overtake it and a cancelled
+        one is never sent. Returns the time. Raises DeadlineExceeded."""
+        began = trio.current_time()
+        while self._ended is None and (not self._session.may_request or (has_payload and self._outbox.backlogged)):
+            deadline = self.progress.deadline(began, timeout_ms / 1000)
+            if trio.current_time() >= deadline:
+                lack = "the peer takes no bytes" if self._session.may_request else "no credit in time"
+                raise DeadlineExceeded(f"{method} to {self._link.name}: {lack}")
+            with trio.move_on_at(deadline):
+                if self._session.may_request:
+                    self._want_credit.unpark()  # this caller may have been woken for that credit
+                    await self._outbox.wait_shrunk()
+                else:
+                    await self._want_credit.park()
+                began = trio.current_time()
+        return trio.current_time()
+
+    def _ask(self, method: AnyMethod, request: msgspec.Struct, buffers: list[Buffer], timeout_ms: int) -> int:
         """Send a request; returns its id. Raises as :meth:`call`."""
-        buffers = buffers_of(payload)
         try:
-            remaining_ms = round((deadline - trio.current_time()) * 1000)
-            if remaining_ms <= 0:
-                raise DeadlineExceeded(f"{method} to {self._link.name}: no credit in time")
-            request_id, head = self._session.request(method, request, size_of(buffers), remaining_ms)
+            request_id, head = self._session.request(method, request, size_of(buffers), timeout_ms)
         except ShoalError:
             self._want_credit.unpark()  # another caller may use the credit for which this one was woken
             raise
@@ -225,22 +253,25 @@ class Connection:
         return request_id
 
     # --- the life of the connection ----------------------------------------------------------------------------------
-    async def greet(self) -> None:
-        """Handshake and hello. The caller limits the time.
+    async def greet(self, step_ms: int) -> None:
+        """Handshake and hello, each within ``step_ms``.
 
-        Raises ShoalError. The link is closed then, also after a cancellation, and a refused peer is sent the reason.
+        Raises ShoalError, trio.TooSlowError. The link is closed then, also after a cancellation, and a refused peer is
+        sent the reason.
         """
         try:
-            await self._link.handshake()
-            if self._dialler:
-                await self._send_first(self._session.greeting(self._link.info.reason))
-            event = await self._first_event()
-            if isinstance(event, Refused):
-                raise event.reason
-            assert isinstance(event, Greeted), event
-            self._meet()
-            if event.answer:
-                await self._send_first(event.answer)
+            with trio.fail_after(step_ms / 1000):
+                await self._link.handshake()
+            with trio.fail_after(step_ms / 1000):
+                if self._dialler:
+                    await _send_first(self._link, self._session.greeting(self._link.info.reason))
+                event = await self._first_event()
+                if isinstance(event, Refused):
+                    raise event.reason
+                assert isinstance(event, Greeted), event
+                self._meet()
+                if event.answer:
+                    await _send_first(self._link, event.answer)
         except BaseException as error:
             if isinstance(error, (ProtocolViolation, VersionMismatch, WrongCluster, Stranger)):
                 self._refuse(error)
@@ -280,7 +311,7 @@ class Connection:
                     nursery.start_soon(self._outbox.run)
                     nursery.start_soon(self._notify_loop)
                     nursery.start_soon(self._waiters.run)
-                    nursery.start_soon(self._stall_loop)
+                    nursery.start_soon(self.progress.run)
                     try:
                         await self._read_loop(nursery)
                     finally:
@@ -308,6 +339,7 @@ class Connection:
                 is_plain = self._dialler and self._link.info.carrier == "tcp"
                 hint = ": does it need TLS (--config FILE)?" if is_plain else ""
                 raise PeerUnreachable(f"{self._link.name}: closed before its hello{hint}")
+        self.progress.frame_ended()
         return self._session.receive(frame, trio.current_time())
 
     async def _read_loop(self, nursery: trio.Nursery) -> None:
@@ -315,6 +347,7 @@ class Connection:
             # Another task may close the connection when this one is woken already, with bytes that are of no use then.
             while self._ended is None:
                 if (frame := self._decoder.next_frame()) is not None:
+                    self.progress.frame_ended()
                     await self._dispatch(frame, nursery)
                     continue
                 await self._make_room()
@@ -335,29 +368,15 @@ class Connection:
         frame."""
         decoder = self._decoder
         if decoder.inside_frame:
-            self._stalled_at = trio.current_time() + STALL_TIMEOUT_MS / 1000
-            if self._between_frames:
-                self._between_frames.unpark()
+            self.progress.await_rest()
         count = await self._link.receive_into(decoder.writable())
-        self._stalled_at = inf
         if count == 0:
             decoder.end()
             return False
         decoder.received(count)
         self.heard_at = trio.current_time()
+        self.progress.received(self.heard_at)
         return True
-
-    async def _stall_loop(self) -> None:
-        """End the connection when the rest of a frame does not come for STALL_TIMEOUT_MS.
-
-        One timer checks this now and then, because a cancel scope for each receive costs a tenth of receiving a block.
-        It rests while frames come whole, so a thousand such connections do not wake their server.
-        """
-        while trio.current_time() < self._stalled_at:
-            if self._stalled_at == inf:
-                await self._between_frames.park()
-            await trio.sleep_until(min(self._stalled_at, trio.current_time() + STALL_TIMEOUT_MS / 1000))
-        self._broken(PeerUnreachable(f"{self._link.name}: no byte moved for {STALL_TIMEOUT_MS} ms"))
 
     async def _make_room(self) -> None:
         """Wait until this side may receive more.
@@ -368,20 +387,22 @@ class Connection:
         while self._outbox.unfetched:
             await self._outbox.wait_shrunk()
         large = self._decoder.large
-        if large is None or large.kind not in _CARRY_REQUESTS:
-            await self._room.wait_for(0)
-        elif not self._reserved_bytes:
-            await self._room.wait_for(large.payload_bytes)
-            self._room.take(large.payload_bytes)
-            self._reserved_bytes = large.payload_bytes
+        size_bytes = large.payload_bytes if large is not None and large.kind in _CARRY_REQUESTS else 0
+        if size_bytes and self._reserved_bytes:
+            return
+        if not self._room.has_room(size_bytes):
+            with self.progress.holding():
+                await self._room.wait_for(size_bytes)
+        self._room.take(size_bytes)
+        self._reserved_bytes += size_bytes
 
     async def _dispatch(self, frame: Frame, nursery: trio.Nursery) -> None:
-        event = self._session.receive(frame, trio.current_time())
+        event = self._session.receive(frame, now := trio.current_time())
         if isinstance(event, Answered):
             on_answer = self._on_answers.get(event.request_id)
             if on_answer is not None and not isinstance(event.outcome, ShoalError):
                 on_answer(event.outcome)
-            self._waiters.wake(event.request_id, event)
+            self._waiters.answered(event, now)
             self._want_credit.unpark()
         elif isinstance(event, Asked):
             self._room.take(frame.payload.nbytes - self._reserved_bytes)
@@ -394,6 +415,8 @@ class Connection:
                 await self._notify_in.send(event)
         elif isinstance(event, Late):
             self._want_credit.unpark()
+        elif isinstance(event, Waiting):
+            self.progress.heard_wait()
         elif isinstance(event, Rejected):
             self._service.counters["requests_refused"] += 1
             self._refusals.note(event.reason, self)
@@ -420,7 +443,9 @@ class Connection:
             return False
         done = partial(self._done, asked)
         try:
-            taken = prompt(Call(self.peer, asked.deadline, self), asked.request, asked.payload, done)
+            taken = prompt(
+                Call(self.peer, asked.arrived, asked.deadline - asked.arrived, self), asked.request, asked.payload, done
+            )
         except ShoalError as error:
             done(error)
             taken = True
@@ -462,18 +487,21 @@ class Connection:
         counters = self._service.counters
         counters["requests"] += 1
         try:
-            with trio.move_on_at(asked.deadline):
-                return self._frame_of(asked, await self._handle(asked))
+            with trio.move_on_at(asked.deadline) as limit:
+                return self._frame_of(asked, await self._handle(asked, limit))
             counters["requests_expired"] += 1
             return self._frame_of(asked, DeadlineExceeded(f"{asked.method}: not done in time"))
         except ShoalError as error:
             return self._frame_of(asked, error)
 
-    async def _handle(self, asked: Asked) -> Any:
+    async def _handle(self, asked: Asked, limit: trio.CancelScope | None = None) -> Any:
         if trio.current_time() >= asked.deadline:
             raise DeadlineExceeded(f"{asked.method}: expired before it was begun")
-        call = Call(self.peer, asked.deadline, self)
-        return await self._service.handler(asked.method)(call, asked.request, asked.payload)
+        call = Call(self.peer, asked.arrived, asked.deadline - asked.arrived, self, limit)
+        try:
+            return await self._service.handler(asked.method)(call, asked.request, asked.payload)
+        finally:
+            self.progress.forget(call)
 
     async def _notify_loop(self) -> None:
         async for asked in self._notify_out:
@@ -496,9 +524,10 @@ class Connection:
         self._fault = error
         self._scope.cancel()
 
-    async def _send_first(self, head: bytes) -> None:
-        if not self._link.send_now([head]):
-            await self._link.drain()
+    def _say_wait(self) -> None:
+        """Bytes that are queued already say as much when they arrive."""
+        if self.peer.takes_waits and self._outbox.empty:
+            self._send([WAIT_FRAME])
 
     def _refuse(self, reason: ShoalError) -> None:
         """Send the reason to the peer, if that is possible without waiting and without splitting a queued frame."""

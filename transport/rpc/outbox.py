@@ -11,14 +11,16 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import SEND_QUEUED_BYTES_MAX
-from shoalfs.transport.wire.link import Link, size_of
+from shoalfs.transport.wire.link import Link, Stalled, size_of
 
 
 class Outbox:
-    """``broken`` is called when the link fails; it must not raise. :meth:`run` is the writer task."""
+    """``broken`` is called when the link fails; it must not raise. ``is_alive``: whether a peer that takes no bytes is
+    worth waiting for. :meth:`run` is the writer task."""
 
-    def __init__(self, link: Link, broken: Callable[[ShoalError], None]) -> None:
+    def __init__(self, link: Link, broken: Callable[[ShoalError], None], is_alive: Callable[[], bool]) -> None:
         self._link = link
+        self._is_alive = is_alive
         self._broken = broken
         # Invariant: `_queued_bytes` is the size of `_queue`, plus `_link_bytes`, which were given to the link and are
         # not sent in full. The two counts of answer bytes say how much of each is answers.
@@ -79,18 +81,26 @@ class Outbox:
         """Wake all waiting tasks, because the connection has ended."""
         self._shrunk.unpark_all()
 
+    async def _drain(self) -> None:
+        while True:
+            try:
+                return await self._link.drain()
+            except Stalled:
+                if not self._is_alive():
+                    raise
+
     async def run(self) -> None:
         try:
             while True:
                 if not self._queued_bytes:
                     await self._idle.park()
                 if self._link_bytes:
-                    await self._link.drain()
+                    await self._drain()
                 else:
                     batch, self._queue = self._queue, []
                     self._link_has_all()
                     if not self._link.send_now(batch):
-                        await self._link.drain()
+                        await self._drain()
                 self._queued_bytes -= self._link_bytes
                 self._queued_answer_bytes -= self._link_answer_bytes
                 self._link_bytes = self._link_answer_bytes = 0

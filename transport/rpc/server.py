@@ -70,8 +70,7 @@ async def _accept(listener: Listener, counters: Counter[str]) -> Link:
 async def _serve_connection(connection: Connection, name: str, service: Service) -> None:
     counters = service.counters
     try:
-        with trio.fail_after(HELLO_TIMEOUT_MS / 1000):
-            await connection.greet()
+        await connection.greet(HELLO_TIMEOUT_MS)
     except PeerUnreachable as error:  # for example a program that only checks whether the port answers
         counters["hellos_missing"] += 1
         log.debug("no hello: %s", error)

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+import trio
+
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import LINKS_REPORTED_MAX
@@ -25,14 +27,22 @@ if TYPE_CHECKING:
     from shoalfs.transport.rpc.crowd_gate import CrowdGate
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Call:
-    """What a handler knows about a request besides its message. ``deadline`` is on trio's clock; a notification has
-    none (inf). When it passes the handler is cancelled, because the caller has stopped waiting."""
+    """What a handler knows about a request besides its message. ``arrived`` is on trio's clock. The handler is
+    cancelled after ``timeout_s`` without progress, when its caller stops waiting; a notification has no limit (inf)."""
 
     peer: Hello
-    deadline: float
+    arrived: float
+    timeout_s: float
     connection: "Connection"
+    limit: trio.CancelScope | None = None  # around a handler; a prompt has none
+
+    def wait_while(self, is_moving: Callable[[], bool]) -> None:
+        """From now on the time in which ``is_moving`` holds counts as progress, for the handler and for its caller.
+        It must become False when the work hangs. A caller of a release before 0.5.0 does not wait longer."""
+        if self.peer.takes_waits and self.limit is not None:
+            self.connection.progress.follow(self, is_moving)
 
 
 Handler = Callable[[Call, Q, memoryview], Awaitable[A | tuple[A, Payload]]]
@@ -90,7 +100,7 @@ class Service:
         """Answer ``method`` with what ``await handler(call, request, payload)`` returns: the answer, or the answer and
         a payload, whose buffers must not change any more.
 
-        A ShoalError that the handler raises is the answer, too. The handler is cancelled at the request's deadline and
+        A ShoalError that the handler raises is the answer, too. The handler is cancelled as :class:`Call` says, and
         when the connection ends. Handlers of one connection run concurrently. Those of notifications run one after the
         other, and must not wait for an answer over the same connection. ``prompt`` is tried first, on requests only.
         """
@@ -146,6 +156,10 @@ class Service:
             return 0
         self.adopter.collect()
         return self.adopter.in_flight
+
+    def waiting_peers(self) -> int:
+        """How many peers have had to wait for a transfer or for its work in the last seconds."""
+        return len({connection.peer.name for connection in self.accepted if connection.progress.is_slow})
 
     def metrics(self) -> Iterator[Family]:
         waiting = self.collect() + sum(connection.in_flight for connection in self.accepted)

@@ -42,6 +42,7 @@ class Kind(enum.IntEnum):
     REPLY = 3
     ERROR = 4  # answers a request; with request id 0 it is about the connection, which is then closed
     NOTIFY = 5  # one way
+    WAIT = 6  # only a header: the sender is alive, and the receiver's requests make progress
 
 
 _KINDS: Final = {int(kind): kind for kind in Kind}
@@ -56,7 +57,7 @@ class Header(msgspec.Struct, frozen=True, gc=False):
     request_id: int  # REQUEST, REPLY, ERROR
     control_bytes: int
     payload_bytes: int
-    deadline_ms: int  # REQUEST: how long the caller still waits
+    deadline_ms: int  # REQUEST: how long the caller waits without progress
 
 
 class Frame(msgspec.Struct, frozen=True):

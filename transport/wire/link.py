@@ -17,6 +17,10 @@ from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import STALL_TIMEOUT_MS
 
 
+class Stalled(PeerUnreachable):
+    """The peer takes no bytes. The link is intact."""
+
+
 @dataclass(frozen=True, slots=True)
 class LinkInfo:
     """How a link moves bytes, for people.
@@ -71,8 +75,12 @@ class Link(Protocol):
         ...
 
     async def drain(self) -> None:
-        """Send what ``send_now`` left. Raises PeerUnreachable if the peer takes no byte for STALL_TIMEOUT_MS. If
-        cancelled, call it again or close the link."""
+        """Send what ``send_now`` left. Raises Stalled if the peer takes no byte for STALL_TIMEOUT_MS. After that or
+        a cancellation, call it again or close the link."""
+        ...
+
+    def allow_pauses(self, allowed: bool) -> None:
+        """While ``allowed``, the carrier keeps the link although the peer takes no bytes: it is known to be alive."""
         ...
 
     def close(self) -> None:
@@ -138,9 +146,9 @@ def unsent_part(buffers: Sequence[Buffer], sent_bytes: int) -> list[Buffer]:
 
 @contextmanager
 def stall_limit(link: Link) -> Iterator[None]:
-    """Limit the ``with`` block to STALL_TIMEOUT_MS. Raises PeerUnreachable if it takes longer."""
+    """Limit the ``with`` block to STALL_TIMEOUT_MS. Raises Stalled if it takes longer."""
     try:
         with trio.fail_after(STALL_TIMEOUT_MS / 1000):
             yield
     except trio.TooSlowError:
-        raise PeerUnreachable(f"{link.name}: no byte moved for {STALL_TIMEOUT_MS} ms") from None
+        raise Stalled(f"{link.name}: no byte moved for {STALL_TIMEOUT_MS} ms") from None

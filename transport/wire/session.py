@@ -13,7 +13,7 @@ Every request is answered exactly once, by a REPLY or an ERROR, however it ends.
 state      frames allowed                leaves it
 =========  ============================  ==========================================
 GREETING   HELLO, ERROR                  a good HELLO -> OPEN
-OPEN       REQUEST REPLY ERROR NOTIFY    :meth:`Session.close` -> CLOSED
+OPEN       all but HELLO                 :meth:`Session.close` -> CLOSED
 CLOSED     none
 =========  ============================  ==========================================
 
@@ -55,6 +55,7 @@ from shoalfs.transport.wire.frame import Frame, Header, Kind, encode_head
 from shoalfs.version import __version__
 
 PROTOCOL_VERSION: Final = OLDEST_VERSION  # what a hello offers at least
+WAIT_FRAME: Final = encode_head(Kind.WAIT)
 
 
 class Hello(Message, frozen=True):
@@ -69,6 +70,7 @@ class Hello(Message, frozen=True):
     only. In the hello that a session keeps of its peer, ``version`` is the one that both have agreed on.
 
     ``reads_only``: the dialler sends only GET and GET_MANY, a few at a time, and accepts Declined for an answer.
+    ``takes_waits``: the sender understands WAIT frames, as releases from 0.5.0 on do.
     """
 
     version: int = PROTOCOL_VERSION
@@ -80,6 +82,7 @@ class Hello(Message, frozen=True):
     release: str = ""
     newest: int = 0
     reads_only: bool = False
+    takes_waits: bool = False
 
 
 class State(enum.Enum):
@@ -90,7 +93,7 @@ class State(enum.Enum):
 
 _LEGAL: Final = {
     State.GREETING: frozenset({Kind.HELLO, Kind.ERROR}),
-    State.OPEN: frozenset({Kind.REQUEST, Kind.REPLY, Kind.ERROR, Kind.NOTIFY}),
+    State.OPEN: frozenset({Kind.REQUEST, Kind.REPLY, Kind.ERROR, Kind.NOTIFY, Kind.WAIT}),
     State.CLOSED: frozenset[Kind](),
 }
 
@@ -125,6 +128,10 @@ class Late(msgspec.Struct, frozen=True):
     """The answer to an abandoned request. Its credit is back."""
 
 
+class Waiting(msgspec.Struct, frozen=True):
+    """The peer says that the requests of this side make progress."""
+
+
 class Rejected(msgspec.Struct, frozen=True):
     """A request that is not carried out. ``answer`` is to be sent; empty for a notification."""
 
@@ -138,7 +145,7 @@ class Refused(msgspec.Struct, frozen=True):
     reason: ShoalError
 
 
-Event = Greeted | Asked | Answered | Late | Rejected | Refused
+Event = Greeted | Asked | Answered | Late | Waiting | Rejected | Refused
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -170,7 +177,9 @@ class Session:
         self.state = State.GREETING
         self.peer = hello  # until the peer's own hello has come
         newest = max(hello.version, hello.newest or NEWEST_VERSION)
-        self._hello = msgspec.structs.replace(hello, release=__version__, newest=newest)
+        self._hello = msgspec.structs.replace(
+            hello, release=__version__, newest=newest, takes_waits=not hello.reads_only
+        )
         self._methods = methods
         self._dialler = dialler
         self._last_id = 0
@@ -293,6 +302,11 @@ class Session:
             raise ProtocolViolation("a malformed error")
         return True
 
+    def _admit_wait(self, header: Header) -> bool:
+        if header.control_bytes or header.payload_bytes:
+            raise ProtocolViolation("a WAIT with a body")
+        return True
+
     def _receive_hello(self, frame: Frame, now: float) -> Event:
         try:
             peer: Hello = _decode(Hello, frame.control)
@@ -372,6 +386,7 @@ _ADMIT: Final[dict[Kind, Callable[[Session, Header], bool]]] = {
     Kind.NOTIFY: Session._admit_notify,
     Kind.REPLY: Session._admit_reply,
     Kind.ERROR: Session._admit_error,
+    Kind.WAIT: Session._admit_wait,
 }
 _RECEIVE: Final[dict[Kind, Callable[[Session, Frame, float], Event]]] = {
     Kind.HELLO: Session._receive_hello,
@@ -379,6 +394,7 @@ _RECEIVE: Final[dict[Kind, Callable[[Session, Frame, float], Event]]] = {
     Kind.NOTIFY: Session._receive_request,
     Kind.REPLY: Session._receive_reply,
     Kind.ERROR: Session._receive_error,
+    Kind.WAIT: lambda session, frame, now: Waiting(),
 }
 
 

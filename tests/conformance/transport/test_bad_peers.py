@@ -148,7 +148,7 @@ async def test_peer_that_dies_within_a_payload_gives_its_room_back(place, until,
 
 
 async def test_a_stall_inside_a_frame(place, until, monkeypatch):
-    for module in ("wire.link", "rpc.connection"):
+    for module in ("wire.link", "rpc.progress"):
         monkeypatch.setattr(f"shoalfs.transport.{module}.STALL_TIMEOUT_MS", 30)
     server = await place.start()
     async with place.network() as network:

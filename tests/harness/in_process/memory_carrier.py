@@ -139,6 +139,9 @@ class MemoryLink:
             buffers, self._unsent = self._unsent, []
             self.send_now(buffers)
 
+    def allow_pauses(self, allowed: bool) -> None:
+        pass
+
     def close(self) -> None:
         self._outgoing.writer_closed = True
         self._incoming.reader_closed = True

@@ -93,7 +93,8 @@ class Cluster:
     def __init__(self, tmp_path, nursery: trio.Nursery) -> None:
         self.nursery = nursery
         self.tmp_path = tmp_path
-        self.carriers = Carriers(MemoryFabric(), UnixCarrier())
+        self.fabric = MemoryFabric()
+        self.carriers = Carriers(self.fabric, UnixCarrier())
         self.mds = FakeMds()
         self.server_scope = trio.CancelScope()
         self.server_done = trio.Event()

@@ -56,7 +56,7 @@ class LateLink:
     def __init__(self, link: MemoryLink, line: Line) -> None:
         self._link, self._line = link, line
         self.send_now, self.drain = link.send_now, link.drain
-        self.close, self.handshake = link.close, link.handshake
+        self.close, self.handshake, self.allow_pauses = link.close, link.handshake, link.allow_pauses
 
     @property
     def name(self) -> str:

@@ -27,7 +27,7 @@ class Peers:
         self.answers = {int(name[1:]): answer for name, answer in answers.items()}
         self.asked: list[int] = []
 
-    async def fetch(self, source, order, *, timeout_ms):
+    async def fetch(self, source, order):
         await trio.lowlevel.checkpoint()
         self.asked.append(source.target)
         answer = self.answers[source.target]

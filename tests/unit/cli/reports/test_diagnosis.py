@@ -198,3 +198,9 @@ def test_slow_servers_and_disks_are_named_with_the_clients_that_found_them():
     first, second = notes(status(TargetState.UP, TargetState.UP, TargetState.DOWN, sessions=sessions))
     assert first.startswith("chunkserver n1 is 9 times slower than the other chunkservers for 2 clients: check")
     assert second.startswith("target 2 on n2 is 5 times slower than the other disks of its server for client gpu1: ")
+
+
+def test_servers_for_which_several_clients_wait_are_named():
+    usage = [m.TargetUsage(n, 1000, 0, 0, 0, waiting_peers=count) for n, count in enumerate((1, 3, 12, 7), start=1)]
+    (line,) = notes(status(*[TargetState.UP] * 3, TargetState.DOWN, usage=tuple(usage)))
+    assert line.startswith("links or disks are saturated on n3 (12 clients wait), n2 (3 clients wait): ")

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import queue
+import time
 from array import array
 from contextlib import suppress
 from pathlib import Path
@@ -74,3 +75,16 @@ def test_other_server_is_read_meanwhile():
     with stalled(4, 1, links=3) as rig:
         for at in range(0, MIB, 64 * KIB):
             assert rig.read((HEALTHY, at, 9)) == [CHUNKS[2][at : at + 9]]
+
+
+def test_a_reply_that_trickles_is_not_late():
+    def trickle(_, *parts):
+        whole = frame(*parts)
+        for at in range(0, len(whole), 4 * KIB):
+            time.sleep(0.025)
+            yield whole[at : at + 4 * KIB]
+
+    with Rig(_read_engine, {1: CHUNKS[1]}, timeout_ms=1_000) as rig:
+        rig.answer = trickle
+        assert rig.read((1, 0, 256 * KIB)) == [CHUNKS[1][: 256 * KIB]]
+        assert (len(rig.requests), rig.failures) == (1, [])

@@ -27,8 +27,8 @@ async def test_peer_that_was_being_greeted_while_the_version_was_raised_is_close
     place, greet, closed = Place(Carriers(MemoryFabric()), "memory:server", nursery), Connection.greet, trio.Event()
     server = await place.start()
 
-    async def overtaken(self):
-        await greet(self)
+    async def overtaken(self, step_ms):
+        await greet(self, step_ms)
         server.service.require(self.peer.version + 1)
 
     monkeypatch.setattr(Connection, "greet", overtaken)

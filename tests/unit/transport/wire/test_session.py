@@ -88,7 +88,7 @@ def test_hellos_are_exchanged():
 LEGAL = {
     (State.GREETING, Kind.HELLO),
     (State.GREETING, Kind.ERROR),
-    *((State.OPEN, kind) for kind in (Kind.REQUEST, Kind.REPLY, Kind.ERROR, Kind.NOTIFY)),
+    *((State.OPEN, kind) for kind in (Kind.REQUEST, Kind.REPLY, Kind.ERROR, Kind.NOTIFY, Kind.WAIT)),
 }
 
 
