@@ -2,7 +2,8 @@
 
 If a group does not store a payload, or one of its targets is full, it is stored in another group as another chunk. The
 failed attempt may leave a chunk that no file uses: the metadata service deletes it when the session ends or reports it.
-So that those stay few, a target that was full gets a chunk before the others of its group do.
+So that those stay few, a target that was full gets a chunk before the others of its group do. If
+no other group avoids the targets that have failed, the same chunk is sent again, and only to those.
 
 At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
 ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_many`) counts as one large chunk, unless it
@@ -38,6 +39,7 @@ from shoalfs.fs.chunks.batch_parts import BatchParts
 from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, Run
 from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
+from shoalfs.fs.chunks.partial_chunk import PartialChunk
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
 from shoalfs.fs.chunks.slowness import Done
@@ -52,7 +54,7 @@ SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
-_ROOM_WAIT_S: Final = 5.0  # for busy servers; if all hang, the chunks must not meet their timeouts one after the other
+_LOOK_S_MAX: Final = 1.0  # between two looks of a chunk that has waited long for room
 _NO_CHUNK: Final = ChunkId(0)
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
@@ -87,6 +89,7 @@ class _InRound:
     targets: Sequence[Target] = ()
     owed: Owed | None = None
     outcomes: dict[TargetId, Outcome] = field(default_factory=dict)
+    begun: PartialChunk | None = None
 
     def put(self, target: TargetId) -> Put:
         assert self.pieces is not None
@@ -159,8 +162,10 @@ class ChunkWriter:
         async with self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots:
             return await self._store(Write(inode, offset_bytes, payload), None, durable=durable)
 
-    async def _store(self, write: Write, pieces: Pieces | None, *, durable: bool) -> Stored:
-        """The caller has a slot. ``pieces``: of the payload, if they are known."""
+    async def _store(
+        self, write: Write, pieces: Pieces | None, begun: PartialChunk | None = None, *, durable: bool
+    ) -> Stored:
+        """The caller has a slot. ``pieces``: of the payload, if they are known. ``begun``: by an earlier attempt."""
         inode, offset_bytes, payload, _ = write
         index = offset_bytes // inode.chunk_bytes
         pauses = Backoff()
@@ -172,16 +177,18 @@ class ChunkWriter:
                 if pieces is None:
                     await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
                     pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
-                sequence = await self._metadata.chunk_sequence()
-                group, owed = await self._admit(inode.pool, inode.ino, index, sum(map(len, pieces.at(0)[0])))
+                size_bytes = sum(map(len, pieces.at(0)[0]))
+                begun, members, owed = await self._begin(inode, index, size_bytes, begun)
             except TargetDown as error:  # all chunkservers may just be starting
                 errors = [error]
                 await self._recover(errors, pauses)
                 continue
             with owed:
-                chunk, need = chunk_id(group.id, sequence), self._current().min_ack(inode.pool)
-                copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, need, owed)
-                receipts, errors = await self._put(group, copies)
+                chunk, need = begun.chunk, self._current().min_ack(inode.pool)
+                copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, need - len(begun.receipts), owed)
+                receipts, errors = await self._put(members, copies)
+            receipts = begun.receipts + receipts
+            begun = begun._replace(receipts=receipts, errors=errors)
             if _is_stored(receipts, errors, need):
                 self._outages.pop(inode.pool, None)
                 self._keep(chunk, offset_bytes, pieces)
@@ -190,6 +197,18 @@ class ChunkWriter:
         if not any(isinstance(error, TargetFull) for error in errors):
             self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
+
+    async def _begin(
+        self, inode: Inode, index: int, size_bytes: int, begun: PartialChunk | None
+    ) -> tuple[PartialChunk, list[tuple[int, Target]], Owed]:
+        """The chunk of the next attempt, and the targets that get it, with their places. Raises as :meth:`_group`."""
+        if begun is not None and begun.session == self._metadata.session:
+            chosen, placement = await self._group(inode.pool, inode.ino, index), self._current()
+            if rest := begun.rest(placement, chosen, placement.min_ack(inode.pool)):
+                return begun, rest, Owed(self._loads[inode.pool], [target for _, target in rest], size_bytes)
+        sequence, session = await self._metadata.chunk_sequence(), self._metadata.session
+        group, owed = await self._admit(inode.pool, inode.ino, index, size_bytes)
+        return PartialChunk(chunk_id(group.id, sequence), session, (), ()), self._current().targets(group), owed
 
     async def store_round(self, writes: Sequence[tuple[Write, Ended]]) -> None:
         """As :meth:`store` without a sync, for large chunks of one pool. They are hashed together, and those for the
@@ -229,6 +248,7 @@ class ChunkWriter:
 
     async def _put_round(self, nursery: trio.Nursery, target: Target, own: Sequence[_InRound]) -> None:
         """Send these chunks to the target, and end those for which it is the last to answer."""
+        session = self._metadata.session
         try:
             outcomes = await self._chunks.put_many(target, [one.put(target.id) for one in own])
         except ShoalError as error:
@@ -248,12 +268,13 @@ class ChunkWriter:
                 self._counters["chunks_stored_together"] += 1
                 one.ended(Stored(one.chunk, one.pieces.chunk_hash, receipts))
             else:
+                one.begun = PartialChunk(one.chunk, session, receipts, errors)
                 nursery.start_soon(self._store_alone, one)
 
     async def _store_alone(self, one: _InRound) -> None:
         try:
             async with self._slots:
-                result: Stored | ShoalError = await self._store(one.write, one.pieces, durable=False)
+                result: Stored | ShoalError = await self._store(one.write, one.pieces, one.begun, durable=False)
         except ShoalError as error:
             result = error
         one.ended(result)
@@ -449,15 +470,17 @@ class ChunkWriter:
         raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
     async def _admit(self, pool: PoolId, ino: InodeId, index: int, size_bytes: int) -> tuple[PlacementGroup, Owed]:
-        """The group of :meth:`_choose`, once its servers have room. Raises as :meth:`_group`."""
-        load, until_s = self._loads[pool], trio.current_time() + _ROOM_WAIT_S
+        """The group of :meth:`_choose`, once its servers have room: that comes with their answers, or their timeouts.
+        After a failure no chunk waits, or all would meet their timeouts one after the other. Raises as
+        :meth:`_group`."""
+        load, began_s = self._loads[pool], trio.current_time()
         while True:
             group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
-            if has_room or trio.current_time() >= until_s:
+            if has_room or any(target in self._failed.now(self._current().target) for target in group.targets):
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1
                 return group, Owed(None if targets[0].media == OBJECT_STORE else load, targets, size_bytes)
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
                 await load.changed.wait()
 
     async def _choose(
@@ -482,13 +505,13 @@ class ChunkWriter:
         usual_bytes = CHUNK_BYTES_DEFAULT if self._parts_under_way else 0
         return group, targets, all(load.has_room(one, max(size_bytes, usual_bytes)) for one in targets), is_rerouted
 
-    async def _put(self, group: PlacementGroup, copies: Copies) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
-        """Store one chunk on all targets of a group. Returns receipts and errors."""
-
-        placement = self._current()
-        failed = self._failed.now(placement.target)
+    async def _put(
+        self, members: list[tuple[int, Target]], copies: Copies
+    ) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
+        """Store one chunk on these targets. Returns receipts and errors."""
+        failed = self._failed.now(self._current().target)
         # Targets that failed recently come last in a chain, where no other target waits for them.
-        members = sorted(placement.targets(group), key=lambda member: member[1].id in failed)
+        members = sorted(members, key=lambda member: member[1].id in failed)
         first = [member for member in members if member[1].id in self._was_full]
         outcomes = await self._replicator.store(copies, first) if first else []
         if any(isinstance(outcome, TargetFull) for outcome in outcomes):

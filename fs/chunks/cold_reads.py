@@ -6,6 +6,7 @@ no other has the chunk, and another chunkserver may be taking it over.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -37,6 +38,7 @@ class ColdReads:
         self._reading: dict[InodeId, float] = {}  # when each file was read last, the oldest first
         self._outages: dict[TargetId, _Outage] = {}
         self._given_up: dict[ChunkId, tuple[float, str]] = {}  # until when, and why
+        self._limits: defaultdict[TargetId, set[trio.CancelScope]] = defaultdict(set)  # of reads that have not failed
 
     def window_bytes(self, ino: InodeId, *, is_last: bool) -> int:
         """Note a read of this file. Returns how far to read ahead in it. All files share half of the cache, or they
@@ -58,18 +60,25 @@ class ColdReads:
         attempt: Callable[[], Awaitable[tuple[memoryview | None, dict[TargetId, ShoalError]]]],
         refresh_map: Callable[[], Awaitable[object]],
     ) -> memoryview:
-        """Repeat ``attempt`` until it gives the bytes, at most for COLD_TIMEOUT_S. If ``target`` has been failing for
-        so long, there is one attempt. Raises ChunkMissing, ChunkCorrupt, and TargetDown with the last reason."""
+        """Repeat ``attempt`` until it gives the bytes, at most for COLD_TIMEOUT_S without progress: until its first
+        failure, each read that ``target`` answers is progress. If ``target`` has been failing for so long, there is one
+        attempt. Raises ChunkMissing, ChunkCorrupt, and TargetDown with the last reason."""
         until_s, reason = self._given_up.get(chunk, (-math.inf, ""))
         if trio.current_time() < until_s:
             raise TargetDown(reason)
         reason = f"target {target} gives no answer within {COLD_TIMEOUT_S:g} s"
-        with trio.move_on_after(COLD_TIMEOUT_S):
+        with trio.move_on_after(COLD_TIMEOUT_S) as limit:
+            (limits := self._limits[target]).add(limit)
             while True:
                 began_s = trio.current_time()
-                data, failures = await attempt()
+                try:
+                    data, failures = await attempt()
+                finally:
+                    limits.discard(limit)
                 if data is not None:
                     self._outages.pop(target, None)
+                    for other in limits:
+                        other.deadline = trio.current_time() + COLD_TIMEOUT_S
                     return data
                 passing = [one for one in failures.values() if not isinstance(one, ANSWERS)]
                 if not passing:

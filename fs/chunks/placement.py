@@ -138,6 +138,9 @@ class Placement:
                     return group
         return None
 
+    def group_of(self, chunk: ChunkId) -> PlacementGroup | None:
+        return self._groups.get(chunk_pg(chunk))
+
     def members(self, chunk: ChunkId) -> list[TargetId]:
         """The targets that should store the chunk and are up. Those that return later are compared with the
         metadata."""

@@ -25,7 +25,7 @@ _WINDOW_S: Final = 0.25  # a server may owe what it stores in this time,
 _WINDOW_REQUESTS_MIN: Final = 2  # or one request that it receives and one that it writes
 _REQUEST_BYTES_MIN: Final = MIB  # smaller ones count towards one of this size
 _IN_TIME_S: Final = 2.0
-_UNMEASURED_BYTES: Final = 32 * MIB
+_UNMEASURED_BYTES: Final = 8 * MIB
 _SLOW_FACTOR: Final = 3
 _LOST_S: Final = 0.5  # a shorter delay is taken for noise
 _REST_FACTOR: Final = 8  # of the time that a slow one took: a writer that waits for each request loses a ninth
@@ -118,11 +118,13 @@ class WriteLoad:
         return sum(disk.owed) < disk.window_bytes(size_bytes, 1) and owed_bytes < server.window_bytes(size_bytes, 2)
 
     def is_in_time(self, target: Target) -> bool:
-        """For a server that gets every chunk, so that waiting for it spreads nothing: whether it is likely to store one
-        more long before that request's deadline."""
+        """For a server that gets every chunk, so that waiting for it spreads nothing: whether it has lately stored
+        what it owes within _IN_TIME_S."""
         server = self._servers[target.address]
         owed_bytes = sum(server.owed)
-        return owed_bytes < _UNMEASURED_BYTES or owed_bytes < _IN_TIME_S * typical_rate([server.recent])
+        return owed_bytes < _UNMEASURED_BYTES or (
+            server.is_proven and owed_bytes < _IN_TIME_S * typical_rate([server.recent])
+        )
 
     def begin(self, target: Target, size_bytes: int) -> None:
         self._targets[target.id] = target

@@ -3,12 +3,14 @@
  * Runs that were requested and are late are *hedged*: requested from another copy as well, and the first reply counts.
  * A late fragment is left to Python, which computes it from the others.
  *
- * Hedges are paid from a budget that fetched bytes fill, so they add little load when all servers are slow.
+ * Hedges are paid from a budget that fetched bytes fill, so they add little load. There are none if the other copies
+ * are slow, too: their links are saturated then, and a hedge would only delay other reads.
  */
 #include "engine.h"
 
 #define LATE_US_MIN 50000 /* a busy machine delays a thread for less */
 #define LATE_FACTOR 3
+#define SATURATED_US 250000 /* for a run, or for a step of readahead if it is longer */
 #define MOVED_MAX 64 /* runs that one review examines in each list of a queue */
 
 /* Whether the server has delivered much less since the request than one of this speed would have. Replies that have
@@ -21,9 +23,10 @@ static bool is_late(const struct batch *batch, double us_per_byte, int64_t delay
     return (double)(now_us - batch->sent_us) > LATE_US_MIN + LATE_FACTOR * due_us;
 }
 
-static bool pay(struct engine *engine, size_t bytes)
+/* ``us_per_byte``: the speed at which the hedge would come. */
+static bool pay(struct engine *engine, size_t bytes, double us_per_byte)
 {
-    if (engine->hedge_bytes < bytes)
+    if (engine->hedge_bytes < bytes || (double)smaller(bytes, BATCH_BYTES_MAX) * us_per_byte > SATURATED_US)
         return false;
     engine->hedge_bytes -= bytes;
     engine->counters[COUNTER_READS_HEDGED]++;
@@ -38,7 +41,7 @@ static void hedge_copy(struct engine *engine, const struct batch *batch, struct 
     int64_t busy_us = other ? (int64_t)((double)other->server->owed_bytes * us_per_byte) : 0;
 
     if (other && is_late(batch, us_per_byte, other->server->pace.delay_us, now_us - busy_us) &&
-        pay(engine, run_weight(run))) {
+        pay(engine, run_weight(run), us_per_byte)) {
         run->target = other->id;
         queue_add_first(&other->server->queue, run);
         server_enlist(engine, other->server);
@@ -51,7 +54,7 @@ static void hedge_fragment(struct engine *engine, const struct batch *batch, str
     int64_t instead_us = (int64_t)(engine->typical_us_per_byte * (run->at.chunk_bytes - run->at.length));
 
     if (run->is_urgent && is_late(batch, engine->typical_us_per_byte, instead_us, now_us) &&
-        pay(engine, run->at.chunk_bytes)) {
+        pay(engine, run->at.chunk_bytes, engine->typical_us_per_byte)) {
         troubles_note(engine, run, batch->target, true);
         cache_fill(engine, run, NULL, FETCHED);
     }

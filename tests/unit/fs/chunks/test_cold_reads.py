@@ -137,3 +137,20 @@ async def test_a_store_that_hangs_holds_up_no_read_from_a_disk(autojump_clock):
     cold, hot = map(len, world.servers.chunks.values())
     assert min(cold, hot) >= 98
     assert ended == [("read", 0)] * hot + [("failed", COLD_TIMEOUT_S)] * cold
+
+
+async def test_reads_wait_for_as_long_as_the_store_answers_others(autojump_clock):
+    world = cold_world()
+    file, _ = await stored(world, world.mount(), 20 * CHUNK, chunk_bytes=CHUNK)
+    get, link = world.servers.get, trio.Lock()
+
+    async def slowly(target, **wanted):
+        async with link:
+            await trio.sleep(10)
+        return await get(target, **wanted)
+
+    world.servers.get, began = slowly, trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for at in range(20):
+            nursery.start_soon(file.read, at * CHUNK, 1)
+    assert trio.current_time() - began > 3 * COLD_TIMEOUT_S

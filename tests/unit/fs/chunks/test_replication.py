@@ -3,6 +3,7 @@
 import random
 
 import pytest
+import trio
 
 from shoalfs.base.errors import (
     ChunkCorrupt,
@@ -143,3 +144,17 @@ async def test_chain_with_too_few_copies_is_retried_in_another_group(autojump_cl
     assert len(world.servers.chains) == 2
     assert len(has_it(world, chunk)) >= 2
     assert isinstance(group, m.PlacementGroup)
+
+
+@pytest.mark.parametrize("chunks", [1, 4])
+async def test_a_target_that_has_stored_a_chunk_does_not_get_it_again(autojump_clock, chunks) -> None:
+    world = World(targets=2, replicas=2, min_ack=2)
+    back = trio.current_time() + 4
+    world.servers.on_put = lambda target, _: PeerUnreachable() if target == 2 and trio.current_time() < back else None
+    ino = world.service.create().ino
+    async with world.running() as mount:
+        file = await world.opened(mount, ino)
+        await file.write(0, DATA * chunks)
+        await file.flush(durable=False)
+    assert world.service.read_back(ino) == DATA * chunks
+    assert sum(put[0] == 1 for put in world.servers.puts) == chunks

@@ -84,7 +84,7 @@ async def test_a_server_that_gets_every_chunk_gets_more_only_when_it_has_answere
     world = World(targets=1, replicas=1, min_ack=1)
     world.servers.gate = trio.Event()
     await store(world, [bytes(4 * MIB)] * 24, within_s=1)
-    assert [sum(sizes) for _, sizes in world.servers.batches] == [32 * MIB]
+    assert [sum(sizes) for _, sizes in world.servers.batches] == [8 * MIB]
 
 
 async def test_streams_are_committed_together_and_as_far_as_they_are_stored():

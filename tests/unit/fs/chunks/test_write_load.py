@@ -24,6 +24,7 @@ class Links:
     """Servers that take one request at a time at 10 MiB/s. Each of ``slow`` takes ten times as long, by itself."""
 
     node_cache = None
+    bytes_per_s = 10 * MIB
 
     def __init__(self, world: World, slow=()) -> None:
         self.slow, self.stored, self.most_owed = set(slow), Counter(), Counter()
@@ -35,7 +36,7 @@ class Links:
         self._owed[target.id] += 1
         self.most_owed[target.id] = max(self.most_owed[target.id], self._owed[target.id])
         async with self._links[target.address]:
-            await trio.sleep(size_bytes / (10 * MIB))
+            await trio.sleep(size_bytes / self.bytes_per_s)
         async with self._disks[target.id]:
             await trio.sleep(9 * size_bytes / (10 * MIB) if target.id in self.slow else 0)
         self._owed[target.id] -= 1
@@ -158,3 +159,12 @@ def test_no_turn_is_skipped():
     taken = [turns.take(lambda turn: (turn % 3,)) for _ in range(1_000)]
     assert len(set(taken)) == 1_000
     assert set(range(880)) <= set(taken)
+
+
+@pytest.mark.parametrize("targets", [2, 4])
+async def test_slow_servers_get_no_more_than_their_windows(autojump_clock, targets):
+    links = Links(World(targets=targets, replicas=2, min_ack=2), slow=range(1, targets + 1))
+    links.bytes_per_s = MIB
+    await links.write(16)
+    assert sum(links.stored.values()) == 32
+    assert max(links.most_owed.values()) <= 2
