@@ -4,7 +4,7 @@ import errno
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.client.errors import os_errors
@@ -27,9 +27,18 @@ if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
 
 _COPY_BYTES: Final = 8 * MIB
-_UNLOCK_S: Final = 10.0  # then the lock ends with the session
+_UNLOCK_S: Final = 10.0  # then the caller goes on, and the lock is released in the background
 _WRITE_BYTES: Final = 4 * MIB  # of one write: longer ones would take the memory for written bytes at once
 _lock_owners: Final = count(1)
+
+
+async def _release(shared: Shared, unlock: Lock) -> None:
+    """Other clients wait for the lock, so this tries for as long as the client lives."""
+    while True:
+        with suppress(ShoalError):
+            await shared.locks.set(unlock)
+            return
+        await trio.sleep(_UNLOCK_S)
 
 
 class AsyncFile:
@@ -162,8 +171,11 @@ class AsyncFile:
         try:
             yield
         finally:
-            with trio.move_on_after(_UNLOCK_S, shield=True), os_errors(self.path):
-                await self._shared.locks.set(msgspec.structs.replace(lock, kind=LockKind.UNLOCK))
+            unlock = msgspec.structs.replace(lock, kind=LockKind.UNLOCK)
+            with trio.move_on_after(_UNLOCK_S, shield=True) as waiting, os_errors(self.path):
+                await self._shared.locks.set(unlock)
+            if waiting.cancelled_caught:
+                self._shared.background.start_soon(_release, self._shared, unlock)
 
     async def copy_range(
         self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, length_bytes: int

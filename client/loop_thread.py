@@ -9,7 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from queue import SimpleQueue
-from typing import Final, Generic, ParamSpec, TypeVar
+from typing import Generic, ParamSpec, TypeVar
 
 import trio
 
@@ -18,8 +18,6 @@ log = logging.getLogger("shoal.client")
 P = ParamSpec("P")
 T = TypeVar("T")
 ClientT = TypeVar("ClientT")
-
-_END_S: Final = 90.0  # what is written is synced for at most a minute, then the session is closed
 
 
 class ClientClosed(ConnectionError):
@@ -108,7 +106,7 @@ class LoopThread(Generic[ClientT]):
         self._token.run_sync_soon(enqueue)
 
     def end(self) -> None:
-        """Leave the client's context, and wait for that."""
+        """Leave the client's context, and wait for that: its last commit ends only when it makes no progress."""
         if self.is_inherited:
             return
         try:
@@ -116,4 +114,4 @@ class LoopThread(Generic[ClientT]):
         except trio.RunFinishedError:
             return
         if not self.is_current and not sys.is_finalizing():
-            self._thread.join(_END_S)
+            self._thread.join()

@@ -14,7 +14,7 @@ from shoalfs.host import mount_attributes, mountinfo
 
 _ROUNDS_MAX: Final = 64  # a program may go on storing for ever
 _LOOK_S: Final = 0.01
-_WAIT_S: Final = 600.0
+_WAIT_S: Final = 600.0  # in which no WRITE ends
 
 
 def write_back_below(directory: str) -> None:
@@ -41,9 +41,11 @@ def _wait_for_writes(path: str) -> None:
     """Before Linux 6.16, syncfs(2) only queues the WRITEs of FUSE. The kernel sends some hundred at a time, so its
     queue is empty once those have ended and no other has followed."""
     deadline = time.monotonic() + _WAIT_S
-    begun, _ = _count_writes(path)
+    begun, seen = _count_writes(path)
     for _ in range(_ROUNDS_MAX):
-        while _count_writes(path)[1] < begun:
+        while (ended := _count_writes(path)[1]) < begun:
+            if ended > seen:
+                seen, deadline = ended, time.monotonic() + _WAIT_S
             if time.monotonic() > deadline:
                 raise OSError(errno.ETIMEDOUT, "the mount does not take mapped pages: see `shoal status`", path)
             time.sleep(_LOOK_S)

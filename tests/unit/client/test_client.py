@@ -370,3 +370,19 @@ async def test_a_lock_keeps_out_other_clients_and_other_tasks(cluster, client):
         for counter in (client, client, other):
             nursery.start_soon(count, counter)
     assert await client.read("/counter") == b"30"
+
+
+async def test_a_lock_is_released_although_that_takes_too_long(client, monkeypatch):
+    locks, set_lock = client.shared.locks, client.shared.locks.set
+
+    async def hang_once(lock):
+        monkeypatch.setattr(locks, "set", set_lock)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr("shoalfs.client.file._UNLOCK_S", 0.05)
+    async with await client.open("/lock", os.O_RDWR | os.O_CREAT) as file:
+        async with file.locked():
+            monkeypatch.setattr(locks, "set", hang_once)
+        with trio.fail_after(5):
+            async with file.locked():
+                assert locks.set == set_lock
