@@ -60,6 +60,7 @@ nav:
       - Commands: reference/commands.md
       - Configuration: reference/configuration.md
       - Durability: reference/durability.md
+      - Timeouts: reference/timeouts.md
       - POSIX: reference/posix.md
       - Performance: reference/performance.md
       - Scale: reference/scale.md
