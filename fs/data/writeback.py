@@ -77,7 +77,7 @@ class WriteBack:
         await self._pressed.wait()
 
     def progress(self) -> int:
-        """A number that changes whenever bytes are stored or committed."""
+        """A number that rises whenever bytes are stored or committed."""
         units = (unit for file in self._since for unit in file.backlog.units)
         return 2 * self.budget.drained_bytes + sum(unit.payload_bytes for unit in units if unit.stored)
 

@@ -53,7 +53,7 @@ from shoalfs.fs.native.interface import NothingNative
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
-from shoalfs.fs.vfs.last_commit import commit_until_stalled
+from shoalfs.fs.vfs.last_commit import commit_until_stalled, until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.parts import PartOptions, Parts
@@ -74,7 +74,6 @@ START_MS: Final = 30_000  # how long a mount waits for a metadata service that d
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
 _ABORT_HELPER_S = 2.0  # by then it has failed, if it does
-_FLUSH_AT_END_S = 60.0
 _DRAIN_S = 5.0  # for handlers that still run after the unmount
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
@@ -413,7 +412,8 @@ async def _answer_kernel(
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            await _serve_kernel(mount, ours, nullcontext() if native is None else native.running(), begun, waiter.ended)
+            taken = nullcontext() if native is None else native.running()
+            await _serve_kernel(mount, ours, taken, begun, waiter.ended, core.files.progress)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
@@ -428,6 +428,7 @@ async def _serve_kernel(
     taken: AbstractAsyncContextManager[None],
     begun: Callable[[], Awaitable[None]],
     ended: trio.Event,
+    progress: Callable[[], int],
 ) -> None:
     """Serve until the filesystem is unmounted; at the end this unmounts it. ``begun`` returns when it can be used.
 
@@ -445,9 +446,8 @@ async def _serve_kernel(
         async def unmount() -> None:
             """Unmount while requests are still answered, so that the kernel can write its pages."""
             await mount.end.asked.wait()
-            with trio.move_on_after(_FLUSH_AT_END_S):
-                if _is_on_top(mountpoint, ours):
-                    await _unmount(mountpoint)
+            if _is_on_top(mountpoint, ours):
+                await until_stalled(partial(_unmount, mountpoint), lambda: (-progress(),))
             nursery.cancel_scope.cancel()
 
         async def drain() -> None:

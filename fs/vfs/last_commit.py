@@ -1,32 +1,44 @@
 """The commit at the end of a mount or client. Giving up loses data, so it goes on for as long as it makes progress."""
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 import trio
 
 from shoalfs.fs.vfs.parts import Parts
+
+T = TypeVar("T")
 
 STALL_S: Final = 60.0
 STALLED: Final = f"writes are lost unless they were synced: the cluster took none for {STALL_S:g} s"
 _LOOK_S: Final = 1.0
 
 
-async def commit_until_stalled(parts: Parts, progressed: Callable[[], None] = lambda: None) -> str:
-    """Returns the first loss; empty: everything is on disk. Progress is a new minimum of any part of the backlog, so
-    retries do not count, and the wait is bounded."""
+async def until_stalled(
+    work: Callable[[], Awaitable[T]],
+    backlog: Callable[[], tuple[int, ...]],
+    progressed: Callable[[], None] = lambda: None,
+) -> T | None:
+    """None: the work was cancelled after STALL_S without progress. That is a new minimum of any part of the backlog, so
+    retries do not count."""
 
     async def extend(limit: trio.CancelScope, least: tuple[int, ...]) -> None:
         while True:
             await trio.sleep(_LOOK_S)
-            if (now := tuple(map(min, least, parts.backlog()))) != least:
+            if (now := tuple(map(min, least, backlog()))) != least:
                 least, limit.deadline = now, trio.current_time() + STALL_S
                 progressed()
 
-    loss = STALLED
+    result = None
     async with trio.open_nursery() as nursery:
         nursery.cancel_scope.deadline = trio.current_time() + STALL_S
-        nursery.start_soon(extend, nursery.cancel_scope, parts.backlog())
-        loss = next(iter(await parts.commit_all()), "")
+        nursery.start_soon(extend, nursery.cancel_scope, backlog())
+        result = await work()
         nursery.cancel_scope.cancel()
-    return loss
+    return result
+
+
+async def commit_until_stalled(parts: Parts, progressed: Callable[[], None] = lambda: None) -> str:
+    """Returns the first loss; empty: everything is on disk."""
+    lost = await until_stalled(parts.commit_all, parts.backlog, progressed)
+    return STALLED if lost is None else next(iter(lost), "")

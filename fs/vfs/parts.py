@@ -225,9 +225,9 @@ class Parts:
         handles.registered.update(handles.reported())  # the report to the leader contains them
 
     def backlog(self) -> tuple[int, ...]:
-        """Amounts of what :meth:`commit_all` has left to do."""
+        """Amounts of what :meth:`commit_all` has left to do. The second falls with each chunk that is stored."""
         files, counts = self.core.files, self.pending.counts
-        return files.dirty_bytes, files.unsynced_files, counts.files, counts.steps
+        return files.dirty_bytes, -files.progress(), files.unsynced_files, counts.files, counts.steps
 
     async def commit_all(self) -> list[str]:
         """Commit everything durably. Returns what was lost, which is logged too."""

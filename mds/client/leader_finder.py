@@ -109,16 +109,17 @@ class LeaderFinder:
 
     async def call(self, method: Method[Q, A], request: Q, attempt_ms: int | None = None) -> Reply[A]:
         """Send a request to the leader. Repeat it while there is none, and after ``attempt_ms`` without a reply, until
-        ``retry_ms`` is over since the call began, and since :meth:`note_contact`.
+        ``retry_ms`` is over since the call began, and since :meth:`note_contact`. Each member is asked at least once:
+        one that is silent must not use up the time of the others.
 
         Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
         """
         began = trio.current_time()
         give_up = began + self._retry_ms / 1000
-        hints = 0
+        hints, tried = 0, set[str]()
         while True:
             asked, asked_at = self.address, trio.current_time()
-            left_ms = int((give_up - asked_at) * 1000)
+            left_ms = int((give_up - asked_at) * 1000) if asked in tried else self._retry_ms
             timeout_ms = attempt_ms or max(1, min(_ATTEMPT_MS, left_ms))
             try:
                 return await self._network.call(asked, method, request, timeout_ms=timeout_ms)
@@ -140,7 +141,8 @@ class LeaderFinder:
                     raise
                 hinted, failure = False, error
             give_up = max(give_up, self._contact_at + self._retry_ms / 1000)
-            if trio.current_time() >= give_up:
+            tried.add(asked)
+            if trio.current_time() >= give_up and self.address in tried:
                 raise failure
             self._on_failure(failure)
             # Two members may each name the other as the leader, so not every hint is followed at once.

@@ -42,6 +42,20 @@ async def test_a_hint_that_names_every_address_is_not_followed(autojump_clock):
     assert members.asked == ["a", "b"]
 
 
+async def test_silent_member_does_not_use_up_the_time_of_a_command(autojump_clock):
+    members = Members({"b": NotLeader("c"), "c": "the answer"})
+    call = members.call
+
+    async def first_is_silent(address, method, request, *, timeout_ms):
+        await trio.sleep(timeout_ms / 1000 if address == "a" else 0.1)
+        if address == "a" or timeout_ms < 100:
+            raise DeadlineExceeded
+        return await call(address, method, request, timeout_ms=timeout_ms)
+
+    members.call = first_is_silent
+    assert await LeaderFinder(members, ["a", "b", "c"], 5_000).call(GET_MAP, GetMap()) == "the answer"
+
+
 async def test_who_is_gone_is_passed_over(autojump_clock):
     members = Members({"a": PeerUnreachable("gone"), "b": "the answer"})
     assert await LeaderFinder(members, ["a", "b"]).call(GET_MAP, GetMap()) == "the answer"
