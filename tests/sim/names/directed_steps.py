@@ -10,7 +10,9 @@ from typing import Any
 import trio
 
 from shoalfs.base.errors import PeerUnreachable, PosixError
+from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.mds.ops.log_entry import encode_entry
 from sim.broken import Broken
 from sim.leases.file_world import TTL_S
 from sim.names.name_world import LARGE
@@ -364,7 +366,25 @@ async def a_file_comes_after_another_mount_has_taken_its_name(world: StepWorld) 
 
 
 @directed
-async def steps_come_after_a_recall_has_waited_in_vain(world: StepWorld) -> None:
+async def a_recall_waits_for_slow_steps(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    await changer.symlink(top, b"a")
+    await changer.sync()
+    go = _hold_back(changer)
+    await changer.remove(top, b"a")
+
+    async def go_later() -> None:
+        await trio.sleep(2 * TTL_S)
+        go.set()
+
+    world.nursery.start_soon(go_later)
+    if await looker.mount.programs.lookup(top.ino, b"a") is not None:
+        raise Broken("a name is back whose removal had returned")
+    await changer.sync()
+
+
+@directed
+async def a_step_is_refused(world: StepWorld) -> None:
     """As `mv old new` would be done across directories: the second step must not be applied without the first."""
     changer, _, top = await _begin(world)
     await changer.symlink(top, b"a")
@@ -374,9 +394,10 @@ async def steps_come_after_a_recall_has_waited_in_vain(world: StepWorld) -> None
     await changer.remove(top, b"a")
     await changer.remove(top, b"b")
     changer.tree.is_over = True  # it has a second writer
-    other = world.mounts[1].programs
-    await other.unlink(top.ino, b"a")
-    newer = await other.symlink(top.ino, b"a", b"newer")
+    changes = {m.Op.UNLINK: m.Unlink(ROOT, top.ino, b"a"), m.Op.SYMLINK: m.Symlink(ROOT, top.ino, b"a", b"newer")}
+    for seq, (op, request) in enumerate(changes.items(), 1):  # without a recall, which no request does
+        world.group.apply(encode_entry(1, [(world.mounts[1].session.session, m.command_of(op, request, 100, seq))]))
+    newer, _ = world.stored(top.ino)[top.ino, b"a"]
     go.set()
     await trio.sleep(0.2)
     if (found := {ino for ino, _ in world.stored(top.ino).values()}) != {newer, kept.ino}:

@@ -111,7 +111,10 @@ class NameWorld(FileWorld):
                 found = dentry.find(txn, directory, name.encode())
                 if found is not None and found.ino not in self._known:
                     self._note_told(found.ino, now)
-                    self.fresh.pop(name, None)
+                    if (
+                        sum(call.name == name and call.kind == "make" for call in self.calls) < 2
+                    ):  # else another may come
+                        self.fresh.pop(name, None)
 
     def _note_told(self, ino: InodeId, now: float) -> None:
         self._known.add(ino)

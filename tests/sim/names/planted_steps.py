@@ -46,12 +46,12 @@ def entries_are_leased_beside_those_who_cache_them(patch: Patch) -> None:
     patch.setattr(Coherence, "lease_free", lambda self, request: m.FreeLeased((*request.needed, *request.wanted)))
 
 
-@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+@found_by(histories.a_step_is_refused)
 def a_late_step_removes_whatever_has_the_name(patch: Patch) -> None:
     patch.setattr(steps, "_expect", lambda txn, parent, name, ino: None)
 
 
-@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+@found_by(histories.a_step_is_refused)
 def steps_are_applied_after_one_was_refused(patch: Patch) -> None:
     real = steps._try
 
@@ -181,12 +181,12 @@ def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) 
     patch.setattr(WriteRecalls, "kept", lambda self: tuple(filter(self._cache.writes.__contains__, real(self))))
 
 
-@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+@found_by(histories.a_step_is_refused)
 def what_was_refused_stays_cached(patch: Patch) -> None:
     patch.setattr(Sender, "lost", lambda self, inodes, count, error: self._losses.add(inodes))
 
 
-@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+@found_by(histories.a_step_is_refused)
 def only_handles_that_were_open_hear_of_a_loss(patch: Patch) -> None:
     real = LostSteps.add
     patch.setattr(LostSteps, "add", lambda self, inodes: real(self, ()))
