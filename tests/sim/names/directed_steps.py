@@ -399,7 +399,7 @@ async def a_step_is_refused(world: StepWorld) -> None:
         world.group.apply(encode_entry(1, [(world.mounts[1].session.session, m.command_of(op, request, 100, seq))]))
     newer, _ = world.stored(top.ino)[top.ino, b"a"]
     go.set()
-    await trio.sleep(0.2)
+    await trio.sleep(PAUSE_S + 0.2)
     if (found := {ino for ino, _ in world.stored(top.ino).values()}) != {newer, kept.ino}:
         raise Broken(f"{found} are left of {newer} and {kept.ino}")
     if await changer.mount.programs.lookup(top.ino, b"b") != kept.ino:
