@@ -24,7 +24,7 @@ from shoalfs.client.transfer.entries import (
     checked_path,
     is_copied,
 )
-from shoalfs.client.transfer.tar_format import DIRECTORY, FILE, HARDLINK, SYMLINK, Member, TarReader
+from shoalfs.client.transfer.tar_format import DIRECTORY, FILE, HARDLINK, SYMLINK, Member, TarReader, TrailingBytes
 from shoalfs.mds.messages import ACL_ACCESS
 
 T = TypeVar("T")
@@ -79,6 +79,12 @@ class Archives(Source):
     async def _next(self, items: Iterator[T]) -> T | None:
         try:
             return await trio.to_thread.run_sync(lambda: next(items, None), abandon_on_cancel=True)
+        except TrailingBytes as error:
+            text = (
+                f"{self._path}: the archive ends at byte {error}, and other bytes follow: if these are only padding, "
+                f"pipe it, uncompressed, through `head -c {error}`, and name - instead; otherwise get a good copy"
+            )
+            raise OSError(errno.EINVAL, text) from error
         except Damaged as error:
             text = f"{self._path}: not a whole tar archive ({error!s:.120}): get a good copy, and repeat the command"
             raise OSError(errno.EINVAL, text) from error

@@ -50,6 +50,11 @@ class Member:
     is_partial: bool = False
 
 
+class TrailingBytes(Damaged):
+    """After the end of an archive there is neither padding nor another archive. The format allows any bytes in the
+    rest of the last record, but a damaged archive with two blocks of zeros in it looks the same."""
+
+
 class TarReader:
     """``pieces``: the input, of which none is empty."""
 
@@ -119,6 +124,8 @@ class TarReader:
         while (block := self._read_some(_BLOCK)) == _ZERO_BLOCK:
             zero_blocks += 1
             self._globals.clear()
+        if zero_blocks > 1 and any(block) and not _is_header(block):
+            raise TrailingBytes(self.position - len(block))
         if len(block) < _BLOCK:
             if any(block) or not zero_blocks:
                 raise Damaged("it is cut short")
@@ -131,8 +138,9 @@ class TarReader:
         """None: a header that describes the archive."""
         member, long = Member(records=dict(self._globals)), dict[bytes, bytes]()
         while True:
-            name, mode, uid, gid, size, mtime, checksum, kind, link, magic, prefix = _HEADER.unpack(block)
-            _check_sum(block, checksum)
+            name, mode, uid, gid, size, mtime, _, kind, link, magic, prefix = _HEADER.unpack(block)
+            if not _is_header(block):
+                raise Damaged("a header has a wrong checksum")
             if kind not in b"xXgLK":
                 break
             is_first = self.position == self._member_at + _BLOCK
@@ -215,12 +223,12 @@ class TarReader:
         member.extents = numbers[1:]
 
 
-def _check_sum(block: bytes, checksum: bytes) -> None:
-    """Some old programs added signed bytes."""
-    stated = _OCTAL.match(checksum)
-    excess = sum(block) - sum(checksum) + 8 * ord(" ") - (int(stated[1] or b"0", 8) if stated else 0)
-    if not stated or (excess and excess != 256 * sum(byte > 127 for byte in block)):
-        raise Damaged("a header has a wrong checksum")
+def _is_header(block: bytes) -> bool:
+    """By its checksum, for which some old programs added signed bytes."""
+    if len(block) < _BLOCK or not (stated := _OCTAL.match(checksum := block[148:156])):
+        return False
+    excess = sum(block) - sum(checksum) + 8 * ord(" ") - int(stated[1] or b"0", 8)
+    return not excess or excess == 256 * sum(byte > 127 for byte in block)
 
 
 def _check_extents(member: Member, stored_bytes: int) -> None:

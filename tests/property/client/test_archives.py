@@ -159,3 +159,13 @@ async def test_acl_that_is_left_out_gives_the_group_no_more(tmp_path):
     (tmp_path / "tar").write_bytes(info.tobuf() + bytes(1024))
     assert (await run(tmp_path / "tar", tmp_path)).warnings[0].startswith("a: ACLs")
     assert (tmp_path / "a").stat().st_mode == 0o100600
+
+
+@pytest.mark.parametrize("garbage", [b"x", b"x" * 5000])
+async def test_bytes_after_the_end_are_named_with_a_way_to_drop_them(tmp_path, garbage):
+    whole = packed(("a", b"1"))[:2048]
+    (tmp_path / "tar").write_bytes(whole + garbage)
+    with pytest.raises(OSError, match=r"ends at byte 2048, and other bytes follow.*head -c 2048"):
+        await run(tmp_path / "tar", tmp_path / "target")
+    (tmp_path / "tar").write_bytes(whole)
+    assert (await run(tmp_path / "tar", tmp_path / "target")).counts["copied"] == 1
