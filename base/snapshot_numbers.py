@@ -17,6 +17,7 @@ from shoalfs.base.ids import InodeId
 
 SNAPSHOTS_NAME: Final = b".snapshots"
 ALL_NAME: Final = b".all"
+DIRECTORY_XATTR: Final = b"system.shoal.snapshot_of"  # of each directory in ALL_NAME: its path when it was taken
 
 _INO_BITS: Final = 40
 INOS_MAX: Final = 1 << _INO_BITS

@@ -24,6 +24,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.history.restore import restore
+from shoalfs.client.history.versions import version_in
 from shoalfs.client.transfer.report import Report
 from shoalfs.csi import snapshots
 from shoalfs.csi.directory import Directory
@@ -153,7 +154,13 @@ class Volumes:
             )
         report = Report(on_warning=lambda text: log.warning("restoring snapshot %s: %s", snapshot_id, text))
         try:
-            await restore(self._files, path_of(snapshot_id), path, report, replaces=True)
+            await restore(
+                self._files,
+                await version_in(self._files, path_of(snapshot_id), snapshot_id),
+                path,
+                report,
+                replaces=True,
+            )
         except OSError:
             if not report.failures:
                 raise

@@ -336,24 +336,32 @@ def export_version(
     if not os.path.isdir(os.path.dirname(os.path.abspath(target))):
         raise UserError(f"dataset export: {target}: the directory above it is missing: create that first")
 
-    async def work(staged: str, image: Image) -> None:
-        if not (await image.file.status()).mode & stat.S_IROTH:
-            umask.keep_private()
+    reference = _parse(version)
+
+    async def work(staged: str, client: AsyncClient) -> None:
+        async with open_image(client, reference, needs_seal=False) as image:
+            try:
+                is_public = await catalog.is_public(client, image.version)
+            except PermissionError:  # the directories above a mounted subdirectory are unknown
+                is_public = bool((await image.file.status()).mode & stat.S_IROTH)
+            await write(staged, image, 0o777 if is_public else 0o700)  # a umask does not apply below a default ACL
+
+    async def write(staged: str, image: Image, allowed: int) -> None:
         with Meter("exporting", BYTES, image.manifest.header.size_bytes) as meter:
             if not staged:
                 await export.to_tar(image, sys.stdout.buffer, meter.advance)
             elif target.endswith(".tar"):
-                async with await trio.open_file(staged, "xb") as archive:
+                async with await trio.open_file(staged, "xb", opener=partial(os.open, mode=allowed & 0o666)) as archive:
                     await export.to_tar(image, archive.wrapped, meter.advance)
             else:
-                await trio.Path(staged).mkdir()
-                await export.to_directory(image, staged, meter.advance)
+                await trio.Path(staged).mkdir(allowed)
+                await export.to_directory(image, staged, meter.advance, allowed)
 
     if target == "-":
-        _with_image(version, config, state, partial(work, ""))
+        _run(config, state, partial(work, ""))
         return
     with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(target))) as hidden:
-        _with_image(version, config, state, partial(work, f"{hidden}/new"))
+        _run(config, state, partial(work, f"{hidden}/new"))
         _sync(f"{hidden}/new")
         os.rename(f"{hidden}/new", target)
         _sync(hidden)

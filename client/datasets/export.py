@@ -72,16 +72,18 @@ async def to_tar(image: Image, out: BinaryIO, advance: Callable[[int], None]) ->
     await in_thread(partial(out.write, buffer + bytes(2 * tarfile.BLOCKSIZE)))
 
 
-async def to_directory(image: Image, directory: str, advance: Callable[[int], None]) -> None:
-    """``directory`` must be empty, and closed to other users."""
+async def to_directory(image: Image, directory: str, advance: Callable[[int], None], allowed: int = 0o777) -> None:
+    """``directory`` must be empty, and closed to other users. No mode gets more bits than ``allowed``."""
     async with aclosing(_members(image)) as members:
         async for member, pieces in members:
             path = os.path.join(directory, member.name)
             if member.isdir():
-                await in_thread(partial(os.mkdir, path))
+                await in_thread(partial(os.mkdir, path, allowed))
             elif member.issym():
                 await in_thread(partial(os.symlink, member.linkname, path))
             else:
-                async with await trio.open_file(path, "xb", opener=partial(os.open, mode=member.mode)) as file:
+                async with await trio.open_file(
+                    path, "xb", opener=partial(os.open, mode=member.mode & allowed)
+                ) as file:
                     async for piece in pieces:
                         advance(await file.write(piece))

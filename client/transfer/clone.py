@@ -13,7 +13,6 @@ from dataclasses import replace
 from xxhash import xxh3_64_hexdigest
 
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.transfer.entries import Entry, is_copied
 from shoalfs.client.transfer.places import place_of
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.client.transfer.sync import sync
@@ -39,12 +38,16 @@ async def clone(client: AsyncClient, source: str, copy: str, options: Options, r
         if report.counts["failed"]:
             return
         # A directory moves to another parent only while its owner may write to it.
-        entry = Entry(b"", top.mode | stat.S_IWUSR, mtime_ns=top.mtime_ns, owner=(top.uid, top.gid))
+        entry = await old.tree.describe_top()
+        assert entry is not None
         options.restrict(entry)
-        await copy_attributes(client, source, tree, entry)
+        if entry.warning:
+            report.warn(f".: {entry.warning}")
+        mode, entry.mode = entry.mode, entry.mode | stat.S_IWUSR
+        await new.tree.set_attributes(entry)
         await client.rename(tree, copy, replace=False)
-        if entry.mode != top.mode:
-            await client.chmod(copy, stat.S_IMODE(top.mode))
+        if entry.mode != mode:
+            await client.chmod(copy, stat.S_IMODE(mode))
         await client.unlink(lock_path)
         await client.rmdir(hidden)
         await lock.sync()  # on a mount that makes all earlier changes of names durable
@@ -63,13 +66,3 @@ async def _make_private(client: AsyncClient, path: str) -> None:
         found = await client.stat(path, follow_symlinks=False)
         if not found.is_dir or found.uid != client.user.uid or found.mode & 0o077:
             raise PermissionError(errno.EACCES, "not an unfinished clone of yours: remove it", path) from None
-
-
-async def copy_attributes(client: AsyncClient, source: str, tree: str, entry: Entry) -> None:
-    for name in sorted(await client.list_xattrs(source), reverse=True):  # access control lists last
-        if is_copied(os.fsencode(name)):
-            await client.set_xattr(tree, name, await client.get_xattr(source, name))
-    if entry.owner is not None:
-        await client.chown(tree, *entry.owner)
-    await client.chmod(tree, stat.S_IMODE(entry.mode))
-    await client.utime(tree, mtime_ns=entry.mtime_ns)

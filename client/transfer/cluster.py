@@ -34,6 +34,7 @@ from shoalfs.client.transfer.entries import (
     temporary_name,
     unfollowed,
 )
+from shoalfs.client.transfer.rights import attribute_changes
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -68,6 +69,24 @@ class ClusterTree(Filesystem):
         with os_errors(self._top):
             await self._describe(entry := Entry(b"", 0), (await self._find(b"")).ino)
         return entry
+
+    async def look_up(self, path: bytes) -> Entry:
+        with os_errors(path):
+            inode = await self._find(path)
+        _take_inode(entry := Entry(path, 0), inode)
+        await for_each(lambda one: self._describe(one, inode.ino), [entry])
+        return entry
+
+    async def listing(self, path: bytes) -> list[Entry]:
+        with os_errors(path):
+            left, found = [_Listing(path, ((await self._find(path)).ino,))], []
+            while left:
+                found += await self._list(left, lambda _: False, left.pop())
+        return found
+
+    async def get_xattr(self, path: bytes, name: bytes) -> bytes:
+        with os_errors(path):
+            return await self._vfs.xattrs.get(self._who, (await self._find(path)).ino, name)
 
     async def _find(self, path: bytes) -> m.Inode:
         inode = await self._client.shared.walker.inode(self._who, self._top)
@@ -134,7 +153,7 @@ class ClusterTree(Filesystem):
         _take_inode(entry, await self._vfs.attributes.getattr(ino))
         if entry.is_symlink:
             entry.link = await self._vfs.readlink(ino)
-        for name in filter(is_copied, await self._vfs.xattrs.list(self._who, ino)):
+        for name in filter(self.exact or is_copied, await self._vfs.xattrs.list(self._who, ino)):
             entry.xattrs[name] = await self._vfs.xattrs.get(self._who, ino, name)
 
     async def load(self, entries: Sequence[Entry]) -> None:
@@ -178,13 +197,16 @@ class ClusterTree(Filesystem):
             if entry.path in made:
                 name, inode = made[entry.path]
                 async with self._renamed_after(entry, name):
-                    if not _is_plain(entry):
+                    if not _is_plain(entry, above[entry.parent]):
                         await self._set_attributes(inode.ino, entry)
-            elif entry.is_symlink:
+            elif not entry.is_file:
                 async with self._renamed_after(entry, name := temporary_name()) as parent:
-                    await self._set_attributes(
-                        (await self._vfs.symlink(self._who, parent, name, entry.link)).ino, entry
-                    )
+                    if entry.is_symlink:
+                        inode = await self._vfs.symlink(self._who, parent, name, entry.link)
+                    else:
+                        mode = stat.S_IFMT(entry.mode) | 0o600
+                        inode = await self._vfs.mknod(self._who, parent, name, mode, entry.device)
+                    await self._set_attributes(inode.ino, entry)
             else:
                 await self.put_large(entry, _one_piece(entry))
 
@@ -194,10 +216,9 @@ class ClusterTree(Filesystem):
         assert entry.data is not None
         if not directory.is_dir:
             raise PosixError(errno.ENOTDIR)
-        if not _is_plain(entry):
+        if not _is_plain(entry, directory):
             return m.Create(self._who, directory.ino, temporary_name(), 0o600, exclusive=True, data=entry.data)
-        mode, (uid, gid) = stat.S_IMODE(entry.mode), entry.owner or (None, None)
-        given = m.NewAttributes(mode if directory.default_acl else None, uid, gid, mtime_ns=entry.mtime_ns)
+        mode, given = stat.S_IMODE(entry.mode), m.NewAttributes(None, *entry.new_owner, mtime_ns=entry.mtime_ns)
         name = temporary_name() if replaces else entry.name
         return m.Create(self._who, directory.ino, name, mode, exclusive=True, data=entry.data, attributes=given)
 
@@ -224,10 +245,10 @@ class ClusterTree(Filesystem):
             if end < offset:
                 await file.truncate(offset)
 
-    async def put_clone(self, source: Source, entry: Entry) -> None:
+    async def put_clone(self, source: Source, path: bytes, entry: Entry) -> None:
         assert isinstance(source, ClusterTree)
         try:
-            old = await (await source._below(entry)).open(entry.name, os.O_NOFOLLOW)
+            old = await (await source._below(Entry(path, 0))).open(os.path.basename(path), os.O_NOFOLLOW)
         except FileNotFoundError:
             entry.warning = VANISHED
             return
@@ -268,20 +289,35 @@ class ClusterTree(Filesystem):
         with suppress(FileExistsError), os_errors():
             await self._vfs.mkdir(self._who, (await self._find(entry.parent)).ino, entry.name, stat.S_IMODE(entry.mode))
 
+    async def _existing(self, entry: Entry) -> InodeId:
+        inode = await self._find(entry.path)
+        if stat.S_IFMT(inode.mode) != stat.S_IFMT(entry.mode):
+            raise changed_meanwhile()
+        return inode.ino
+
+    async def chmod(self, entry: Entry) -> None:
+        with os_errors():
+            ino = await self._existing(entry)
+            await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, mode=stat.S_IMODE(entry.mode)))
+
     async def set_attributes(self, entry: Entry) -> None:
         with os_errors():
-            inode = await self._find(entry.path)
-            if entry.xattrs and not inode.mode & stat.S_IWUSR:
-                await self._vfs.attributes.setattr(m.SetAttr(self._who, inode.ino, mode=inode.mode & 0o777 | 0o200))
-            await self._set_attributes(inode.ino, entry)
+            await self._set_attributes(await self._existing(entry), entry)
 
     async def _set_attributes(self, ino: InodeId, entry: Entry) -> None:
-        for name in sorted(entry.xattrs, reverse=True):  # an access control list may take the right to set the others
-            await self._vfs.xattrs.set(self._who, ino, name, entry.xattrs[name])
-        if entry.owner is not None:
-            await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, uid=entry.owner[0], gid=entry.owner[1]))
+        """The owner comes first: a new one takes capabilities and set-id bits away."""
+        attributes, xattrs, (uid, gid) = self._vfs.attributes, self._vfs.xattrs, entry.new_owner
+        inode = await attributes.getattr(ino)
+        if uid not in (None, inode.uid) or gid not in (None, inode.gid):
+            await attributes.setattr(m.SetAttr(self._who, ino, uid=uid, gid=gid))
+        present = await xattrs.list(self._who, ino) if self.exact and inode.xattr_bytes else inode.access_lists
+        changes = attribute_changes(entry, present, self.exact)
+        if changes and not inode.mode & stat.S_IWUSR:
+            await attributes.setattr(m.SetAttr(self._who, ino, mode=inode.mode & 0o1777 | stat.S_IWUSR))
+        for name, value in changes:
+            await (xattrs.remove(self._who, ino, name) if value is None else xattrs.set(self._who, ino, name, value))
         mode = None if entry.is_symlink else stat.S_IMODE(entry.mode)
-        await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, mode=mode, mtime_ns=entry.mtime_ns))
+        await attributes.setattr(m.SetAttr(self._who, ino, mode=mode, mtime_ns=entry.mtime_ns))
 
     async def remove(self, entry: Entry) -> None:
         with suppress(FileNotFoundError), os_errors():
@@ -292,13 +328,14 @@ class ClusterTree(Filesystem):
 def _take_inode(entry: Entry, inode: m.Inode) -> None:
     entry.mode, entry.mtime_ns, entry.owner = inode.mode, inode.mtime_ns, (inode.uid, inode.gid)
     entry.xattrs, entry.changed_ns = inode.access_lists, inode.ctime_ns
+    entry.group, entry.ino, entry.names, entry.device = inode.gid, inode.ino, inode.nlink, inode.rdev
     if inode.is_file:
         entry.size_bytes, entry.identity = inode.size_bytes, b"%d" % inode.ino if inode.nlink > 1 else b""
 
 
-def _is_plain(entry: Entry) -> bool:
+def _is_plain(entry: Entry, directory: m.Inode) -> bool:
     """Whether the command that creates the file can carry all its attributes."""
-    return not entry.xattrs and not entry.mode & (stat.S_ISUID | stat.S_ISGID)
+    return not (entry.xattrs or directory.default_acl or entry.mode & (stat.S_ISUID | stat.S_ISGID))
 
 
 async def _one_piece(entry: Entry) -> AsyncIterator[Buffer]:

@@ -3,6 +3,7 @@
 from typing import Final
 
 from shoalfs.client.transfer.entries import Entry
+from shoalfs.mds.messages import ACL_ACCESS
 
 _SECOND_NS: Final = 10**9
 _FIXED_BEFORE_NS: Final = 315_705_600 * _SECOND_NS  # 1980-01-03: tarfile writes 0, Nix 1, and zip begins in 1980
@@ -15,7 +16,10 @@ def looks_same(new: Entry, old: Entry) -> bool:
 
 
 def has_attributes(old: Entry, new: Entry) -> bool:
-    return old.mode == new.mode and new.owner in (None, old.owner) and new.xattrs.items() <= old.xattrs.items()
+    """``old`` may have more extended attributes, except an access control list."""
+    has_owner = new.owner in (None, old.owner) and (old.group is None or new.group in (None, old.group))
+    has_list = old.xattrs.get(ACL_ACCESS) == new.xattrs.get(ACL_ACCESS)
+    return old.mode == new.mode and has_owner and has_list and new.xattrs.items() <= old.xattrs.items()
 
 
 def has_fixed_time(entry: Entry) -> bool:

@@ -3,7 +3,6 @@
 import errno
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
 from typing import Final
 
 import trio
@@ -87,8 +86,6 @@ class Copier:
         await self._target.describe([old for _, old in both])
         await self._source.describe([new for new, old in both if not (looks_same(new, old) and new.mode == old.mode)])
         same = {new.path: old for new, old in both if looks_same(new, old) and not (new.problem or old.problem)}
-        if self._options.restores:
-            same = {new.path: old for new, old in both if new.path in same and new.changed_ns == old.changed_ns}
         doubted = [new for new, old in both if new.path in same and new.is_file and self._doubts(new, old)]
 
         async def compare_bytes(new: Entry) -> None:
@@ -108,7 +105,7 @@ class Copier:
         if isinstance(self._target, Filesystem) and not self._options.is_dry:
             # A new ctime saves the next run this comparison. Nothing else depends on it, so it may fail.
             equal = [one for new in _sound(doubted) if (one := same.get(new.path)) and has_changed_since(new, one)]
-            await for_each(self._target.set_attributes, [Entry(one.path, one.mode, 0, one.mtime_ns) for one in equal])
+            await for_each(self._target.set_attributes, [replace(one, owner=None, group=None) for one in equal])
         return same
 
     def _doubts(self, new: Entry, old: Entry) -> bool:
@@ -164,13 +161,14 @@ class Copier:
 
     async def _clone(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
         """Inline files have no chunks, and are quicker to copy together. One that has changed is tried alone."""
-        assert isinstance(self._target, Filesystem)
+        target = self._target
+        assert isinstance(target, Filesystem)
         if inline := [entry for entry in entries if entry.size_bytes <= INLINE_BYTES_DEFAULT]:
             await self._copy_small(inline, replaces)
         files = [one for one in entries if one.is_file and (one.size_bytes > INLINE_BYTES_DEFAULT or one.problem)]
         for entry in files:
             entry.problem = ""
-        await for_each(partial(self._target.put_clone, self._source), files)
+        await for_each(lambda entry: target.put_clone(self._source, entry.path, entry), files)
         self._report.on_bytes(sum(entry.size_bytes for entry in files))
 
     async def _copy_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:

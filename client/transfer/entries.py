@@ -48,6 +48,11 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     data: bytes | None = None  # all bytes of a small file, once they are read
     changed_ns: int = 0  # when it last changed where it is, which no program can set: ctime, or the time of upload
     warning: str = ""  # what the copy lacks, although it has not failed
+    # Only filesystems have these:
+    group: int | None = None  # a copy gets it even without its ``owner``
+    ino: int = 0
+    names: int = 1
+    device: int = 0  # as st_rdev
 
     @property
     def is_dir(self) -> bool:
@@ -60,6 +65,15 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     @property
     def is_symlink(self) -> bool:
         return stat.S_ISLNK(self.mode)
+
+    @property
+    def is_socket(self) -> bool:
+        return stat.S_ISSOCK(self.mode)
+
+    @property
+    def new_owner(self) -> tuple[int | None, int | None]:
+        """The user and the group to give to a copy."""
+        return self.owner or (None, self.group)
 
     @property
     def is_hardlink(self) -> bool:
@@ -119,7 +133,7 @@ class Target(Source, Protocol):
     """A file gets its name only when it is whole and durable, with its attributes."""
 
     async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
-        """Store symlinks, and files with ``data``. ``replaces``: those of their paths that exist."""
+        """Store files with ``data``, and what has no bytes. ``replaces``: those of their paths that exist."""
 
     async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None: ...
 
@@ -138,7 +152,26 @@ class Target(Source, Protocol):
 
 
 class Filesystem(Target):
-    """A tree with hard links. As a target it follows no symlink below its top."""
+    """A tree with hard links. As a target it follows no symlink below its top.
+
+    ``exact``, for a restore: the attributes that entries have, and that files lose unless their entry has them. Such a
+    tree ends where another filesystem is mounted."""
+
+    exact: Callable[[bytes], bool] | None = None
+
+    @abstractmethod
+    async def look_up(self, path: bytes) -> Entry: ...
+
+    @abstractmethod
+    async def listing(self, path: bytes) -> list[Entry]:
+        """The entries of one directory."""
+
+    @abstractmethod
+    async def get_xattr(self, path: bytes, name: bytes) -> bytes: ...
+
+    @abstractmethod
+    async def chmod(self, entry: Entry) -> None:
+        """Give a directory the entry's mode, and change nothing else."""
 
     @abstractmethod
     async def follow_symlinks(self, target: Target) -> None:
@@ -149,8 +182,8 @@ class Filesystem(Target):
         """Make a hard link. False: it exists already."""
 
     @abstractmethod
-    async def put_clone(self, source: Source, entry: Entry) -> None:
-        """Share the chunks that a file has now in ``source``, a tree of this client. One that is gone is left out."""
+    async def put_clone(self, source: Source, path: bytes, entry: Entry) -> None:
+        """Share the chunks that ``path`` has now in ``source``, a tree of this client. If it is gone it is left out."""
 
 
 async def for_each(call: Callable[[Entry], Awaitable[object]], entries: Sequence[Entry]) -> None:

@@ -3,16 +3,22 @@
 Nothing outlasts the run: after an interruption the next one compares with the target again.
 """
 
+import errno
 import sqlite3
 from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from itertools import groupby, islice
 from typing import Final, Literal
 
 import msgspec
 
+from shoalfs.base.errors import leaves
 from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry
 
-Postponed = Literal["link", "symlink", "directory", "skipped directory", "implied directory", "leftover"]
+Postponed = Literal[
+    "link", "symlink", "directory", "skipped directory", "implied directory", "leftover",
+    "removal", "opened directory", "new directory", "changed directory", "file", "attributes",
+]  # fmt: skip
 
 _SCHEMA: Final = """
 PRAGMA journal_mode = OFF;
@@ -20,7 +26,7 @@ PRAGMA cache_size = -32768;
 -- What the target has, or will have. is_claimed: the source has it, or it must stay for another reason.
 CREATE TABLE target (path BLOB PRIMARY KEY, entry BLOB, is_claimed INTEGER) WITHOUT ROWID;
 CREATE TABLE postponed (kind TEXT, path BLOB, entry BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWID;
-CREATE TABLE first_names (identity BLOB PRIMARY KEY, path BLOB) WITHOUT ROWID;
+CREATE TABLE notes (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID;
 CREATE TABLE marks (kind TEXT, path BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWID;
 """
 _decode: Final = msgspec.msgpack.Decoder(Entry).decode
@@ -36,7 +42,7 @@ class Ledger:
     def __init__(self) -> None:
         self._database = sqlite3.connect("")
         self._database.executescript(_SCHEMA)
-        self._database.create_function("depth", 1, lambda path: path.count(b"/"))
+        self._database.create_function("depth", 1, lambda path: path.count(b"/") if path else -1)
         self._run = self._database.execute
 
     def close(self) -> None:
@@ -72,14 +78,16 @@ class Ledger:
         self._run("DELETE FROM postponed WHERE kind = ? AND path = ?", (kind, path))
         return None if row is None else _decode(row[0])
 
-    def postponed(self, kind: Postponed) -> Iterator[list[Entry]]:
-        """In the order of :meth:`unclaimed`."""
-        return self._pages("postponed WHERE kind = ?", kind)
+    def postponed(self, kind: Postponed, *, from_top: bool = False) -> Iterator[list[Entry]]:
+        """In the order of :meth:`unclaimed`, or with the deepest last."""
+        return self._pages("postponed WHERE kind = ?", kind, order="ASC" if from_top else "DESC")
 
-    def first_name(self, entry: Entry) -> bytes:
-        """The path at which a file with several names was first met."""
-        self._run("INSERT OR IGNORE INTO first_names VALUES (?, ?)", (entry.identity, entry.path))
-        return bytes(self._run("SELECT path FROM first_names WHERE identity = ?", (entry.identity,)).fetchone()[0])
+    def note(self, key: bytes, value: bytes) -> None:
+        self._run("REPLACE INTO notes VALUES (?, ?)", (key, value))
+
+    def noted(self, key: bytes) -> bytes | None:
+        row = self._run("SELECT value FROM notes WHERE key = ?", (key,)).fetchone()
+        return None if row is None else bytes(row[0])
 
     def mark(self, kind: Literal["changed", "kept", "failed"], paths: Iterable[bytes]) -> None:
         self._database.executemany("REPLACE INTO marks VALUES (?, ?)", [(kind, path) for path in paths])
@@ -87,9 +95,20 @@ class Ledger:
     def is_marked(self, kind: Literal["changed", "kept", "failed"], path: bytes) -> bool:
         return self._run("SELECT 1 FROM marks WHERE kind = ? AND path = ?", (kind, path)).fetchone() is not None
 
-    def _pages(self, rows: str, *values: object) -> Iterator[list[Entry]]:
+    def _pages(self, rows: str, *values: object, order: str = "DESC") -> Iterator[list[Entry]]:
         """SQLite has sorted all rows before it returns the first, so the tables may change meanwhile."""
-        found = self._run(f"SELECT depth(path), entry FROM {rows} ORDER BY 1 DESC, path", values)  # noqa: S608 - of constants
+        found = self._run(f"SELECT depth(path), entry FROM {rows} ORDER BY 1 {order}, path", values)  # noqa: S608 - of constants
         for _, level in groupby(found, lambda row: row[0]):
             while page := [_decode(row[1]) for row in islice(level, PAGE_ENTRIES)]:
                 yield page
+
+
+@contextmanager
+def new_ledger() -> Iterator[Ledger]:
+    """The block raises OSError if the temporary directory is full."""
+    try:
+        with closing(Ledger()) as ledger:
+            yield ledger
+    except* sqlite3.OperationalError as errors:
+        text = f"cannot keep the list of files ({next(leaves(errors))}): set TMPDIR to a directory with more space"
+        raise OSError(errno.ENOSPC, text) from errors

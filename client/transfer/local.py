@@ -15,7 +15,7 @@ from typing import Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.client.mounted.file import copy_some, read_all, write_all
-from shoalfs.client.mounted.system_calls import closed_after, in_thread, path_of, syncfs
+from shoalfs.client.mounted.system_calls import RESOLVE_NO_XDEV, closed_after, in_thread, openat2, path_of, syncfs
 from shoalfs.client.transfer.entries import (
     LOOP,
     PAGE_ENTRIES,
@@ -32,6 +32,7 @@ from shoalfs.client.transfer.entries import (
     temporary_name,
     unfollowed,
 )
+from shoalfs.client.transfer.rights import attribute_changes
 
 _READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _CREATE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
@@ -52,7 +53,23 @@ class LocalTree(Filesystem):
                 self._avoided = ((await target.describe_top()).identity,)
 
     def _open(self, name: bytes, directory: int, flags: int = _READ) -> int:
-        return os.open(name, flags & ~os.O_NOFOLLOW if self._follows else flags, dir_fd=directory)
+        if self.exact is None:
+            return os.open(name, flags & ~os.O_NOFOLLOW if self._follows else flags, dir_fd=directory)
+        try:
+            return openat2(directory, name, flags, 0, RESOLVE_NO_XDEV)
+        except OSError as error:
+            if error.errno == errno.EXDEV:
+                raise PermissionError(errno.EACCES, "another filesystem is mounted there: unmount it") from None
+            raise
+
+    @contextmanager
+    def _found(self, path: bytes) -> Iterator[int]:
+        """A descriptor that only names the file, so that it needs no permission, and may be of any type."""
+        above, _, name = path.rpartition(b"/")
+        with self._directory(above) as directory:
+            file = self._open(name, directory, os.O_PATH | os.O_NOFOLLOW) if name else os.dup(directory)
+        with closed_after(file):
+            yield file
 
     @contextmanager
     def _directory(self, path: bytes) -> Iterator[int]:
@@ -65,8 +82,29 @@ class LocalTree(Filesystem):
 
     async def describe_top(self) -> Entry:
         entry = Entry(b"", 0)
-        await in_thread(lambda: _describe(entry, self._top, os.stat(self._top), follows=True))
+        await in_thread(lambda: self._describe(entry, self._top, os.stat(self._top), follows=True))
         return entry
+
+    async def look_up(self, path: bytes) -> Entry:
+        def look_up() -> Entry:
+            with self._directory((entry := Entry(path, 0)).parent) as directory:
+                inside = os.path.join(os.fsencode(path_of(directory)), entry.name)
+                found = os.lstat(inside)
+                with _failing(entry):
+                    self._describe(entry, inside, found)
+            return entry
+
+        return await in_thread(look_up)
+
+    async def listing(self, path: bytes) -> list[Entry]:
+        return await in_thread(lambda: list(self._list(path)))
+
+    async def get_xattr(self, path: bytes, name: bytes) -> bytes:
+        def get() -> bytes:
+            with self._found(path) as file:
+                return os.getxattr(path_of(file), name)
+
+        return await in_thread(get)
 
     async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
         entries = self._walk(wanted)
@@ -99,12 +137,34 @@ class LocalTree(Filesystem):
                 entry = Entry(path + b"/" + found.name if path else found.name, 0)
                 with _failing(entry):
                     try:
-                        _describe(entry, found.path, os.lstat(found.name, dir_fd=directory))
+                        self._describe(entry, found.path, os.lstat(found.name, dir_fd=directory))
                     except FileNotFoundError:
                         continue
                     if self._follows and entry.is_symlink:
-                        _follow(entry, found.path)
+                        self._follow(entry, found.path)
                 yield entry
+
+    def _follow(self, entry: Entry, path: bytes) -> None:
+        try:
+            self._describe(entry, path, os.stat(path), follows=True)
+        except OSError as error:
+            raise unfollowed(entry.link, error) from error
+        entry.link = b""
+
+    def _describe(self, entry: Entry, path: bytes, found: os.stat_result, *, follows: bool = False) -> None:
+        entry.mode, entry.mtime_ns, entry.owner = found.st_mode, found.st_mtime_ns, (found.st_uid, found.st_gid)
+        entry.changed_ns, entry.group, entry.device = found.st_ctime_ns, found.st_gid, found.st_rdev
+        entry.ino, entry.names = found.st_ino, found.st_nlink
+        if entry.is_symlink:
+            entry.link = os.readlink(path)
+            if self.exact is None:
+                return
+        if entry.is_file:
+            entry.size_bytes = found.st_size
+            entry.etag = f"{found.st_ino}:{found.st_ctime_ns}"
+        entry.identity = _identity(found) if entry.is_dir or found.st_nlink > 1 else b""
+        names = filter(self.exact or is_copied, _attribute_names(path, follows=follows))
+        entry.xattrs = {name: os.getxattr(path, name, follow_symlinks=follows) for name in names}
 
     async def load(self, entries: Sequence[Entry]) -> None:
         await in_thread(partial(self._load, entries))
@@ -133,11 +193,27 @@ class LocalTree(Filesystem):
         for siblings in _by_parent(entries):
             with _failing(*siblings), self._directory(siblings[0].parent) as directory:
                 named = [(entry, temporary_name()) for entry in siblings]
-                for step in (_write, _sync, _rename):
+                for step in (self._write, _sync, _rename):
                     for entry, name in named:
                         if not entry.problem:
                             with _failing(entry), _removed_on_failure(directory, name):
                                 step(directory, name, entry)
+
+    def _write(self, directory: int, name: bytes, entry: Entry) -> None:
+        if not entry.is_file:
+            if entry.is_symlink:
+                os.symlink(entry.link, name, dir_fd=directory)
+            else:
+                os.mknod(name, stat.S_IFMT(entry.mode) | 0o600, entry.device, dir_fd=directory)
+            with closed_after(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)) as file:
+                self._set_attributes(path_of(file), entry)
+            return
+        assert entry.data is not None
+        with closed_after(os.open(name, _CREATE, 0o600, dir_fd=directory)) as file:
+            write_all(file, 0, entry.data)
+            self._set_attributes(file, entry)
+            if not entry.mode & stat.S_IRUSR:  # it cannot be opened again
+                os.fsync(file)
 
     async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None:
         with ExitStack() as stack:
@@ -153,20 +229,20 @@ class LocalTree(Filesystem):
 
             def finish() -> None:
                 os.ftruncate(file, offset)
-                _set_attributes(file, entry)
+                self._set_attributes(file, entry)
                 os.fsync(file)
                 _rename(directory, name, entry)
 
             await in_thread(finish)
 
-    async def put_clone(self, source: Source, entry: Entry) -> None:
+    async def put_clone(self, source: Source, path: bytes, entry: Entry) -> None:
         assert isinstance(source, LocalTree)
-        await in_thread(partial(self._put_clone, source, entry))
+        await in_thread(partial(self._put_clone, source, path, entry))
 
-    def _put_clone(self, source: "LocalTree", entry: Entry) -> None:
+    def _put_clone(self, source: "LocalTree", path: bytes, entry: Entry) -> None:
         try:
-            with source._directory(entry.parent) as directory:
-                old = os.open(entry.name, _READ, dir_fd=directory)
+            with source._directory(os.path.dirname(path)) as directory:
+                old = os.open(os.path.basename(path), _READ, dir_fd=directory)
         except FileNotFoundError:
             entry.warning = VANISHED
             return
@@ -180,7 +256,7 @@ class LocalTree(Filesystem):
                     done += copied
                 if done == data_bytes < now.st_size:
                     os.ftruncate(file, now.st_size)
-                _set_attributes(file, entry)
+                self._set_attributes(file, entry)
                 os.fsync(file)
             _rename(directory, name, entry)
 
@@ -205,16 +281,34 @@ class LocalTree(Filesystem):
 
         return await in_thread(link)
 
-    async def set_attributes(self, entry: Entry) -> None:
+    async def chmod(self, entry: Entry) -> None:
         def change() -> None:
-            with self._directory(entry.parent) as directory:
-                file = os.open(entry.name or b".", _READ, dir_fd=directory)
-            with closed_after(file):
-                if entry.xattrs:
-                    os.chmod(file, stat.S_IMODE(entry.mode) & 0o777 | stat.S_IWUSR)
-                _set_attributes(file, entry)
+            with self._found(entry.path) as file:
+                os.chmod(_if_same_type(file, entry), stat.S_IMODE(entry.mode))
 
         await in_thread(change)
+
+    async def set_attributes(self, entry: Entry) -> None:
+        def change() -> None:
+            with self._found(entry.path) as file:
+                self._set_attributes(_if_same_type(file, entry), entry)
+
+        await in_thread(change)
+
+    def _set_attributes(self, file: int | str, entry: Entry) -> None:
+        """The owner comes first: a new one takes capabilities and set-id bits away."""
+        if (owner := entry.new_owner) != (None, None):
+            found = os.stat(file)
+            if owner[0] not in (None, found.st_uid) or owner[1] != found.st_gid:
+                os.chown(file, *(-1 if one is None else one for one in owner))
+        changes = attribute_changes(entry, _attribute_names(file, follows=True), self.exact)
+        if changes and not (mode := os.stat(file).st_mode) & stat.S_IWUSR:
+            os.chmod(file, mode & 0o1777 | stat.S_IWUSR)
+        for name, value in changes:
+            os.removexattr(file, name) if value is None else os.setxattr(file, name, value)
+        if not entry.is_symlink:
+            os.chmod(file, stat.S_IMODE(entry.mode))
+        os.utime(file, ns=(time.time_ns(), entry.mtime_ns))
 
     async def remove(self, entry: Entry) -> None:
         def remove() -> None:
@@ -261,30 +355,20 @@ def _identity(found: os.stat_result) -> bytes:
     return b"%d:%d" % (found.st_dev, found.st_ino)
 
 
-def _follow(entry: Entry, path: bytes) -> None:
+def _attribute_names(file: int | str | bytes, *, follows: bool) -> list[bytes]:
     try:
-        _describe(entry, path, os.stat(path), follows=True)
-    except OSError as error:
-        raise unfollowed(entry.link, error) from error
-    entry.link = b""
-
-
-def _describe(entry: Entry, path: bytes, found: os.stat_result, *, follows: bool = False) -> None:
-    entry.changed_ns = found.st_ctime_ns
-    entry.mode, entry.mtime_ns, entry.owner = found.st_mode, found.st_mtime_ns, (found.st_uid, found.st_gid)
-    if entry.is_symlink:
-        entry.link = os.readlink(path)
-        return
-    if entry.is_file:
-        entry.size_bytes = found.st_size
-        entry.etag = f"{found.st_ino}:{found.st_ctime_ns}"
-    entry.identity = _identity(found) if entry.is_dir or found.st_nlink > 1 else b""
-    try:
-        names = map(os.fsencode, os.listxattr(path, follow_symlinks=follows))
-        entry.xattrs = {name: os.getxattr(path, name, follow_symlinks=follows) for name in names if is_copied(name)}
+        return list(map(os.fsencode, os.listxattr(file, follow_symlinks=follows)))
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
+        return []
+
+
+def _if_same_type(file: int, entry: Entry) -> str:
+    """A path to the open file."""
+    if stat.S_IFMT(os.fstat(file).st_mode) != stat.S_IFMT(entry.mode):
+        raise changed_meanwhile()
+    return path_of(file)
 
 
 def _read_piece(file: int, entry: Entry, start: int) -> bytes:
@@ -308,21 +392,6 @@ def _end_of_data(file: int, found: os.stat_result) -> int:
     return found.st_size
 
 
-def _write(directory: int, name: bytes, entry: Entry) -> None:
-    if entry.is_symlink:
-        os.symlink(entry.link, name, dir_fd=directory)
-        if entry.owner is not None:
-            os.chown(name, *entry.owner, dir_fd=directory, follow_symlinks=False)
-        os.utime(name, ns=(time.time_ns(), entry.mtime_ns), dir_fd=directory, follow_symlinks=False)
-        return
-    assert entry.data is not None
-    with closed_after(os.open(name, _CREATE, 0o600, dir_fd=directory)) as file:
-        write_all(file, 0, entry.data)
-        _set_attributes(file, entry)
-        if not entry.mode & stat.S_IRUSR:  # it cannot be opened again
-            os.fsync(file)
-
-
 def _sync(directory: int, name: bytes, entry: Entry) -> None:
     if entry.is_file and entry.mode & stat.S_IRUSR:
         with closed_after(os.open(name, _READ, dir_fd=directory)) as file:
@@ -333,12 +402,3 @@ def _sync(directory: int, name: bytes, entry: Entry) -> None:
 
 def _rename(directory: int, name: bytes, entry: Entry) -> None:
     os.rename(name, entry.name, src_dir_fd=directory, dst_dir_fd=directory)
-
-
-def _set_attributes(file: int, entry: Entry) -> None:
-    for name in sorted(entry.xattrs, reverse=True):  # an access control list may take the right to set the others
-        os.setxattr(file, name, entry.xattrs[name])
-    if entry.owner is not None:
-        os.chown(file, *entry.owner)
-    os.chmod(file, stat.S_IMODE(entry.mode))
-    os.utime(file, ns=(time.time_ns(), entry.mtime_ns))

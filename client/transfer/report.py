@@ -6,12 +6,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from shoalfs.client.transfer import rights
 from shoalfs.client.transfer.entries import Entry
 from shoalfs.client.transfer.selection import Selection
 
 FAILURES_KEPT_MAX: Final = 1_000
+OTHER_GROUP: Final = "you are not in the group of these, so yours gets only the rights of other users: see chgrp(1)"
 
 Action = Literal["copied", "updated", "unchanged", "deleted"]
+
+
+def _own_groups() -> frozenset[int] | None:
+    return frozenset((os.getegid(), *os.getgroups())) if os.geteuid() else None
 
 
 @dataclass(frozen=True)
@@ -29,7 +35,7 @@ class Options:
     umask: int = 0o022
     shares: bool = False  # source and target are of one client, and copies share their chunks
     follows: bool = False  # copy what symlinks lead to
-    restores: bool = False  # the source is a snapshot of the target, so any other ctime there means a change
+    groups: frozenset[int] | None = field(default_factory=_own_groups)  # that the user may give to files; None: all
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""
@@ -37,6 +43,10 @@ class Options:
             entry.mode, entry.xattrs = stat.S_IFLNK | 0o777, {}
         if not self.keeps_owners:
             entry.owner = None
+            if entry.group is not None and not rights.depends_on_group(entry):
+                entry.group = None
+            if rights.keep_group(entry, self.groups):
+                entry.warning = OTHER_GROUP
         if entry.owner is None and not entry.is_dir:
             entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)
 

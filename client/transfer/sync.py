@@ -8,16 +8,15 @@
 """
 
 import errno
-import sqlite3
 import stat
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing, closing, suppress
+from contextlib import aclosing, suppress
 from itertools import chain, groupby
 
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import leaves
+from shoalfs.client.transfer import rights
 from shoalfs.client.transfer.comparison import has_attributes
 from shoalfs.client.transfer.copier import Copier, Pair, batches
 from shoalfs.client.transfer.entries import (
@@ -31,7 +30,7 @@ from shoalfs.client.transfer.entries import (
     ancestors,
     for_each,
 )
-from shoalfs.client.transfer.ledger import Ledger
+from shoalfs.client.transfer.ledger import Ledger, new_ledger
 from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, Action, Options, Report
 from shoalfs.client.transfer.selection import PatternCheck
 from shoalfs.client.transfer.symlinks import warn_of_symlinks
@@ -40,11 +39,8 @@ from shoalfs.client.transfer.symlinks import warn_of_symlinks
 async def sync(source: Source, target: Target, options: Options, report: Report) -> None:
     """Failures of single entries are in the report. Raises OSError if the run cannot go on."""
     try:
-        with closing(Ledger()) as ledger:
+        with new_ledger() as ledger:
             await _Run(source, target, options, report, ledger).run()
-    except* sqlite3.OperationalError as errors:
-        text = f"cannot keep the list of files ({next(leaves(errors))}): set TMPDIR to a directory with more space"
-        raise OSError(errno.ENOSPC, text) from errors
     finally:
         report.warn_of_gathered()
 
@@ -195,6 +191,8 @@ class _Run:
         if old is None:
             implied = PLAIN_DIRECTORY if self._filesystem is None else stat.S_IFDIR | 0o777 & ~self._options.umask
             old = Entry(path, (listed.mode if listed else implied) | stat.S_IRWXU)
+            if listed is not None and self._filesystem is not None and not rights.is_open_to_all(listed):
+                old.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)  # it has neither its group nor its list yet
             if listed is None and self._options.keeps_owners and self._filesystem is not None:
                 self._ledger.postpone("implied directory", old)
             self._directories.append(old)
@@ -224,7 +222,7 @@ class _Run:
             await self._finish_jobs()
             await self._make_links()
             old.problem = "superseded"
-        if entry.identity and self._filesystem is not None and (first := self._ledger.first_name(entry)) != entry.path:
+        if entry.identity and self._filesystem is not None and (first := self._first_name(entry)) != entry.path:
             entry.link = first
         if entry.is_hardlink:
             linked, is_claimed = self._ledger.find(entry.link)
@@ -236,6 +234,12 @@ class _Run:
         else:
             self._files.append((entry, old))
         self._ledger.record([entry], is_claimed=True)
+
+    def _first_name(self, entry: Entry) -> bytes:
+        """The path at which a file with several names was first met."""
+        if (first := self._ledger.noted(entry.identity)) is None:
+            self._ledger.note(entry.identity, first := entry.path)
+        return first
 
     async def _make_way(self, old: Entry) -> None:
         if not self._options.deletes:
@@ -341,8 +345,7 @@ class _Run:
         """Let the owner write to those that are read-only directories."""
         closed = [one for one in entries if one.is_dir and not one.mode & stat.S_IWUSR and not one.problem]
         if closed and self._filesystem is not None:
-            opened = [Entry(one.path, one.mode | stat.S_IWUSR, mtime_ns=one.mtime_ns) for one in closed]
-            await self._change(self._filesystem.set_attributes, opened)
+            await self._change(self._filesystem.chmod, [Entry(one.path, one.mode | stat.S_IWUSR) for one in closed])
             self._ledger.mark("changed", [one.path for one in closed])
 
     async def _change(self, call: Callable[[Entry], Awaitable[None]], entries: Sequence[Entry]) -> None:

@@ -1,5 +1,6 @@
 """DerivedAttributes: answers the extended attributes of `host/mount_attributes.py`."""
 
+import hashlib
 import re
 from collections import Counter
 from typing import Final
@@ -14,6 +15,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import (
     COMMIT,
+    CONTENT,
     FETCHED,
     INODE,
     PAGE_WRITES,
@@ -37,7 +39,7 @@ _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,1
 
 class DerivedAttributes:
     """The kernel checks no permission for attributes in ``system.``, so the leader does that for quotas, and this
-    class for a warmup. The others need none on the file itself, like stat(2). None names a chunk."""
+    class for what depends on the bytes. The others need none on the file itself, like stat(2). None names a chunk."""
 
     def __init__(self, core: Core, pending: PendingChanges, files: OpenFiles, attributes: Attributes) -> None:
         self._metadata = core.metadata
@@ -52,6 +54,8 @@ class DerivedAttributes:
         if name == COMMIT:  # as harmless as the recall that any reader causes, and errors stay for the writers
             await self._files.commit(ino)
             return b""
+        if name == CONTENT:
+            return await self._content(who, ino)
         if name == INODE:
             return msgspec.json.encode(Described.of(await self._committed(ino), self._metadata.map))
         if name == PAGE_WRITES:
@@ -93,6 +97,24 @@ class DerivedAttributes:
                     missing_bytes += length_bytes
             start = end if page.eof or not page.extents else page.extents[-1].end_bytes
         return Warmed(missing_bytes=missing_bytes, inline_bytes=inline_bytes)
+
+    async def _content(self, who: m.Credentials, ino: InodeId) -> bytes:
+        """A digest of where the bytes are, which a clone shares even if it has split some extents."""
+        inode, start, run = await self._committed(ino), 0, (0, 0, 0)
+        permission.check(replace(who, is_checked=False), inode, permission.READ)
+        if not inode.is_file or inode.storage is m.Storage.INLINE:
+            return b""
+        digest = hashlib.sha256(b"%d" % inode.size_bytes)
+        while start < inode.size_bytes:
+            page = (await self._metadata.read(m.GET_EXTENTS, m.GetExtents(ino, start, inode.size_bytes - start))).body
+            for extent in page.extents:
+                begin = extent.chunk, extent.chunk_offset_bytes, extent.offset_bytes
+                if extent.is_inline or begin != run:
+                    digest.update(msgspec.msgpack.encode((run, begin, extent.data)))
+                run = extent.chunk, extent.chunk_offset_bytes + extent.length_bytes, extent.end_bytes
+            start = inode.size_bytes if page.eof or not page.extents else page.extents[-1].end_bytes
+        digest.update(msgspec.msgpack.encode(run))
+        return digest.digest()
 
     async def _quota(self, who: m.Credentials, account: m.Account) -> m.AccountStatus:
         await self._pending.commit_closed()

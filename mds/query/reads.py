@@ -22,12 +22,13 @@ from shoalfs.base.limits import (
     READDIR_ENTRIES_MAX,
 )
 from shoalfs.base.method import Nothing
-from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.base.snapshot_numbers import DIRECTORY_XATTR, VIEWS_MAX, WAY_OF_ALL, is_shown
 from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS, WHOLE_FILES
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.history.view import WithSnapshots
 from shoalfs.mds.query import listings, scans
 from shoalfs.mds.query import usage as usages
 from shoalfs.mds.query.stored_replies import (
@@ -288,6 +289,11 @@ def getxattr(txn: ReadTxn, request: m.GetXattr) -> m.XattrValue:
         return m.XattrValue(_where(txn, inodes.load(txn, request.ino)).encode())
     if request.name == m.USAGE_XATTR:
         return m.XattrValue(usages.as_xattr(txn, request.who, inodes.load(txn, request.ino)))
+    if request.name == DIRECTORY_XATTR:
+        snapshot = txn.snapshot_of(request.ino) if isinstance(txn, WithSnapshots) else None
+        if snapshot is None or snapshot.view // VIEWS_MAX != WAY_OF_ALL:  # only root may know what lies above it
+            raise PosixError(errno.ENODATA)
+        return m.XattrValue(snapshot.path)
     xattr.check_name(request.name)
     inode = inodes.load(txn, request.ino)
     if request.name in inode.access_lists:

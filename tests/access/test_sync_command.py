@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 import tarfile
 
 import pytest
@@ -163,3 +164,39 @@ def test_corrected_shard_arrives_and_is_exported_in_order(cluster, mnt, tmp_path
         cluster.run("dataset", verb, f"/{mnt.name}/set:v1", tmp_path / name, "--state", cluster.state)
     with tarfile.open(tmp_path / "out.tar") as archive:
         assert archive.getnames() == list(shard)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.parametrize("uid", [0, NOBODY])
+def test_copies_open_to_no_user_to_whom_the_source_was_closed(cluster, mnt, monkeypatch, uid):
+    """Neither by the default ACL of their place, nor by the group of the user who copies."""
+    monkeypatch.setenv("HOME", "/nonexistent")
+    assert main(["sync", "--help"]) == 0
+    script = f"""mkdir -p source/closed shared; cd source; echo 1 | tee small revoked foreign closed/file >open
+        head -c 2000000 /dev/zero >large; chown -R {uid}:42000 . ../shared; chgrp 44000 foreign
+        chmod 640 small large revoked foreign; chmod 750 closed; setfacl -m u:43000:r revoked
+        setfacl -dm u:43000:rwx . ../shared"""
+    subprocess.run(["bash", "-ec", script], cwd=mnt, check=True)
+    source, copies = mnt / "source", [mnt / "shared/synced", mnt / "shared/cloned"]
+
+    def copy(command, target):
+        assert run_as(lambda: main([command, str(source), str(target)]), uid, 45_000, [42_000]) == 0
+
+    def readable(top, uid, gid):
+        names = ("small", "large", "revoked", "foreign", "closed/file", "open")
+        return run_as(lambda: [name for name in names if os.access(top / name, os.R_OK)], uid, gid)
+
+    copy("sync", copies[0])
+    assert readable(copies[0], 43_000, 43_000) == ["revoked", "open"]
+    subprocess.run(["setfacl", "-b", source / "revoked"], check=True)
+    copy("sync", copies[0])
+    copy("clone", copies[1])
+    for top in copies:
+        assert readable(top, 43_000, 43_000) == readable(top, 43_001, 45_000) == ["open"]
+        assert readable(top, 43_001, 42_000) == readable(source, 43_001, 42_000)
+    if not uid:
+        version, state = f"/{mnt.name}/set:v1", ("--state", cluster.state)
+        cluster.run("dataset", "create", version, source, *state)
+        for name in ("exported", "exported.tar"):
+            cluster.run("dataset", "export", version, mnt / "shared" / name, *state)
+            assert not run_as(lambda name=name: os.access(mnt / "shared" / name, os.R_OK), 43_000, 43_000)

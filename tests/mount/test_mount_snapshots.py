@@ -76,8 +76,7 @@ def test_snapshot_keeps_tree_and_restore_brings_it_back(cluster: Cluster, mnt: P
     assert describe(there / ".snapshots" / name) == before
     assert (mnt / "sub/.snapshots" / name / "large").read_bytes() == LARGE
     assert cluster.run("snapshot", "diff", mnt, name).split("\n")[:-1] == [
-        "removed    link", "added      new", "modified   small",
-        "modified   sub/again", "removed    sub/deep/", "modified   sub/large",
+        "removed    link", "added      new", "modified   small", "removed    sub/deep/", "modified   sub/large",
     ]  # fmt: skip
     assert "--replace" in shoal("snapshot", "restore", mnt, name).stderr
     cluster.run("snapshot", "restore", mnt, name, "--delete")

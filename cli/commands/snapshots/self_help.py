@@ -23,7 +23,11 @@ if TYPE_CHECKING:  # the operators' commands of this group do without the client
 T = TypeVar("T")
 
 PathArgument = Annotated[
-    str, typer.Argument(metavar="PATH", help="In a mount, or shoal://PATH. It need not exist now.")
+    str,
+    typer.Argument(
+        metavar="PATH",
+        help="In a mount, or from the root of the filesystem, as /a/b or shoal://a/b. It need not exist now.",
+    ),
 ]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A snapshot, as `versions` shows it.")]
 
@@ -38,8 +42,9 @@ class _Place(NamedTuple):
     path: str
 
 
-def _place(text: str) -> _Place:
-    """The last name is not followed: it may be a symlink that is to be restored. Raises UserError."""
+def _place(text: str, *, may_be_bare: bool = True) -> _Place:
+    """The last name is not followed: it may be a symlink that is to be restored. ``may_be_bare``: an absolute path
+    outside of the mounts is one in the cluster, as for `shoal snapshot create`. Raises UserError."""
     if text.startswith(_SCHEME):
         return _Place(_SCHEME[:-1], os.path.normpath("/" + text.removeprefix(_SCHEME).strip("/")))
     above, name = os.path.split(text)
@@ -47,6 +52,8 @@ def _place(text: str) -> _Place:
     real = os.path.realpath(text) if is_directory else os.path.join(os.path.realpath(above), name)
     mount = mountinfo.mount_of(real, mountinfo.mounts())
     if mount is None or not mount.is_shoal:
+        if text.startswith("/") and may_be_bare:
+            return _place(_SCHEME + text)
         raise UserError(f"snapshot: {text}: not in a mount of shoalfs: name a path in one, or shoal://PATH")
     return _Place(mount.point, real.removeprefix(mount.point) or "/")
 
@@ -68,6 +75,14 @@ def _run(
     return trio.run(connected)
 
 
+def _write_back(place: _Place) -> None:
+    """Stores into shared mappings are changes, too."""
+    from shoalfs.client.mounted.write_back import write_back_below
+
+    if place.top != _SCHEME[:-1]:
+        write_back_below(place.top)
+
+
 def versions(
     path: PathArgument,
     everything: Annotated[bool, typer.Option("--all", help="Also list snapshots in which it has not changed.")] = False,
@@ -81,10 +96,16 @@ def versions(
     from shoalfs.client.history import versions as finding
 
     place = _place(path)
-    found = _run(place, (mds, config, state), lambda client: finding.versions(client, place.path))
+
+    async def work(client: "AsyncClient") -> list[finding.Version]:
+        found = await finding.versions(client, place.path)
+        # A mount of a subdirectory does not show the list of all snapshots.
+        return [one._replace(path=(place.top if one.client is client else _SCHEME[:-1]) + one.path) for one in found]
+
+    found = _run(place, (mds, config, state), work)
     rows: list[dict[str, Any]] = [
         {"snapshot": one.snapshot, "taken_ns": one.taken_ns, "mtime_ns": one.status.mtime_ns}
-        | {"size_bytes": None if one.status.is_dir else one.status.size_bytes, "path": place.top + one.path}
+        | {"size_bytes": None if one.status.is_dir else one.status.size_bytes, "path": one.path}
         for one, later in zip(found, [*found[1:], None], strict=False)
         if everything or later is None or one.status.is_dir or not finding.is_same(one.status, later.status)
     ]
@@ -96,7 +117,9 @@ def versions(
 
 
 def diff(
-    path: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH.")],
+    path: Annotated[
+        str, typer.Argument(metavar="DIR", help="A directory in a mount, /PATH in the cluster, or shoal://PATH.")
+    ],
     name: NameArgument,
     other: Annotated[str | None, typer.Argument(metavar="[OTHER]", help="A snapshot; by default the present.")] = None,
     output: OutputOption = Format.TABLE,
@@ -106,22 +129,30 @@ def diff(
 ) -> None:
     """List what was added, removed and modified in a directory since a snapshot. A rename counts as a removal and an
     addition. Exit code 1 if a directory could not be read."""
+    from shoalfs.client.history.comparison import side_of
     from shoalfs.client.history.differences import Difference, differences
     from shoalfs.client.history.versions import version_in
 
     place, kept = _place(path), list[Difference]()
 
+    def show(one: Difference) -> None:
+        if output is not Format.JSON:
+            print_line(f"{one.change:<10} {one.path}")
+        if output is Format.JSON or one.change == "unreadable":
+            kept.append(one)
+
     async def work(client: "AsyncClient") -> None:
         old = await version_in(client, place.path, name)
         if not old.status.is_dir:
             raise NotADirectoryError(errno.ENOTDIR, "not a directory: `shoal snapshot versions` is for files", path)
-        new = place.path if other is None else (await version_in(client, place.path, other)).path
-        async for one in differences(client, old.path, new):
-            if output is not Format.JSON:
-                print_line(f"{one.change:<10} {one.path}")
-            if output is Format.JSON or one.change == "unreadable":
-                kept.append(one)
+        new = None if other is None else await version_in(client, place.path, other)
+        if new is None:
+            await client.stat(place.path, follow_symlinks=False)
+        later = await side_of(client, place.path) if new is None else await side_of(new.client, new.path)
+        await differences(await side_of(old.client, old.path), later, show)
 
+    if other is None:
+        _write_back(place)
     _run(place, (mds, config, state), work)
     if output is Format.JSON:
         print_json_list(one._asdict() for one in kept)
@@ -140,15 +171,17 @@ def restore(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Restore a file or a directory from a snapshot, without moving its bytes. The files are yours, unless you are
-    root. After an interruption, run it again with --replace. Exit code 1 if any file has failed."""
+    """Restore a file or a directory from a snapshot, without moving its bytes. Only root restores other users as
+    owners. After an interruption, run it again with --replace. Exit code 1 if any file has failed."""
     from shoalfs.cli.commands.sync import as_json
     from shoalfs.client.history.restore import restore as restore_tree
     from shoalfs.client.history.versions import version_in
     from shoalfs.client.transfer.report import Report
 
     place, began_s = _place(path), time.monotonic()
-    target = place if to is None else _place(to)
+    # A path of this machine must not be taken for one in the cluster.
+    is_local = to is not None and os.path.dirname(to) != "/" and os.path.isdir(os.path.dirname(to))
+    target = place if to is None else _place(to, may_be_bare=not is_local)
     if target.top != place.top:
         raise UserError(f"snapshot restore: --to {to}: name a path in the same mount; `shoal sync` copies elsewhere")
     meter = Meter("restoring", BYTES)
@@ -156,8 +189,9 @@ def restore(
 
     async def work(client: "AsyncClient") -> None:
         old = await version_in(client, place.path, name)
-        await restore_tree(client, old.path, target.path, report, replaces=replace or delete, deletes=delete)
+        await restore_tree(client, old, target.path, report, replaces=replace or delete, deletes=delete)
 
+    _write_back(target)
     with umask.for_others(), meter:
         _run(place, (mds, config, state), work)
     counts = report.counts
@@ -166,7 +200,7 @@ def restore(
     else:
         for failed, error in report.failures:
             say(f"failed: {failed}: {error}")
-        others = ", ".join(f"{counts[key]} {key}" for key in ("unchanged", "deleted", "failed"))
+        others = ", ".join(f"{counts[key]} {key}" for key in ("updated", "unchanged", "deleted", "failed"))
         took = duration(round(1000 * (time.monotonic() - began_s)))
         say(f"{counts['copied']} files restored ({size(counts['copied_bytes'])}), {others}; {took}")
     if counts["failed"]:

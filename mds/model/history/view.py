@@ -98,6 +98,10 @@ class WithSnapshots:
     def read_ahead(self, keys_: Sequence[bytes], /) -> None:
         self._below.read_ahead([_original(key) if key[:2] in _STARTS else key for key in keys_])
 
+    def snapshot_of(self, ino: InodeId) -> Snapshot | None:
+        """With the view of the way by which the file was reached."""
+        return self._history.by_way(numbers.parts(ino)[0]) if numbers.is_shown(ino) else None
+
     def _get_intact(self, key: bytes) -> bytes | None:
         with suppress(DamagedRecord):
             return self.get(key)
