@@ -1,4 +1,4 @@
-"""Browsing: what the page asks the leader only when it is looked at: directories, data sets, quotas, profiles."""
+"""Browsing: what the page asks the leader only when it is looked at: directories, data sets, snapshots and the like."""
 
 import errno
 import os
@@ -10,9 +10,10 @@ import msgspec
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import A, Method, Nothing, Q
 from shoalfs.cli.commands.quotas import quota as quotas
 from shoalfs.cli.commands.quotas.accounts import Names
+from shoalfs.cli.commands.snapshots.snapshot import as_row
 from shoalfs.cli.profile import verdict
 from shoalfs.cli.ui.budget import ENTRY_S, REQUEST_S, Allowance
 from shoalfs.cli.ui.view import Row
@@ -100,6 +101,26 @@ class Browsing:
         names = Names(self._operator)
         rows = [quotas.as_json(await names.of(item.account), item, time.time_ns()) for item in page.items]
         return {"rows": rows, "is_complete": page.after is None}
+
+    async def snapshots(self) -> Row:
+        """The newest ones, and the schedules that are missed or due first."""
+        found: list[m.Snapshot] = []
+        for _ in range(PAGES_MAX):
+            page = await self._call(m.LIST_SNAPSHOTS, m.ListSnapshots(found[-1].generation if found else 0))
+            self._allowance.spend(ENTRY_S * len(page.snapshots))
+            found += page.snapshots
+            if page.eof:
+                break
+        planned = sorted((await self._call(m.LIST_SCHEDULES, Nothing())).schedules, key=lambda one: one.due_ns)
+        self._allowance.spend(ENTRY_S * (len(planned) + len(found)))
+        schedules = [
+            {"name": one.schedule.name, "directory": os.fsdecode(one.schedule.path), "keep": one.schedule.keep}
+            | {"period_s": one.schedule.period_s, "due_ns": one.due_ns, "is_missed": one.is_missed}
+            | {"failure": one.failure}
+            for one in planned[:SHOWN_MAX]
+        ]
+        rows = [as_row(one) for one in reversed(found[-SHOWN_MAX:])]
+        return {"rows": rows, "count": len(found), "schedules": schedules, "schedule_count": len(planned)}
 
     async def path(self, ino: InodeId) -> Row:
         """None for an inode that was removed."""

@@ -128,6 +128,8 @@ class Site:
                 if str(session.session) == query:
                     return partial(self._browsing.profile, session.session, session.client)
             raise UserError("this client has left")
+        if name == "api/snapshots":
+            return self._browsing.snapshots
         return {"api/quotas": self._browsing.quotas, "api/datasets": self._browsing.datasets}.get(name)
 
     async def _ask_once(self, key: tuple[str, str], ask: Callable[[], Awaitable[object]]) -> bytes:

@@ -76,7 +76,13 @@ def test_views_show_names_as_text_and_fit_a_phone():
         (cluster.point / "images").mkdir()
         (cluster.point / "images/0").write_text("a picture")
         version = cluster.run("dataset", "create", "images:v1", cluster.point / "images", "--state", cluster.state)
+        cluster.run("snapshot", "create", directory.parent, "before-sweep")
+        cluster.run("snapshot", "schedule", "set", cluster.point / "images", "--daily", 14)
         page.keyboard.press("4")
+        expect(page.get_by_role("row").filter(has_text="before-sweep")).to_contain_text(f"/{SCRIPT}")
+        expect(
+            page.locator("section", has_text="Snapshot schedules").get_by_role("cell", name="14", exact=True)
+        ).to_be_visible()
         expect(page.get_by_role("row").filter(has_text=version[:19]).locator(".tag")).to_have_text("v1")
         expect(page.locator(".treemap > .tile > a").first).to_contain_text(f"{SCRIPT}20 MiB25 % of 80 MiB")
         page.get_by_role("link", name=SCRIPT).press("Enter")

@@ -7,8 +7,9 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from shoalfs.base.errors import PosixError, ShoalError, UserError
+from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, UserError
 from shoalfs.cli.commands.quotas.accounts import at_path
+from shoalfs.host import usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 
@@ -37,4 +38,10 @@ def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]])
             remedy = ": name a directory in shoalfs" if error.errno == errno.ENOENT else ""
             raise UserError(f"{what}: {error}{remedy}") from error
 
-    return call(reach, asked)
+    try:
+        return call(reach, asked)
+    except (NotAllowed, UserError, PermissionError) as error:
+        if str(error).startswith(what) or not usable_mounts.is_not_admitted(error):
+            raise
+        remedy = "run it as root on a machine with an operator's keys; users have `versions`, `diff` and `restore`"
+        raise UserError(f"{what}: this is for operators: {remedy} ({error})") from error

@@ -82,6 +82,8 @@ def list_(
     else:
         print_rows(output, rows, _COLUMNS)
         print_line(f"all {len(listing.snapshots)} snapshots hold {size(listing.held_bytes)} that no file uses any more")
+        if sum(one.kept_bytes for one in listing.snapshots) > listing.held_bytes:
+            say('"keeps" also counts old data that still has another use: in restored or cloned files, or in the trash')
 
 
 @app.command()

@@ -1,4 +1,4 @@
-// Directories as a treemap and a table, data sets, quotas, and tiers.
+// Directories as a treemap and a table, data sets, snapshots, quotas, and tiers.
 
 import { h } from "./dom.js";
 import { count, duration, percent, plural, share, size, sum } from "./format.js";
@@ -22,6 +22,9 @@ export function space({ cluster, now_s }, parts) {
         h("small", `The largest of its ${directory.is_complete ? "" : "first "}${count(directory.listed)} entries. The sums include all.`),
     ])),
     card("Data sets", "versions share what they have in common", asked("datasets", 2 * REFRESH_S, (found) => datasets(found, now_s))),
+    h(".columns",
+      card("Snapshots", `hold ${size(cluster.snapshots.held_bytes)} that no file uses`, asked("snapshots", 2 * REFRESH_S, (found) => snapshots(found, now_s))),
+      card("Snapshot schedules", null, asked("snapshots", 2 * REFRESH_S, (found) => schedules(found, now_s)))),
     h(".columns",
       card("Tiers", "with all copies", cluster.tiers.length ? cluster.tiers.map(tier) : empty("No disks yet.")),
       card("Quotas of users and groups", null, asked("quotas", REFRESH_S, quotas))),
@@ -88,6 +91,28 @@ function datasets({ rows, is_complete }, now) {
     ["Created", (row) => `${duration(now - row.created_ns / 1e9)} ago`, "number"],
   ];
   return [h(".entries", table(columns, rows)), !is_complete && empty("`shoal dataset list` has the others.")];
+}
+
+function snapshots({ rows, count: all }, now) {
+  if (!rows.length) return empty("None: `shoal snapshot create DIR NAME` takes one.");
+  const columns = [
+    ["Name", (row) => [h("b", row.name), row.for_backup && h("span.tag", "for a backup")], "text"],
+    ["Directory", (row) => row.directory, "text"],
+    ["Taken", (row) => `${duration(Math.max(0, now - row.taken_ns / 1e9))} ago`, "number"],
+    ["Keeps", (row) => size(row.kept_bytes), "number"],
+  ];
+  return [h(".entries", table(columns, rows)), all > rows.length && empty("`shoal snapshot list` has the older ones.")];
+}
+
+function schedules({ schedules: rows, schedule_count: all }, now) {
+  if (!rows.length) return empty("None: `shoal snapshot schedule set DIR --daily 14` adds one.");
+  const columns = [
+    ["Directory", (row) => h("b", { title: row.name }, row.directory), "text"],
+    ["Every", (row) => duration(row.period_s), "number"],
+    ["Keeps", (row) => count(row.keep), "number"],
+    ["Next", (row) => (row.is_missed ? [h("span.pill.bad", "missed"), " ", row.failure] : `in ${duration(Math.max(0, row.due_ns / 1e9 - now))}`), "text"],
+  ];
+  return [h(".entries", table(columns, rows)), all > rows.length && empty("`shoal snapshot schedule list` has the others.")];
 }
 
 function quotas({ rows, is_complete }) {
