@@ -1,9 +1,11 @@
 """The off-site backup of docs/operations/backup.md as printed: restic, a real S3 server, and a new cluster."""
 
+import contextlib
 import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,16 +13,18 @@ from pathlib import Path
 import pytest
 
 import shoalfs
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster, shoal, wait_until
 from harness.daemons.stored import describe
 from harness.s3.swift_server import BUCKET, KEY, SECRET, Swift
 from shoalfs.cli.cluster import shipped
+from shoalfs.cli.commands.snapshots import backup_device
 from shoalfs.host import mountinfo
 
 DOCS = Path(__file__).parents[2] / "docs"
 SECTION = (DOCS / "operations/backup.md").read_text().partition("## Off-site backup")[2].partition("\n## ")[0]
 SET_UP, RESTORE = re.findall(r"```sh\n(.*?)```", SECTION, re.DOTALL)
 TUTORIAL = DOCS / "guide/tutorial"
+CURRENT = "0.18.1"
 
 JOB = """
 import pathlib, sys, time, shoalfs
@@ -134,30 +138,148 @@ def test_backup_under_a_writing_job_restores_into_a_new_cluster(tmp_path: Path):
             new.fsck()
 
 
-RESTIC = """#!/bin/sh
-echo "$*" >>"$RESTIC_REPOSITORY/calls"
-case "$1" in
-snapshots) echo '[{"id": "1", "time": "2026-01-01T00:00:00Z"}]' ;;
-backup) eval "$(cat "$RESTIC_REPOSITORY/backup")" ;;
-esac
+@pytest.fixture(scope="session")
+def current_restic() -> str:
+    """From conda-forge. It appears when it is complete."""
+    prefix = DOCS.parent / f".shoal/restic-{CURRENT}"
+    if not prefix.exists():
+        if shutil.which("micromamba") is None:
+            pytest.skip(f"NOT RUN: restic {CURRENT}: micromamba is not installed, and it comes from conda-forge")
+        partial = prefix.with_name(f"{prefix.name}.{os.getpid()}")
+        create = ["micromamba", "create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge"]
+        subprocess.run([*create, "--prefix", partial, f"restic={CURRENT}"], check=True)
+        with contextlib.suppress(OSError):  # another worker was quicker
+            partial.rename(prefix)
+    return str(prefix / "bin/restic")
+
+
+# Before it starts restic, it runs what a test has written into the file named after restic's command, once.
+WRAPPER = """#!/bin/bash
+restic() {{ "{program}" "$@"; }}
+if [ -e "{top}/at-$1" ]; then mv "{top}/at-$1" "{top}/now"; . "{top}/now"; fi
+exec "{program}" "$@"
+"""
+# Kills restic as soon as it has its lock, and then the command that started it.
+KILL = """restic_and_parent() { "$PROGRAM" "$@" & pid=$!
+    while kill -0 $pid && ! ls "$RESTIC_REPOSITORY/locks" | grep -qE '^[0-9a-f]{64}$'; do :; done
+    kill -KILL $pid; wait $pid; kill -KILL $PPID; exit 1; }
+restic_and_parent "$@"
 """
 
 
-def test_failed_backup_is_not_recorded_and_leaves_nothing(cluster: Cluster, there: Path, tmp_path: Path):
-    """With a script in place of restic."""
-    (tmp_path / "restic").write_text(RESTIC)
-    (tmp_path / "restic").chmod(0o755)
-    env = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RESTIC_REPOSITORY": str(tmp_path)}
-    command = [sys.executable, "-m", "shoalfs", "backup", "run", there, "--state", cluster.state]
+class Repository:
+    """A local one, for the backups of one directory. A key derivation takes restic half a second at each start."""
 
-    def left_after(script: str) -> tuple[int, int]:
-        (tmp_path / "backup").write_text(script)
-        assert subprocess.run(command, env=env, timeout=COMMAND_S).returncode != 0
+    def __init__(self, top: Path, program: str, cluster: Cluster, directory: Path) -> None:
+        self.top, self.program, self.cluster, self.directory = top, program, cluster, directory
+        (top / "restic").write_text(WRAPPER.format(program=program, top=top))
+        (top / "restic").chmod(0o755)
+        self.env = os.environ | {"PATH": f"{top}:{os.environ['PATH']}", "PROGRAM": program, "RESTIC_PASSWORD": "test"}
+        self.env |= {"RESTIC_REPOSITORY": str(top / "repository"), "RESTIC_CACHE_DIR": str(top / "cache")}
+        self.restic("init")
+
+    def restic(self, *words: str) -> str:
+        return subprocess.run([self.program, *words], env=self.env, check=True, capture_output=True, text=True).stdout
+
+    def shoal(self, *words: object, **at: str) -> subprocess.CompletedProcess[str]:
+        for name, script in at.items():
+            (self.top / f"at-{name}").write_text(script)
+        command = [sys.executable, "-m", "shoalfs", "backup", *map(str, words), "--state", self.cluster.state]
+        return subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=3 * COMMAND_S)
+
+    def back_up(self, *words: str, **at: str) -> subprocess.CompletedProcess[str]:
+        return self.shoal("run", self.directory, *words, **at)
+
+    def restore(self, target: Path, *words: str, **at: str) -> subprocess.CompletedProcess[str]:
+        target.mkdir(exist_ok=True)
+        return self.shoal("restore", target, "--of", self.directory.relative_to(self.cluster.point), *words, **at)
+
+    def prune(self, script: str = "") -> None:
+        """As the unit does, with a policy that keeps one."""
+        (line,) = re.findall(r"^ExecStart=/usr/bin/env (.*)", shipped.text("shoal-backup.service"), re.M)
+        (self.top / "at-forget").write_text(script)
+        subprocess.run(
+            ["bash", "-c", f"{line}; exit"], env=self.env | {"BACKUP_KEEP": "--keep-daily 1"}, check=not script
+        )
+
+    def kinds(self) -> list[bool]:
+        """Whether each backup is whole."""
+        return ["incomplete" not in one["tags"] for one in json.loads(self.restic("snapshots", "--json", "--no-lock"))]
+
+
+@pytest.fixture(params=["distribution", "current"])
+def repository(request, cluster: Cluster, there: Path, tmp_path: Path):
+    if os.geteuid() != 0 or shutil.which("restic") is None:
+        pytest.skip("NOT RUN: a backup needs root and restic")
+    program = request.getfixturevalue("current_restic") if request.param == "current" else shutil.which("restic")
+    (there / "old").mkdir()
+    yield Repository(tmp_path, program, cluster, there / "old")
+    shoal("backup", "untrack", there / "old")
+
+
+def test_backup_restores_exactly_or_says_that_it_has_not(repository: Repository, there: Path):
+    script = """mkdir -p team/sub; cd team; echo secret >private; ln private sub/again; touch empty; ln empty empty2
+        ln -s $'caf\\xe9' latin; ln -s private link; ln link sub/link; mkfifo fifo; ln fifo fifo2; chmod 640 private
+        setfattr -n $'user.\\xff' -v 1 empty; setfattr -n user.empty sub; setfattr -hn trusted.a -v 1 link
+        setfacl -dm u:2002:rwx .; chmod 750 ..; chown -hR 1234:5678 ..; setfacl -dm u:2003:rwx ../.."""
+    subprocess.run(["bash", "-ec", script], cwd=there / "old", check=True)
+    before = describe(there / "old")
+    assert repository.back_up().returncode == 0
+    repository.env["RESTIC_PASSWORD"] += "\r"
+    done = repository.restore(there / "new")
+    assert (done.returncode, "line ends of Windows" in done.stderr, "not compared" in done.stderr) == (0, True, False)
+    assert describe(there / "new") == before
+    subprocess.run(["setfacl", "-Rm", "u:2002:r", there / "new"], check=True)
+    done = repository.restore(there / "new", "--overwrite")
+    if "before 0.17.1" in done.stderr:
+        assert (done.returncode, (there / "new/team/private").stat().st_nlink) == (2, 2)
+    else:
+        assert (done.returncode, describe(there / "new")) == (0, before), done.stderr
+    done = repository.restore(there / "spoilt", restore='restic "$@"; chmod 644 "$4/team/private"; exit')
+    assert (done.returncode, "differ from those in the backup" in done.stderr) == (1, True)
+
+
+def test_no_killed_step_blocks_or_displaces_a_whole_backup(repository: Repository, cluster: Cluster, there: Path):
+    def left() -> tuple[int, int]:
         listed = json.loads(cluster.run("snapshot", "list", "--json", "--state", cluster.state))["snapshots"]
         return len(listed), sum(mount.point.startswith(str(cluster.state)) for mount in mountinfo.mounts())
 
-    assert left_after("kill -KILL $PPID") == (1, 1)
-    assert left_after("kill -TERM $PPID; exec sleep 10") == (0, 0)
-    assert left_after("exit 3") == (0, 0)
-    assert (tmp_path / "calls").read_text().endswith("tag --add incomplete 1\n")
-    assert cluster.status()["off_site_backups"] == []
+    (there / "old/file").write_text("whole")
+    assert repository.back_up(backup=KILL).returncode != 0
+    assert (left(), cluster.status()["off_site_backups"]) == ((1, 1), [])
+    assert repository.back_up().returncode == 0
+    repository.prune(KILL)
+    (there / "old/file").write_text("not known to be whole")
+    assert repository.back_up(backup='restic "$@"; exit 3').returncode == 1
+    assert repository.back_up(backup='restic "$@"; kill -TERM $PPID; exec sleep 10').returncode != 0
+    assert left() == (0, 0)
+    repository.prune()
+    assert repository.kinds()[-2:] == [True, False]
+    done = repository.restore(there / "new")
+    assert (done.returncode, (there / "new/file").read_text(), "newer, but incomplete" in done.stderr) == (
+        0,
+        "whole",
+        True,
+    )
+    assert repository.back_up(tag=KILL).returncode != 0
+    done = repository.back_up(tag="exit 1")
+    assert (done.returncode, repository.kinds()[-1], left()) == (0, True, (0, 0)), done.stderr
+
+
+def test_mounts_of_backups_get_one_device_number(tmp_path: Path):
+    """Another test may mount or unmount in between."""
+
+    def minor(others: int) -> int:
+        mount = ["mount", "-t", "tmpfs", "test", tmp_path]
+        for _ in range(others):
+            subprocess.run(mount, check=True)
+        with backup_device.usual_device():
+            subprocess.run(mount, check=True)
+        found = os.minor(tmp_path.stat().st_dev)
+        for _ in range(others + 1):
+            subprocess.run(["umount", tmp_path], check=True)
+        return found
+
+    if os.geteuid() != 0:
+        pytest.skip("NOT RUN: only root mounts")
+    assert any(minor(others=0) == minor(others=1) for _ in range(20))

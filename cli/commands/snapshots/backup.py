@@ -9,18 +9,20 @@ import os
 import secrets
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
+import trio
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands import mount as mounting
-from shoalfs.cli.commands.snapshots import backup_settings, restic
+from shoalfs.cli.commands.snapshots import backup_settings, backup_survey, restic
+from shoalfs.cli.commands.snapshots.backup_device import usual_device
 from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
 from shoalfs.cli.commands.snapshots.schedule import seconds
@@ -58,27 +60,44 @@ def run(
     state: StateOption = None,
 ) -> None:
     """Take a snapshot, store it with its quotas in the repository that RESTIC_REPOSITORY names, and remove it. Needs
-    root, and an operator's rights. Exit code 1 if a file could not be read: that backup gets the tag "incomplete"."""
+    root, and an operator's rights. Exit code 1 if a file could not be read. Until it is whole, a backup has the tag
+    "incomplete"."""
     max_age_s = seconds("backup run: --max-age", max_age)
     reach, path = find(directory, mds, config, state)
-    before = restic.backups(path)  # a wrong password shows before anything is done
+    restic.unlock()  # a wrong password shows before anything is done
     work = Path(StateDir(state).for_mounts.path, "backup", _digest(path))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
-    with ExitStack() as stack:
-        stack.enter_context(_only_run(work, directory))
-        snapshot = stack.enter_context(_snapshot(reach, path))
-        quotas = call(reach, partial(backup_settings.quotas_below, directory=path))
-        point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, config, state))
-        if os.path.lexists(f"{point}/{FILE}"):
-            raise UserError(f"backup: {directory}: it has a file {FILE}, as `restic restore` leaves it: remove that")
-        (work / FILE).write_bytes(msgspec.json.encode(backup_settings.of_snapshot(point, quotas)))
-        is_whole = restic.back_up(path, point, FILE, option or ())
-    if not is_whole:
-        raise ShoalError(f"backup: {directory}: the backup lacks the files that restic names above: run `shoal fsck`")
-    if restic.backups(path)[-1:] == before[-1:]:
-        raise ShoalError(f"backup: {directory}: restic has stored no backup: check the options of --restic")
+    with _only_run(work, directory):
+        with ExitStack() as stack:
+            snapshot = stack.enter_context(_snapshot(reach, path))
+            quotas = call(reach, partial(backup_settings.quotas_below, directory=path))
+            point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, config, state))
+            backup = _store(path, point, snapshot, quotas, option or ())
+        restic.mark_whole(path, backup, max_age_s)
     ask(reach, "backup", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, snapshot.created_ns, max_age_s)))
     say(f"{directory} is backed up as of {date(snapshot.created_ns)}")
+
+
+def _store(
+    path: bytes, point: str, snapshot: Snapshot, quotas: list[backup_settings.SavedQuota], options: Sequence[str]
+) -> restic.Backup:
+    """Raises ShoalError unless the backup is whole."""
+    what = f"backup: {os.fsdecode(path)}"
+    if os.path.lexists(f"{point}/{FILE}"):
+        raise UserError(f"{what}: it has a file {FILE}, as `restic restore` leaves it: remove that")
+    survey, problems = trio.run(backup_survey.survey, point)
+    if not restic.takes_all(options):  # restic reports those that are not excluded
+        survey.digest, problems = "", []
+    for problem in problems:
+        say(f"failed: {problem}")
+    settings = msgspec.json.encode(backup_settings.of_snapshot(point, snapshot.name, quotas, survey))
+    Path(point).with_name(FILE).write_bytes(settings)
+    if not restic.back_up(path, point, FILE, options) or problems:
+        raise ShoalError(f"{what}: the backup lacks the files that are named above: run `shoal fsck`")
+    for backup in reversed(restic.backups(path)):  # another machine may have stored one meanwhile
+        if not backup.is_whole and restic.read(backup, FILE) == settings:
+            return backup
+    raise ShoalError(f"{what}: restic has stored no backup: check the options of --restic")
 
 
 @contextmanager
@@ -119,7 +138,8 @@ def _mounted(snapshot: Snapshot, point: str, reach: Reach, config: str | None, s
     arguments = ["mount", ",".join(reach.mds), point, "-o", options, "--state", StateDir(state).path]
     if config := config or joined.config_with(reach.mds):
         arguments += ["--config", os.path.abspath(config)]
-    mounting.mount_in_background(arguments, point, StateDir(state), _MOUNT_S)
+    with usual_device():
+        mounting.mount_in_background(arguments, point, StateDir(state), _MOUNT_S)
     try:
         yield point
     finally:
@@ -131,9 +151,10 @@ def restore(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="An empty directory in a mount, or its mount point.")],
     of: Annotated[str, typer.Option(metavar="DIR", help="The directory that was backed up, by its path then.")] = "/",
     which: Annotated[
-        str, typer.Option("--id", metavar="ID", help="One from `restic snapshots`, instead of the newest of DIR.")
+        str,
+        typer.Option("--id", metavar="ID", help="One from `restic snapshots`, instead of the newest whole one of DIR."),
     ] = "",
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="TARGET may have files, as after a failure.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="TARGET may have files; needs restic 0.17.1.")] = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -145,23 +166,49 @@ def restore(
         raise UserError(f"backup restore: {target}: not in a mount of shoalfs: `restic restore` writes elsewhere")
     reach, path = find(real, mds, config, state)
     ask(reach, f"backup restore: {target}", lambda snapshots: snapshots.directory(path))
-    if not overwrite and os.listdir(real):
-        raise UserError(f"backup restore: {target}: it is not empty: name a new directory, or add --overwrite")
-    found = restic.backups(b"/" + os.fsencode(os.path.normpath(of)).strip(b"/"), which)
-    if not found:
-        raise UserError(f"backup restore: {which or of}: the repository has no such backup: see `restic snapshots`")
-    backup = found[-1]
+    if os.listdir(real):
+        if not overwrite:
+            raise UserError(f"backup restore: {target}: it is not empty: name a new directory, or add --overwrite")
+        if restic.version() < restic.OVERWRITES_FROM:
+            remedy = "name an empty directory, or put a release from restic.net first on PATH"
+            raise UserError(f"backup restore: --overwrite: restic before 0.17.1 would lose links and ACLs: {remedy}")
+    backup = _choose(of, which)
     settings = backup_settings.decode(restic.read(backup, FILE))
-    restic.restore(backup, real, FILE)
-    backup_settings.apply_to_top(settings, real)
-    failures = call(reach, partial(backup_settings.set_quotas, settings=settings, directory=path))
-    if restic.INCOMPLETE in backup.tags:
-        failures.append("this backup lacks files that could not be read: take those from an older one, with --id")
+    failures = _restore_files(backup, settings, real)
+    failures += call(reach, partial(backup_settings.set_quotas, settings=settings, directory=path))
     for failure in failures:
         say(f"failed: {failure}")
     say(f"restored backup {backup.id[:8]} of {backup.time:%Y-%m-%d %H:%M:%S}; for data sets run `shoal dataset seal`")
     if failures:
         raise typer.Exit(1)
+
+
+def _choose(of: str, which: str) -> restic.Backup:
+    restic.unlock(may_fail=True)  # its keys may only allow reading
+    found = restic.backups(b"/" + os.fsencode(os.path.normpath(of)).strip(b"/"), which)
+    if not found:
+        raise UserError(f"backup restore: {which or of}: the repository has no such backup: see `restic snapshots`")
+    backup = max(found, key=lambda one: (one.is_whole, one.time))
+    if (newest := found[-1]).time > backup.time:
+        say(
+            f"warning: the backup of {newest.time:%Y-%m-%d %H:%M:%S} is newer, but incomplete: see --id {newest.id[:8]}"
+        )
+    return backup
+
+
+def _restore_files(backup: restic.Backup, settings: backup_settings.Settings, target: str) -> list[str]:
+    """Returns what has failed."""
+    had_files = bool(os.listdir(target))
+    trio.run(partial(backup_settings.apply_to_top, settings, target, is_filled=False))
+    restic.restore(backup, target, FILE)
+    failures = trio.run(backup_survey.correct, target, settings.survey)
+    trio.run(partial(backup_settings.apply_to_top, settings, target, is_filled=True))
+    if not backup.is_whole:
+        return [*failures, "this backup is incomplete: take the files that it lacks from an older one, with --id"]
+    wrong = trio.run(partial(backup_survey.verify, target, settings.survey, may_have_more=had_files))
+    if wrong is None:
+        say("note: the tree is not compared with the backup: that excludes files or is of 0.4.0, or TARGET had others")
+    return [*failures, *(wrong or ())]
 
 
 @app.command()

@@ -9,9 +9,12 @@ import msgspec
 
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.cli.commands.quotas.accounts import Names
+from shoalfs.cli.commands.snapshots.backup_survey import Survey
+from shoalfs.client.transfer.entries import Entry, is_copied
+from shoalfs.client.transfer.local import LocalTree
 from shoalfs.host.connection import Operator
 from shoalfs.mds.client.quotas import QuotaClient
-from shoalfs.mds.messages import ACL_NAMES, Account, AccountKind, Limits
+from shoalfs.mds.messages import ACL_DEFAULT, Account, AccountKind, Limits
 
 FILE: Final = ".shoal-backup.json"
 
@@ -35,6 +38,8 @@ class Settings(msgspec.Struct, frozen=True):
     mtime_ns: int
     xattrs: list[tuple[bytes, bytes]]
     quotas: list[SavedQuota]
+    survey: Survey = msgspec.field(default_factory=Survey)
+    snapshot: str = ""  # its name, by which a run recognises its backup
 
 
 def decode(data: bytes) -> Settings:
@@ -65,22 +70,21 @@ async def quotas_below(operator: Operator, directory: bytes) -> list[SavedQuota]
     return found
 
 
-def of_snapshot(point: str, quotas: list[SavedQuota]) -> Settings:
+def of_snapshot(point: str, name: str, quotas: list[SavedQuota], survey: Survey) -> Settings:
     """``point``: where it is mounted. Raises OSError."""
     top = os.stat(point)
-    names = [name for name in map(os.fsencode, os.listxattr(point)) if name.startswith(b"user.") or name in ACL_NAMES]
     present = [one for one in quotas if os.path.isdir(os.path.join(os.fsencode(point), one.path))]
-    xattrs = [(name, os.getxattr(point, name)) for name in names]
-    return Settings(stat.S_IMODE(top.st_mode), top.st_uid, top.st_gid, top.st_mtime_ns, xattrs, present)
+    xattrs = [(one, os.getxattr(point, one)) for one in map(os.fsencode, os.listxattr(point)) if is_copied(one)]
+    return Settings(stat.S_IMODE(top.st_mode), top.st_uid, top.st_gid, top.st_mtime_ns, xattrs, present, survey, name)
 
 
-def apply_to_top(settings: Settings, target: str) -> None:
-    """After the files, which must not inherit its default ACL. Raises OSError."""
-    os.chown(target, settings.uid, settings.gid)
-    for name, value in settings.xattrs:
-        os.setxattr(target, name, value)
-    os.chmod(target, settings.mode)
-    os.utime(target, ns=(settings.mtime_ns, settings.mtime_ns))
+async def apply_to_top(settings: Settings, target: str, *, is_filled: bool) -> None:
+    """Until it is filled it has no default ACL, which the files would inherit. Raises OSError."""
+    tree, xattrs = LocalTree(target), {name: one for name, one in settings.xattrs if is_filled or name != ACL_DEFAULT}
+    tree.exact = is_copied
+    mode, owner = stat.S_IFDIR | settings.mode, (settings.uid, settings.gid)
+    await tree.set_attributes(Entry(b"", mode, 0, settings.mtime_ns, owner, xattrs=xattrs))
+    await tree.flush()
 
 
 async def set_quotas(operator: Operator, settings: Settings, directory: bytes) -> list[str]:
