@@ -30,6 +30,9 @@ async def differences(old: Side, new: Side, found: Callable[[Difference], None])
         async def compare(pairs: list[Pair]) -> None:
             below = []
             for (before, after), change in zip(pairs, await comparison.changes(pairs), strict=True):
+                if before is not None and after is not None and not (before.mode and after.mode):  # stat(2) has failed
+                    report("unreadable", new, after)
+                    continue
                 if before is not None and after is not None and before.is_dir == after.is_dir:
                     if change is not Change.NONE:
                         report("modified", new, after)

@@ -15,6 +15,7 @@ import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain, islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,17 +23,17 @@ from msgspec.structs import replace
 from shoalfs.base.limits import INLINE_BYTES_DEFAULT
 from shoalfs.base.snapshot_numbers import original
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.errors import try_each
+from shoalfs.client.errors import do_each, try_each
 from shoalfs.client.history.comparison import Change, Comparison, Pair, Side, has_rights, side_of
 from shoalfs.client.history.versions import Version
 from shoalfs.client.transfer import rights
 from shoalfs.client.transfer.copier import batches
 from shoalfs.client.transfer.entries import Entry, ancestors, for_each
 from shoalfs.client.transfer.ledger import Ledger, new_ledger
-from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, OTHER_GROUP, Action, Report
+from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, Action, Report
 from shoalfs.mds.messages import Credentials
 
-_DIRECTORIES_AT_A_TIME: Final = 8
+_AT_A_TIME: Final = 8  # directories, or pages of files
 _LEFT_OUT: Final = "snapshots have no files of scratch directories, so what is in these is neither restored nor removed"
 _MAYBE_LEFT_OUT: Final = "these are older than the snapshot and may be from a scratch directory, so they stay"
 _OTHER_OWNER: Final = "these were another user's, and are yours now: only root restores owners"
@@ -100,7 +101,7 @@ def _allowed(old: Entry, user: Credentials, present: Entry | None = None) -> Ent
     if not entry.is_dir:
         entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)
     if rights.keep_group(entry, groups):
-        entry.warning = OTHER_GROUP
+        entry.warning = rights.OTHER_GROUP
     return entry
 
 
@@ -147,7 +148,7 @@ class _Run:
             new = await self._tree.look_up(self._target.name)
         left, _ = await self._plan_names([Pair(await self._source.tree.look_up(self._source.name), new)])
         while left:
-            some = [left.pop() for _ in range(min(len(left), _DIRECTORIES_AT_A_TIME))]
+            some = [left.pop() for _ in range(min(len(left), _AT_A_TIME))]
             for (old, new), below in zip(some, await try_each(self._plan_directory, some), strict=True):
                 if not isinstance(below, OSError):
                     left += below
@@ -159,8 +160,6 @@ class _Run:
     async def _plan_directory(self, directory: Pair) -> list[Pair]:
         """Returns the directories in it."""
         old, new = directory
-        if old is not None and old.problem:
-            raise OSError(errno.EIO, old.problem)
         if old is None and new is not None and (await self._target.inode(new)).is_scratch:
             self._stays(new, _LEFT_OUT)
             return []
@@ -192,6 +191,9 @@ class _Run:
         for (old, new), change in zip(pairs, await self._comparison.changes(pairs), strict=True):
             if old is not None and self._deletes:
                 self._ledger.note(b"has %d" % original(old.ino), b"")
+            if old is not None and old.problem and (old.is_dir or change is not Change.NONE):
+                self._fail(self._wanted(old), old.problem)
+                continue
             present = new
             if new is not None and (old is None or old.is_dir != new.is_dir):
                 if not (self._deletes or new.is_temporary):
@@ -212,9 +214,6 @@ class _Run:
         """Returns whether it gets a new inode. A file of another owner does: that user may have it open."""
         if new is not None and change is Change.NONE:
             self._report.note("unchanged", new)
-            return False
-        if old.problem:
-            self._fail(self._wanted(old), old.problem)
             return False
         if new is not None and change is Change.ATTRIBUTES:
             uid = self._user.uid or old.new_owner[0]
@@ -257,8 +256,9 @@ class _Run:
             for page in self._ledger.postponed("attributes"):
                 await self._change(self._tree.set_attributes, page, "updated")
             await self._plan_links()
-            for page in self._ledger.postponed("file"):
-                await self._put(page)
+            pages = self._ledger.postponed("file")
+            while some := [self._reachable(page) for page in islice(pages, _AT_A_TIME)]:
+                await self._put(some)
             for page in self._ledger.postponed("link"):
                 await self._change(self._link, page, "copied")
         except OSError:
@@ -297,9 +297,19 @@ class _Run:
         entry.link = first
         await self._tree.put_link(entry)
 
-    async def _put(self, page: Sequence[Entry]) -> None:
+    async def _put(self, pages: Sequence[Sequence[Entry]]) -> None:
+        """A quota counts old and new of all files that are being replaced, so what it refuses is tried alone."""
+        await do_each(self._copy, pages)
+        for entry in chain.from_iterable(pages):
+            if "quota" in entry.problem:
+                entry.problem = ""
+                await self._copy([entry])
+            if "quota" in entry.problem and self._ledger.is_marked("changed", entry.path):
+                entry.problem += f": {_BOTH_COUNT}"
+            self._note("copied", [entry])
+
+    async def _copy(self, page: Sequence[Entry]) -> None:
         """Inline files have no chunks, and are quicker to copy together."""
-        page = self._reachable(page)
         for batch in batches([(entry, None) for entry in page if entry.size_bytes <= INLINE_BYTES_DEFAULT]):
             entries = [entry for entry, _ in batch]
             files = [entry for entry in entries if entry.is_file]
@@ -309,11 +319,7 @@ class _Run:
             replaces = {entry.path for entry in entries if self._ledger.is_marked("changed", entry.path)}
             await self._tree.put_small([entry for entry in entries if not entry.problem], replaces)
         await for_each(self._clone, [entry for entry in page if entry.size_bytes > INLINE_BYTES_DEFAULT])
-        for entry in page:
-            if "quota" in entry.problem and self._ledger.is_marked("changed", entry.path):
-                entry.problem += f": {_BOTH_COUNT}"
-        self._report.on_bytes(sum(entry.size_bytes for entry in page))
-        self._note("copied", page)
+        self._report.on_bytes(sum(entry.size_bytes for entry in page if not entry.problem))
 
     async def _clone(self, entry: Entry) -> None:
         warning, entry.warning = entry.warning, ""

@@ -32,7 +32,7 @@ from shoalfs.client.transfer.entries import (
     temporary_name,
     unfollowed,
 )
-from shoalfs.client.transfer.rights import attribute_changes
+from shoalfs.client.transfer.rights import OTHER_GROUP, attribute_changes, keep_group
 
 _READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _CREATE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
@@ -300,7 +300,7 @@ class LocalTree(Filesystem):
         if (owner := entry.new_owner) != (None, None):
             found = os.stat(file)
             if owner[0] not in (None, found.st_uid) or owner[1] != found.st_gid:
-                os.chown(file, *(-1 if one is None else one for one in owner))
+                _chown(file, entry)
         changes = attribute_changes(entry, _attribute_names(file, follows=True), self.exact)
         if changes and not (mode := os.stat(file).st_mode) & stat.S_IWUSR:
             os.chmod(file, mode & 0o1777 | stat.S_IWUSR)
@@ -362,6 +362,16 @@ def _attribute_names(file: int | str | bytes, *, follows: bool) -> list[bytes]:
         if error.errno != errno.EOPNOTSUPP:
             raise
         return []
+
+
+def _chown(file: int | str, entry: Entry) -> None:
+    try:
+        os.chown(file, *(-1 if one is None else one for one in entry.new_owner))
+    except OSError as error:
+        if entry.owner is not None or error.errno not in (errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP):
+            raise
+        if keep_group(entry, ()):  # as for root on NFS, or in a user namespace
+            entry.warning = OTHER_GROUP
 
 
 def _if_same_type(file: int, entry: Entry) -> str:

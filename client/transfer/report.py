@@ -11,7 +11,6 @@ from shoalfs.client.transfer.entries import Entry
 from shoalfs.client.transfer.selection import Selection
 
 FAILURES_KEPT_MAX: Final = 1_000
-OTHER_GROUP: Final = "you are not in the group of these, so yours gets only the rights of other users: see chgrp(1)"
 
 Action = Literal["copied", "updated", "unchanged", "deleted"]
 
@@ -46,7 +45,7 @@ class Options:
             if entry.group is not None and not rights.depends_on_group(entry):
                 entry.group = None
             if rights.keep_group(entry, self.groups):
-                entry.warning = OTHER_GROUP
+                entry.warning = rights.OTHER_GROUP
         if entry.owner is None and not entry.is_dir:
             entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)
 

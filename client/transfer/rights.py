@@ -5,11 +5,14 @@ A copy is open to no user to whom its source was closed, whatever group and defa
 
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
+from typing import Final
 
 from shoalfs.base.errors import PosixError
 from shoalfs.client.transfer.entries import Entry
 from shoalfs.mds.messages import ACL_ACCESS, ACL_NAMES, acl
 from shoalfs.mds.messages.acl import AclEntry, Tag
+
+OTHER_GROUP: Final = "these cannot keep their group, so the new one gets only the rights of other users: see chgrp(1)"
 
 
 def _of_mode(mode: int) -> acl.Acl:

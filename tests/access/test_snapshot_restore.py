@@ -232,6 +232,9 @@ def test_removed_directory_of_the_snapshot_comes_back(cluster: Cluster, mnt: Pat
 def test_restore_stops_at_symlinks_mounts_and_quotas(cluster: Cluster, mnt: Path, run):
     (mnt / "live").mkdir()
     (mnt / "live/big").write_bytes(bytes(600_000))
+    (mnt / "many").mkdir()
+    for number in range(6):
+        (mnt / f"many/{number}").write_bytes(bytes(140_000))
     (mnt / "link").symlink_to(mnt / "live")
     subprocess.run(["chown", "-hR", f"{USER}:{USER}", mnt], check=True)
     cluster.run("snapshot", "create", mnt, mnt.name)
@@ -249,3 +252,7 @@ def test_restore_stops_at_symlinks_mounts_and_quotas(cluster: Cluster, mnt: Path
     overwrite(mnt / "live/big", random.Random(1))
     cluster.run("quota", "set", mnt / "live", "--size", "1MiB")
     assert "until its copy is whole" in shoal("snapshot", "restore", mnt / "live/big", mnt.name, "--replace").stderr
+    for path in below(mnt / "many"):
+        overwrite(path, random.Random(1))
+    cluster.run("quota", "set", mnt / "many", "--size", "1MiB")
+    assert run(0, "restore", mnt / "many", mnt.name, "--replace")["copied"] == 6, "there is room for one at a time"

@@ -48,7 +48,7 @@ def _is_odd(entry: Entry, first: bytes) -> bool:
 
 async def survey(top: str) -> tuple[Survey, list[str]]:
     """Also returns what could not be read. Sockets are left out, as restic does."""
-    tree, found, digest, problems = _tree(top), Survey(), hashlib.sha256(), []
+    tree, found, digest, problems = _tree(top), Survey(), hashlib.sha256(), list[str]()
     left, first_names = [b""], dict[int, bytes]()
     while left:
         try:
