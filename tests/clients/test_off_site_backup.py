@@ -239,6 +239,20 @@ def test_backup_restores_exactly_or_says_that_it_has_not(repository: Repository,
     assert (done.returncode, "differ from those in the backup" in done.stderr) == (1, True)
 
 
+@pytest.mark.parametrize("repository", ["distribution"], indirect=True)
+def test_backup_of_0_4_0_restores(repository: Repository, there: Path, tmp_path: Path, monkeypatch):
+    """It has no survey, and no tag unless it is incomplete."""
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files/file").write_text("old")
+    (tmp_path / ".shoal-backup.json").write_text('{"mode":488,"uid":1,"gid":2,"mtime_ns":3,"xattrs":[],"quotas":[]}')
+    monkeypatch.chdir(tmp_path / "files")
+    repository.restic(
+        "backup", "--host", "shoalfs", "--tag", f"shoalfs:/{there.name}/old", ".", "../.shoal-backup.json"
+    )
+    done = repository.restore(new := there / "new")
+    assert (done.returncode, os.listdir(new), new.stat().st_mode & 0o777) == (0, ["file"], 0o750), done.stderr
+
+
 def test_no_killed_step_blocks_or_displaces_a_whole_backup(repository: Repository, cluster: Cluster, there: Path):
     def left() -> tuple[int, int]:
         listed = json.loads(cluster.run("snapshot", "list", "--json", "--state", cluster.state))["snapshots"]
