@@ -303,7 +303,9 @@ class ObstoreBucket:
         options: dict[str, Any] = {
             "prefix": place.prefix or None,
             "client_options": {
-                "timeout": timedelta(seconds=limit_s),
+                # Without a byte of the answer. obstore does not see how far an upload has come.
+                "read_timeout": timedelta(seconds=limit_s),
+                "timeout": timedelta(days=1),  # it cannot be turned off
                 "connect_timeout": timedelta(seconds=min(5.0, limit_s)),
                 "allow_http": place.endpoint.startswith("http:"),
             },

@@ -20,13 +20,14 @@ from xml.sax.saxutils import escape
 class Fault:
     """Answer one request with ``status`` and the S3 error ``code``. ``cut``: end the connection instead; in the middle
     of the body if the status is 200. ``delay_s``: answer later. ``flip``: change a byte of the body. ``etag``: say
-    this. ``halfway``: call this in the middle of the body."""
+    this. ``halfway``: call this in the middle of the body. ``pause_s``: wait before each byte of its first half."""
 
     method: str
     status: int = 0
     code: str = ""
     cut: bool = False
     delay_s: float = 0.0
+    pause_s: float = 0.0
     flip: bool = False
     etag: str = ""
     halfway: Callable[[], object] | None = None
@@ -179,7 +180,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         if self.command != "HEAD":
-            self.wfile.write(data[: len(data) // 2])
+            half, pause_s = data[: len(data) // 2], fault.pause_s if fault else 0
+            for piece in map(int.to_bytes, half) if pause_s else [half]:
+                time.sleep(pause_s)
+                self.wfile.write(piece)
             if fault is not None and fault.halfway is not None:
                 fault.halfway()
             self.wfile.write(b"" if cut else data[len(data) // 2 :])

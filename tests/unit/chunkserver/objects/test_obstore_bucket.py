@@ -78,6 +78,12 @@ def test_a_stream_is_one_request_and_yields_before_its_end(server):
     assert server.requests("GET") == bucket.counters["object_get_requests"] == 1
 
 
+def test_a_read_that_trickles_may_last_longer_than_the_limit(server, bucket):
+    server.objects["pre/fix/a"] = bytes(44)
+    server.faults.append(Fault("GET", pause_s=0.1))
+    assert (bucket.read("a"), server.requests("GET")) == (bytes(44), 1)
+
+
 def test_a_stream_that_stops_halfway_ends_within_the_limit(server, bucket):
     server.objects["pre/fix/a"], ended = bytes(4_000_000), threading.Event()
     server.faults.append(Fault("GET", 200, cut=True, halfway=ended.wait))
