@@ -153,14 +153,22 @@ class ChunkWriter:
             for target in set(members).difference(stored.holders):
                 self._bad.note(target, stored.chunk, ChunkMissing())
 
-    async def store(self, inode: Inode, offset_bytes: int, payload: Sequence[memoryview], *, durable: bool) -> Stored:
+    async def store(
+        self,
+        inode: Inode,
+        offset_bytes: int,
+        payload: Sequence[memoryview],
+        *,
+        durable: bool,
+        begun: PartialChunk | None = None,
+    ) -> Stored:
         """Store ``payload`` as one chunk of this file, on at least ``min_ack`` targets.
 
         Raises PosixError(ENOSPC) when every group has a full target, and an error of the last attempt when no group
         stores it for other reasons. Cancelled: some targets may have the chunk; no file will use it.
         """
         async with self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots:
-            return await self._store(Write(inode, offset_bytes, payload), None, durable=durable)
+            return await self._store(Write(inode, offset_bytes, payload), None, begun, durable=durable)
 
     async def _store(
         self, write: Write, pieces: Pieces | None, begun: PartialChunk | None = None, *, durable: bool
@@ -284,11 +292,12 @@ class ChunkWriter:
         part has one group, and one request to each of its targets. What a batch has not stored is stored by itself,
         with the usual retries."""
         results: dict[int, Stored | ShoalError] = {}
+        begun: dict[int, PartialChunk] = {}
 
         async def store_part(part: Mapping[int, Write]) -> None:
             self._parts_under_way += 1
             try:
-                results.update(await self._store_together(part, durable=durable))
+                results.update(await self._store_together(part, begun, durable=durable))
             finally:
                 self._parts_under_way -= 1
 
@@ -303,6 +312,7 @@ class ChunkWriter:
             left = {
                 at: partial(self.store, *one[:3], durable=durable) for at, one in batch.items() if at not in results
             }
+            left |= {at: partial(left[at], begun=begun[at]) for at in left.keys() & begun.keys()}
             results.update(zip(left, await settle_all([*left.values()]), strict=True))
 
         await settle_all([partial(store_batch, batch) for batch in _batches(writes)])
@@ -319,15 +329,18 @@ class ChunkWriter:
             parts.setdefault(part, {})[at] = batch[at]
         return parts.values()
 
-    async def _store_together(self, batch: Mapping[int, Write], *, durable: bool) -> dict[int, Stored]:
-        """One attempt. Returns those that are stored: none if they need fragments or a chain, or a target was full."""
+    async def _store_together(
+        self, batch: Mapping[int, Write], begun: dict[int, PartialChunk], *, durable: bool
+    ) -> dict[int, Stored]:
+        """One attempt. Returns those that are stored: none if they need fragments or a chain, or a target was full.
+        Those that it has sent in vain are put into ``begun``."""
         first = next(iter(batch.values()))
         pool = self._current().pool(first.inode.pool)
         if pool.data > 1 or not self._fans_out:
             return {}
         digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
         size_bytes = sum([len(part) for write in batch.values() for part in write.payload])
-        sequences = [await self._metadata.chunk_sequence() for _ in batch]
+        session, sequences = self._metadata.session, [await self._metadata.chunk_sequence() for _ in batch]
         parts = self._batch_parts[pool.id]
         group, owed = await self._admit(pool.id, parts.ino, parts.take_turn(self._current(), size_bytes), size_bytes)
         chunks = [chunk_id(group.id, sequence) for sequence in sequences]
@@ -358,6 +371,8 @@ class ChunkWriter:
                 if write.is_cached:
                     pieces = Pieces(digest, b"", ((write.payload, digest),), pool, sum(map(len, write.payload)))
                     self._keep(chunk, write.offset_bytes, pieces)
+            else:
+                begun[at] = PartialChunk(chunk, session, receipts, errors)
         self._counters["chunks_stored_together"] += len(stored)
         return stored
 
@@ -476,6 +491,7 @@ class ChunkWriter:
         load, began_s = self._loads[pool], trio.current_time()
         while True:
             group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
+            has_room = has_room or load.may_overtake(targets, size_bytes)
             if has_room or any(target in self._failed.now(self._current().target) for target in group.targets):
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1

@@ -24,6 +24,7 @@ _MEMORY_S: Final = 2.0  # of the time in which it owed anything
 _WINDOW_S: Final = 0.25  # a server may owe what it stores in this time,
 _WINDOW_REQUESTS_MIN: Final = 2  # or one request that it receives and one that it writes
 _REQUEST_BYTES_MIN: Final = MIB  # smaller ones count towards one of this size
+_SMALL_BYTES: Final = MIB // 2
 _IN_TIME_S: Final = 2.0
 _UNMEASURED_BYTES: Final = 8 * MIB
 _SLOW_FACTOR: Final = 3
@@ -125,6 +126,11 @@ class WriteLoad:
         return owed_bytes < _UNMEASURED_BYTES or (
             server.is_proven and owed_bytes < _IN_TIME_S * typical_rate([server.recent])
         )
+
+    def may_overtake(self, targets: Iterable[Target], size_bytes: int) -> bool:
+        """A few small requests go beyond the window, or a small file would wait for each turn of a large one."""
+        owed = (self._servers[target.address].owed for target in targets)
+        return all(size_bytes + sum([one for one in own if one <= _SMALL_BYTES]) <= _SMALL_BYTES for own in owed)
 
     def begin(self, target: Target, size_bytes: int) -> None:
         self._targets[target.id] = target

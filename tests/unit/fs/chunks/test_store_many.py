@@ -3,6 +3,7 @@
 import errno
 
 import pytest
+import trio
 
 from shoalfs.base.errors import ChunkConflict, PeerUnreachable, TargetFull
 from shoalfs.base.limits import KIB
@@ -36,6 +37,13 @@ async def test_another_group_takes_what_a_target_refuses(error, min_ack):
     world = World(replicas=2, min_ack=min_ack)
     world.servers.on_put = lambda target, chunk: error() if target == world.servers.batches[0][0] else None
     assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
+
+
+async def test_a_batch_is_not_sent_again_to_a_target_that_has_stored_it():
+    world, back = World(targets=2, replicas=2, min_ack=2), trio.current_time() + 1
+    world.servers.on_put = lambda target, _: PeerUnreachable() if target == 2 and trio.current_time() < back else None
+    assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
+    assert len(world.servers.chunks[1]) == sum(put[0] == 1 for put in world.servers.puts) == len(SMALL)
 
 
 async def test_parts_for_idle_servers_grow_with_what_was_stored():

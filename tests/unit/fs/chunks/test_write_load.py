@@ -168,3 +168,12 @@ async def test_slow_servers_get_no_more_than_their_windows(autojump_clock, targe
     await links.write(16)
     assert sum(links.stored.values()) == 32
     assert max(links.most_owed.values()) <= 2
+
+
+async def test_a_small_chunk_waits_only_for_what_is_under_way(autojump_clock, nursery):
+    links = Links(World(targets=2, replicas=2, min_ack=2))
+    links.bytes_per_s = MIB
+    nursery.start_soon(links.write, 16)
+    await trio.sleep(1)
+    await links.writer.store(INODE, 0, [CHUNK[: 110 * KIB]], durable=False)
+    assert links.stored[1] == 3
