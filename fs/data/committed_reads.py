@@ -43,6 +43,7 @@ class CommittedReads:
         self._counters = counters
         self._contents = contents
         self._fetcher = fetcher
+        self.known = fetcher.known
 
     async def read(self, start: int, end: int) -> Buffer:
         """The bytes [start, end), with zeros for holes; fewer if the file ends before in the version that was read.

@@ -34,11 +34,11 @@ class ExtentFetcher:
         its extents can be fetched."""
         stale = 0
         for _ in range(_PAGES_MAX):
-            found = self._known(start, end)
+            found = self.known(start, end)
             if found is not None:
                 return found
             async with self._lock:
-                if self._known(start, end) is None:
+                if self.known(start, end) is None:
                     stale += not await self._fetch(self._first_unknown(start, end))
             if stale > STALE_PAGES_MAX:
                 break
@@ -111,7 +111,8 @@ class ExtentFetcher:
                 offset = page.extents[-1].end_bytes
         return chunks
 
-    def _known(self, start: int, end: int) -> bytes | list[Span] | None:
+    def known(self, start: int, end: int) -> bytes | list[Span] | None:
+        """As :meth:`committed`; None if that would have to fetch."""
         contents = self._contents
         if contents.is_inline:
             return None if contents.inline is None else contents.inline[start:end]

@@ -166,7 +166,7 @@ class FileData:
     def is_solid(self) -> bool:
         """Whether all its bytes are still uncommitted here, without holes or appends."""
         size_bytes = self.size_bytes
-        return not size_bytes or not (self._appends or self._in_memory(0, size_bytes)[1])
+        return not size_bytes or not (self._appends or self.in_memory(0, size_bytes)[1])
 
     @property
     def dated_inode(self) -> Inode:
@@ -322,7 +322,7 @@ class FileData:
     async def _read_layers(self, start: int, end: int, committed: Callable[[int, int], Awaitable[Buffer]]) -> Buffer:
         """The bytes [start, end). ``committed`` reads what is not in memory; if it finds that the file was shortened
         meanwhile, there are fewer."""
-        pieces, gaps = self._in_memory(start, end)
+        pieces, gaps = self.in_memory(start, end)
         written_end = self._uncommitted_end_bytes
         for (low, high), data in zip(gaps, await all_of([partial(committed, *gap) for gap in gaps]), strict=True):
             if data:
@@ -331,7 +331,7 @@ class FileData:
                 end = max(low + len(data), written_end)  # only the last gap reaches beyond what was written here
         return join(start, end, pieces)
 
-    def _in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
+    def in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
         """The uncommitted parts of [start, end), later writes over earlier ones, and the gaps."""
         pieces: list[tuple[int, Buffer]] = []
         gaps = [(start, end)]

@@ -366,18 +366,19 @@ class Operations(pyfuse3.Operations):
         current = _current()
         if current is None:
             self._mapped.note_cached(fh)
-            return await self._vfs.files.read(fh, off, size)
+            return await self._vfs.files.read(fh, off, size, fills_pages=True)
         ino = self._ino(current[2])
         with self._reading(ino, off) as reading:
             await self._adopt(fh)
             self._mapped.note_cached(fh)
             before_bytes = min(size, self._vfs.files.size_bytes(fh) - off)
-            data = await self._vfs.files.read(fh, off, size)
+            fills_pages = wire.fills_pages(current[3])
+            data = await self._vfs.files.read(fh, off, size, fills_pages=fills_pages)
             expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
             is_readahead = size > mmap.PAGESIZE
             if is_readahead and self._kernel.may_ignore_short_reads(ino) and self._vfs.attributes.has_shrunk(ino):
                 expected_bytes = size
-            if len(data) < expected_bytes and wire.fills_pages(current[3]):
+            if len(data) < expected_bytes and fills_pages:
                 self._kernel.refuse_read(ino, off, off + size)
                 raise PosixError(errno.ESTALE, "the file was shortened")  # see fs/fuse/reads_in_progress.py
             if not data:
@@ -389,9 +390,10 @@ class Operations(pyfuse3.Operations):
         current = _current()
         if current is not None and wire.is_of_a_page(current[3]):
             return await self._mapped.write(fh, off, buf)
+        count = await (self._mapped.write_any if current is None else self._vfs.files.write)(fh, off, buf)
         if len(buf) >= _LONG_WRITE_BYTES:
-            await trio.lowlevel.checkpoint()  # or quick writers starve the tasks that send their bytes
-        return await (self._mapped.write_any if current is None else self._vfs.files.write)(fh, off, buf)
+            await trio.lowlevel.cancel_shielded_checkpoint()  # or quick writers starve the tasks that send their bytes
+        return count
 
     @_handler
     async def flush(self, fh: int) -> None:

@@ -56,6 +56,7 @@ from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.last_commit import commit_until_stalled, until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
+from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.fs.vfs.write_gathering import WriteGathering
 from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting
@@ -286,6 +287,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(parts.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
+        if loader.shim is not None:
+            nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
         if known is not None:
             nursery.start_soon(kernel.prune_again, vfs.attributes.may_be_removed)
         nursery.start_soon(nfs_exports.watch, options.mountpoint)
@@ -353,7 +356,7 @@ def _handlers(
     always = os.O_SYNC if options.table.sync else 0
     timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
-    mapped = MappedPages(mount.handles, kernel, vfs.files.write)
+    mapped = MappedPages(mount.handles, kernel, vfs.files)
     operations = Operations(
         vfs, locks, credentials, kernel, root, pages, timeouts, mapped, written, known, always=always
     )

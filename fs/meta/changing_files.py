@@ -11,20 +11,23 @@ the kernel discard it. Some replies set the size nevertheless, and then the kern
 larger size waits until these are installed.
 
 A write(2) on this mount can outdate pages too, with or without a lease. The kernel changes and unlocks them before it
-sends the WRITE, so they may be dropped, and read again without the new bytes. It runs one write(2) of a file at a time.
-So a WRITE drops those of its pages that were read since the previous one.
+sends the WRITE, so programs may see the new bytes, and the pages may then be dropped and read again. So a READ gets the
+bytes of a WRITE that is still waiting, as for a lease. One that the kernel has yet to send cannot be known. But it runs
+one write(2) of a file at a time, so a WRITE drops those of its pages that were read since the previous one.
 
 No notification lowers the size. That is left to replies and to short reads (`fs/fuse/reads_in_progress.py`).
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 from weakref import ref
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData
@@ -61,6 +64,27 @@ class _KernelState:
     extending: trio.Lock = field(default_factory=trio.Lock)
 
 
+@dataclass(slots=True, eq=False)
+class Write:
+    """A WRITE in progress whose bytes are in the kernel's pages."""
+
+    offset_bytes: int
+    data: Buffer
+    is_read: bool = False  # a READ has got its bytes
+
+
+def with_writes(offset_bytes: int, data: Buffer, writes: list[Write]) -> Buffer:
+    """The bytes that were read at this offset, with those of the writes. The very object if there are none there."""
+    for write in writes:
+        start = max(offset_bytes, write.offset_bytes)
+        end = min(offset_bytes + len(data), write.offset_bytes + len(write.data))
+        if start < end:
+            data, write.is_read = bytearray(data), True
+            part = memoryview(write.data)[start - write.offset_bytes : end - write.offset_bytes]
+            data[start - offset_bytes : end - offset_bytes] = part
+    return data
+
+
 class ChangingFiles:
     """An open file is in here from the end of its lease until it has a new one and the kernel is up to date."""
 
@@ -75,6 +99,7 @@ class ChangingFiles:
         self.inodes = self._files.keys()
         self._unleased: set[InodeId] = set()
         self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}  # since the last WRITE, of files with writers
+        self._writes: dict[InodeId, Write] = {}
         self._dropping_range: dict[InodeId, trio.Event] = {}
         self._pollers = trio.lowlevel.ParkingLot()
 
@@ -149,6 +174,24 @@ class ChangingFiles:
             ranges.append((start, end))
             if len(ranges) > _RANGES_MAX:
                 ranges[:] = [_span(ranges)]
+
+    @contextmanager
+    def writing(self, ino: InodeId, offset_bytes: int, data: Buffer) -> Iterator[None]:
+        """Encloses the WRITE of a write(2) that came through the page cache."""
+        self._writes[ino] = write = Write(offset_bytes, data)
+        try:
+            yield
+        except BaseException:
+            if write.is_read:
+                self.recalled(ino, None)
+            raise
+        finally:
+            if self._writes.get(ino) is write:
+                del self._writes[ino]
+
+    def writes(self, ino: InodeId) -> list[Write]:
+        """For :func:`with_writes`."""
+        return [self._writes[ino]] if ino in self._writes else []
 
     async def written(self, ino: InodeId, start: int, end: int) -> None:
         """From this step on, READs get the bytes of a WRITE that came through the page cache."""

@@ -5,28 +5,41 @@ the kernel releases only after it has written all pages back.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.given_pages import GivenPages
 
 
 @dataclass(slots=True)
 class Mappings:
+    """``on_recorded`` is called with the memory of each record in ``given``. None: nothing is recorded, because this
+    client has no kernel, or cannot recognise its WRITEs of pages."""
+
+    on_recorded: Callable[[int], None] | None = None
+    given: dict[InodeId, GivenPages] = field(default_factory=dict)  # of the files in ``_handles``
     _handles: Counter[InodeId] = field(default_factory=Counter)  # for reading and writing. Invariant: no zero entries
     _cached: set[InodeId] = field(default_factory=set)  # those of them of which the kernel may have read holes
     _writes: dict[int, InodeId] = field(default_factory=dict)  # of pages, in progress, in the order of their numbers
     _writes_begun: int = 0
 
-    def add_handle(self, ino: InodeId) -> None:
-        self._handles[ino] += 1
+    def add_handle(self, file: FileData, *, has_pages: bool) -> None:
+        """``has_pages``: the kernel may have current pages of the file."""
+        self._handles[file.ino] += 1
+        if self.on_recorded is not None and file.ino not in self.given:
+            self.given[file.ino] = given = GivenPages(file, self.on_recorded)
+            if has_pages:
+                given.note_whole()
 
     def remove_handle(self, ino: InodeId) -> None:
         self._handles[ino] -= 1
         if not self._handles[ino]:
             del self._handles[ino]
             self._cached.discard(ino)
+            self.given.pop(ino, None)
 
     def is_mappable(self, ino: InodeId) -> bool:
         return ino in self._handles

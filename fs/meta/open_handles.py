@@ -40,6 +40,7 @@ class FileHandle:
     lost: bool = False  # a lock on the file was lost while this was open: its reads and writes are not protected
     losses_seen: int = 0  # see `fs/pending/lost_steps.py`
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
+    has_pages: bool = True  # False: the kernel drops its pages of the file at this open
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
@@ -234,6 +235,6 @@ class OpenHandles:
         if handle.write:
             self.invalidator.contents(handle.file.ino)
             if handle.read:
-                self.mappings.add_handle(handle.file.ino)
+                self.mappings.add_handle(handle.file, has_pages=handle.has_pages)
         self.drop(number)
         self._files[number] = handle

@@ -40,6 +40,7 @@ class RangeLeases:
         # Ranges that are over here, until their bytes are committed.
         self._owed: dict[InodeId, list[tuple[int, int]]] = {}
         self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # of open files
+        self._granted: dict[InodeId, m.Inode] = {}  # open files as they were at the newest grant of a range
 
     def covers(self, ino: InodeId, start: int, end: int) -> bool:
         """Whether this mount has the write lease of these bytes."""
@@ -59,6 +60,13 @@ class RangeLeases:
         held = None if file.kept.pauses else self._held.get(file.ino)
         piece = None if held is None else next(held.pieces(offset_bytes, _END), None)
         return (piece.start, piece.end) if piece is not None and piece.start == offset_bytes else (0, 0)
+
+    def tenure(self, file: FileData) -> object:
+        """The file learns what others have committed to its ranges before their grant. Returns an object that stays the
+        same until the ranges end; None if there are none."""
+        if (inode := self._granted.get(file.ino)) is not None and inode.version > file.committed_inode.version:
+            file.refresh(inode)
+        return self._held.get(file.ino)
 
     def note_write(self, ino: InodeId, start: int, end: int, writes: int = 1) -> bool:
         """A program writes these bytes, with so many requests. Returns as :meth:`covers`."""
@@ -84,6 +92,8 @@ class RangeLeases:
         def granted(answer: m.WriteLeased) -> None:
             if answer.inode is not None and file.committed_inode.storage is not m.Storage.EXTENTS:
                 file.refresh(answer.inode)
+            if answer.inode is not None and answer.inode.version >= self._granted.get(ino, answer.inode).version:
+                self._granted[ino] = answer.inode
             held = self._held.setdefault(ino, RangeMap())
             for one in (start, answer.end_bytes), *asked.repeated(answer.end_bytes, answer.repeats):
                 held.set(*one, True)
@@ -113,6 +123,7 @@ class RangeLeases:
         self._held.pop(ino, None)
         self._owed.pop(ino, None)
         self._patterns.pop(ino, None)
+        self._granted.pop(ino, None)
 
     def session_lost(self) -> None:
         self._held.clear()

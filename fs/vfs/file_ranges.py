@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.data.extent_map import Hole
 from shoalfs.fs.meta.open_handles import FileHandle, OpenHandles
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode
@@ -43,6 +44,8 @@ class FileRanges:
                 raise PosixError(errno.ENOSPC)
         handle.check_locks()
         await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode))
+        if mode & _HOLE and (given := self._handles.mappings.given.get(handle.file.ino)) is not None:
+            given.note_span(Hole(offset_bytes, offset_bytes + length_bytes))  # the kernel zeroes parts of pages
 
     async def seek(self, number: int, offset_bytes: int, whence: int) -> int:
         """As lseek(2) with SEEK_DATA or SEEK_HOLE; the kernel handles the other values. It does not write

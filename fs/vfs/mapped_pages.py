@@ -1,8 +1,5 @@
 """MappedPages: the requests of the kernel that concern stores through shared mappings (`fs/meta/mappings.py`)."""
 
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
-from itertools import count
 from typing import Final
 
 import trio
@@ -11,23 +8,18 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.vfs.open_files import OpenFiles
 
-_FIRST: Final = 1 << 62  # first number of handles that exist for one write only; other handles never get so far
 _COLLECT_S: Final = 5.0  # the kernel writes page by page when it drops them
 _LOOK_S: Final = 0.002
 
 
 class MappedPages:
-    """``write`` writes to the mount's open files: handle, offset, bytes."""
-
-    def __init__(
-        self, handles: OpenHandles, kernel: Kernel, write: Callable[[int, int, Buffer], Awaitable[int]]
-    ) -> None:
+    def __init__(self, handles: OpenHandles, kernel: Kernel, files: OpenFiles) -> None:
         self._handles = handles
         self._mappings = handles.mappings
         self._kernel = kernel
-        self._write = write
-        self._numbers = count(_FIRST)
+        self._files = files
 
     def note_cached(self, handle: int) -> None:
         """The kernel reads pages of the file, or opens it and may have some."""
@@ -38,21 +30,14 @@ class MappedPages:
                 self._kernel.forget_attributes(file.ino)  # st_blocks: see Attributes.view
 
     async def write(self, handle: int, offset_bytes: int, data: Buffer) -> int:
-        """Write pages. They keep their offset, even if the handle that was mapped has O_APPEND."""
-        opened = self._handles.file(handle)
-        if not opened.append:
-            return await self.write_any(handle, offset_bytes, data)
-        number = next(self._numbers)
-        self._handles.adopt(number, replace(opened, append=False))
-        try:
-            return await self.write_any(number, offset_bytes, data)
-        finally:
-            self._handles.drop(number)
+        """Write pages."""
+        with self._mappings.writing(self._handles.file(handle).file.ino):
+            return await self._files.writes.write_pages(handle, offset_bytes, data)
 
     async def write_any(self, handle: int, offset_bytes: int, data: Buffer) -> int:
         """Write bytes that may be pages: only the native extension shows whether they are."""
         with self._mappings.writing(self._handles.file(handle).file.ino):
-            return await self._write(handle, offset_bytes, data)
+            return await self._files.write(handle, offset_bytes, data)
 
     async def collect(self, ino: InodeId) -> bool:
         """Get all stores to the file: the kernel writes a page back before it drops it. False: that takes too long."""

@@ -20,16 +20,18 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.changing_files import with_writes
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.file_writes import FileWrites
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.mds import messages as m
-from shoalfs.mds.client import permission
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
+_RECORDED_EXTENTS_MAX = 8_192  # with more, the first open for reading and writing drops the file's pages
 
 
 class Caching(NamedTuple):
@@ -61,11 +63,13 @@ class OpenFiles:
         self._pending = pending
         self._attributes = attributes
         self._scans = scans
+        self._given = core.handles.mappings.given
         self.native = native
         self._opening: Counter[InodeId] = Counter()  # opens in progress, which hold the inode already
         # Open files of which the kernel has no outdated pages from before. An opener drops these only when its thread
         # runs next, so each has to do that until a request on one of the handles has arrived.
         self.fresh: set[InodeId] = set()
+        self.writes = FileWrites(core, pending, attributes, self.fresh)
         self.opens_here = 0  # opens without a request to the leader
 
     # --- opening and closing -----------------------------------------------------------------------------------------
@@ -77,7 +81,7 @@ class OpenFiles:
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
         self.fresh.add(file.ino)
-        return inode, self._add(file, flags), _caching(flags, keep=False)
+        return inode, self._add(file, flags, keep=False), _caching(flags, keep=False)
 
     async def open(self, who: m.Credentials, ino: InodeId, flags: int) -> tuple[int, Caching]:
         """Open an existing file. Returns the handle, and what the kernel may cache."""
@@ -111,10 +115,7 @@ class OpenFiles:
                 keep = False
                 self._changing.before_attributes(ino)
             else:
-                if not keep and not is_open:
-                    self._kernel.extend_closed(ino, file.size_bytes)  # it may have discarded the replies so far
-                if is_open or ino in self._changing:
-                    await self._attributes.update_kernel(ino, is_for_read=True)
+                keep = await self._prepare_pages(file, flags, keep=keep, is_open=is_open)
             if not keep and not is_open:
                 file.pages_dropped()
         except BaseException:
@@ -127,7 +128,22 @@ class OpenFiles:
         self._attributes.watch_unless_leased(self._attributes.seen(inode))
         if keep:
             self.fresh.add(ino)
-        return self._add(file, flags), _caching(flags, keep=keep)
+        return self._add(file, flags, keep=keep), _caching(flags, keep=keep)
+
+    async def _prepare_pages(self, file: FileData, flags: int, *, keep: bool, is_open: bool) -> bool:
+        """Returns whether the kernel may keep its pages. If they can be mapped for writing from now on, their extents
+        must be known (`fs/meta/given_pages.py`)."""
+        ino, mappings, before = file.ino, self._handles.mappings, file.foreign_changes
+        if keep and flags & os.O_ACCMODE == os.O_RDWR and mappings.on_recorded is not None and ino not in self._given:
+            keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
+            if keep:
+                await file.committed.extents(0, file.size_bytes)
+            keep = keep and file.foreign_changes == before
+        if not keep and not is_open:
+            self._kernel.extend_closed(ino, file.size_bytes)  # it may have discarded the replies so far
+        if is_open or ino in self._changing:
+            await self._attributes.update_kernel(ino, is_for_read=True)
+        return keep
 
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
         """For O_TRUNC. A small file is then replaced by one command, when its new bytes are committed."""
@@ -219,10 +235,12 @@ class OpenFiles:
             await self._metadata.open(m.Open(m.ROOT_CREDENTIALS, session, ino, read=True, write=False, check=False))
             self._handles.registered.add(ino)
 
-    def _add(self, file: FileData, flags: int) -> int:
+    def _add(self, file: FileData, flags: int, *, keep: bool) -> int:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._changing.expect_writes(file.ino)
-        return self._handles.add_file(FileHandle.opened(file, flags, self._pending.losses))
+        handle = FileHandle.opened(file, flags, self._pending.losses)
+        handle.has_pages = keep
+        return self._handles.add_file(handle)
 
     def has_handle(self, number: int) -> bool:
         return self._handles.has(number)
@@ -256,7 +274,7 @@ class OpenFiles:
         """As last known here."""
         return self._handles.file(number).file.size_bytes
 
-    async def read(self, number: int, offset_bytes: int, size_bytes: int) -> Buffer:
+    async def read(self, number: int, offset_bytes: int, size_bytes: int, *, fills_pages: bool = False) -> Buffer:
         handle = self._handles.file(number)
         if not handle.read and not handle.write:
             raise PosixError(errno.EBADF)
@@ -267,96 +285,18 @@ class OpenFiles:
             self._attributes.watch_unless_leased(await self._attributes.getattr(ino))
             self._changing.filling(ino, is_leased=self._metadata.known(ino) is not None)
         self._changing.reading(ino, offset_bytes, offset_bytes + size_bytes)
-        data = await file.read(offset_bytes, size_bytes)
+        writes, foreign_changes = self._changing.writes(ino), file.foreign_changes
+        found = await file.read(offset_bytes, size_bytes)
+        data = with_writes(offset_bytes, found, writes + self._changing.writes(ino)) if fills_pages else found
+        if fills_pages and (given := self._given.get(ino)) is not None:
+            given.note_read(offset_bytes, offset_bytes + size_bytes, data, foreign_changes if data is found else None)
         if ino in self._changing:
             await self._changing.before_read_reply(ino)
         return data
 
     async def write(self, number: int, offset_bytes: int, data: Buffer) -> int:
-        """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
-        gives."""
-        handle = self._handles.file(number)
-        if not handle.write:
-            raise PosixError(errno.EBADF)
-        handle.check_locks()
-        ino, is_cached = handle.file.ino, not (handle.append or handle.is_direct)
-        self.fresh.add(ino)
-        if is_cached:
-            self._changing.expect_writes(ino)  # the handle may have been taken over
-            self._changing.filling(ino)
-        if handle.file.committed_inode.mode & _SET_ID:
-            await self._drop_set_id(handle.file.committed_inode)
-        await self._pending.before_write(ino)
-        before_bytes = handle.file.size_bytes
-        if handle.append:
-            count, landed = len(data), await self._append(handle, data)
-        else:
-            count, landed = await self._write_at(handle, offset_bytes, data), offset_bytes
-        if is_cached:
-            return count
-        if landed != offset_bytes or self._handles.holders(ino) > 1:
-            await self._changing.bypassed(ino, before_bytes)
-        elif handle.is_direct:
-            self._kernel.forget_pages(ino)  # handles that are closed by now may have read some
-        return count
-
-    async def _append(self, handle: FileHandle, data: Buffer) -> int:
-        """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
-        file, ino = handle.file, handle.file.ino
-        if data and not handle.sync:
-            if not self._metadata.has_write_lease(ino):
-                await self._metadata.request_write_lease(ino)
-            if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
-                await self._metadata.getattr(ino)
-            if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
-                if known.version > file.committed_inode.version:
-                    file.refresh(known)
-                if not handle.lost and file.append_in_memory(data):
-                    self._pending.written(ino)
-                    return file.size_bytes - len(data)
-        handle.check_locks()
-        return await file.append(data, durable=handle.sync)
-
-    async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
-        """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""
-        file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
-        end_bytes = offset_bytes + len(data)
-
-        async def accept(*, is_kept: bool) -> None:
-            """The file has room, so nothing comes between the check of the locks and the write."""
-            handle.check_locks()
-            await file.write(offset_bytes, data, is_kept=is_kept)
-            self._pending.written(ino)  # while this waited, a program may have got older times
-            if not handle.is_direct:
-                await self._changing.written(ino, offset_bytes, end_bytes)
-
-        if not leases.note_write(ino, offset_bytes, end_bytes) and data and not handle.sync:
-            with self._handles.waiting_write(ino):
-                await leases.request(file, offset_bytes, end_bytes)
-        if not handle.sync and leases.keeps(file, offset_bytes, end_bytes):
-            await file.wait_room()
-            if leases.keeps(file, offset_bytes, end_bytes):  # the lease may have been recalled meanwhile
-                await accept(is_kept=True)
-                return len(data)
-        with self._handles.waiting_write(ino), file.kept.paused():
-            if not leases.covers(ino, offset_bytes, end_bytes):
-                await leases.give_up(ino)
-            await file.wait_room()
-            dropped = file.dropped
-            await accept(is_kept=False)
-            await file.flush(durable=handle.sync)
-        if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
-            raise PosixError(file.dropped.errno, str(file.dropped))
-        return len(data)
-
-    async def _drop_set_id(self, inode: m.Inode) -> None:
-        """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the
-        mount (FUSE_HANDLE_KILLPRIV_V2)."""
-        mode = permission.without_set_id(inode.mode)
-        if mode != inode.mode:
-            await self._attributes.setattr(
-                m.SetAttr(m.ROOT_CREDENTIALS, inode.ino, mode=stat.S_IMODE(mode), by_handle=True)
-            )
+        """As :meth:`FileWrites.write`."""
+        return await self.writes.write(number, offset_bytes, data)
 
     async def flush(self, number: int) -> None:
         """close(2), also of a duplicate: commit everything written, or raise the error."""

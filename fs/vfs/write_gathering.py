@@ -98,6 +98,8 @@ class WriteGathering:
         if not file.is_lost:  # else its further calls fail, as after a write that came a moment before the loss
             with suppress(PosixError):  # it is logged, and the file is lost
                 file.fill(data, written_ns, offset_bytes)
+            if (given := self._handles.mappings.given.get(file.ino)) is not None:
+                given.note_bytes(offset_bytes, data)
         self._pending.ranges.note_write(file.ino, offset_bytes, offset_bytes + size_bytes, writes)
         self._pending.written(file.ino)
         self._changing.filling(file.ino)

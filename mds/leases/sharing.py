@@ -257,6 +257,7 @@ class Sharing:
                 alters = written is None
                 holders = {*(shared.parts.holders() if written is None else shared.parts.holders_in(written))}
                 holders.discard(change.session)
+                shared.parts.note_commit(change, change.session, written or ())
             if alters:
                 shared.altering += 1
                 altered.append(shared)
@@ -271,6 +272,9 @@ class Sharing:
         view, altered = self._admitted.pop(change)
         for shared in altered:
             shared.altering -= 1
+        for ino in self.inodes.keys() & change.touched.inodes if self.inodes else ():
+            if isinstance(ranges := self.inodes[ino].parts, ByteRanges):
+                ranges.committing.pop(change, None)
         names: dict[InodeId, list[bytes]] = {}
         for parent, name in change.touched.names if self.inodes else ():
             if parent in self.inodes:

@@ -4,6 +4,7 @@ import mmap
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
 
@@ -100,3 +101,19 @@ def test_a_log_is_mapped_as_it_grows(mnt: Path):
             with mmap.mmap(log.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
                 assert mapped[-3:] == b"%03d" % number
                 assert len(mapped) == (number + 1) * 1500
+
+
+@pytest.mark.parametrize("made_by", ["truncate", "write"])
+def test_mounts_that_fill_their_own_rows_of_one_array_keep_all_rows(mnt: Path, there: Path, made_by: str):
+    """Tokens of two bytes, many of them zeros. Each page has rows of both mounts."""
+    header, row, rows = 128, 3072, 200
+    tokens = Random(1).randbytes(rows * row).translate(bytes(200) + bytes(range(200, 256)))
+    with open(mnt / "array", "w+b", buffering=0) as first, open(there / "array", "r+b") as second:
+        first.write(b"h" * header + (b"\7" * len(tokens) if made_by == "write" else b""))
+        first.truncate(header + len(tokens))
+        with mmap.mmap(first.fileno(), 0) as one, mmap.mmap(second.fileno(), 0) as two:
+            for start in range(0, len(tokens), row):
+                (one, two)[start // row % 2][header + start : header + start + row] = tokens[start : start + row]
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(os.fsync, (first.fileno(), second.fileno())))
+    assert (mnt / "array").read_bytes() == (there / "array").read_bytes() == b"h" * header + tokens

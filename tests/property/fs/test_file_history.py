@@ -236,7 +236,7 @@ class History:
             if new not in known:
                 assert all(byte in allowed for byte, *allowed in zip(new, *known, strict=False)), at
         self.committed = bytearray(found)
-        self.pending = [(offset, bytes(piece)) for offset, piece in self.file._in_memory(0, len(shown))[0]]
+        self.pending = [(offset, bytes(piece)) for offset, piece in self.file.in_memory(0, len(shown))[0]]
         if self.shown() != shown:
             raise AssertionError("written bytes are neither committed nor kept")
 

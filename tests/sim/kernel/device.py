@@ -68,7 +68,7 @@ class Device:
             """Only a mount of root does more."""
 
         self.nursery, vfs = nursery, parts.vfs
-        mapped = MappedPages(parts.core.handles, self.cache, vfs.files.write)
+        mapped = MappedPages(parts.core.handles, self.cache, vfs.files)
         self.pages = DirectoryPages(vfs, lambda: self.cache.keeps_names, _TIMEOUTS)
         locks = FileLocks(SimpleNamespace(holds=lambda *_, flock: False), vfs.files)
         credentials = CredentialsCache(lambda pid: set(), trio.current_time)

@@ -40,9 +40,9 @@ async def _nothing(*arguments: object, **options: object) -> None:
 
 @mistake("reopen", r"record .* read b'1-", 0)
 def only_the_first_opener_drops_old_pages(patch: Patch) -> None:
-    def add(self: Any, file: Any, flags: int, real: Any = OpenFiles._add) -> int:
+    def add(self: Any, file: Any, flags: int, real: Any = OpenFiles._add, *, keep: bool) -> int:
         self.fresh.add(file.ino)
-        return real(self, file, flags)
+        return real(self, file, flags, keep=keep)
 
     patch.setattr(OpenFiles, "_add", add)
 

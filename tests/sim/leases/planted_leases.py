@@ -17,6 +17,7 @@ from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.pending.write_recalls import WriteRecalls
+from shoalfs.fs.vfs.file_writes import FileWrites
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
@@ -248,13 +249,13 @@ def an_append_goes_where_this_mount_believes_the_end_to_be(patch: Patch) -> None
 
 @mistake()
 def appends_are_kept_without_the_lease(patch: Patch) -> None:
-    real = OpenFiles._append
+    real = FileWrites._append
 
     async def append(self: Any, handle: Any, data: Any) -> int:
         end_bytes = handle.file.size_bytes
         return end_bytes if handle.file.append_in_memory(data) else await real(self, handle, data)
 
-    patch.setattr(OpenFiles, "_append", append)
+    patch.setattr(FileWrites, "_append", append)
 
 
 @mistake()

@@ -1,0 +1,141 @@
+"""FileWrites: the writes to open files: their leases, and what they mean for the kernel's pages."""
+
+import errno
+import stat
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.page_stores import PageStores
+from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
+
+_SET_ID = stat.S_ISUID | stat.S_ISGID
+
+
+class FileWrites:
+    """``fresh``: that of :class:`~shoalfs.fs.vfs.open_files.OpenFiles`."""
+
+    def __init__(self, core: Core, pending: PendingChanges, attributes: Attributes, fresh: set[InodeId]) -> None:
+        self._metadata = core.metadata
+        self._handles = core.handles
+        self._kernel = core.kernel
+        self._changing = core.changing
+        self._given = core.handles.mappings.given
+        self._pending = pending
+        self._attributes = attributes
+        self._fresh = fresh
+        self._stores = PageStores(core, pending, attributes)
+
+    async def write(self, number: int, offset_bytes: int, data: Buffer) -> int:
+        """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
+        gives."""
+        handle = self._handles.file(number)
+        ino = handle.file.ino
+        if not (handle.append or handle.is_direct):
+            with self._changing.writing(ino, offset_bytes, data):
+                await self._before_write(handle, is_cached=True)
+                return await self._write_at(handle, offset_bytes, data)
+        await self._before_write(handle, is_cached=False)
+        before_bytes = handle.file.size_bytes
+        if handle.append:
+            count, landed = len(data), await self._append(handle, data)
+        else:
+            count, landed = await self._write_at(handle, offset_bytes, data), offset_bytes
+        if (given := self._given.get(ino)) is not None:
+            given.outdate(min(landed, before_bytes), landed + count)
+        if landed != offset_bytes or self._handles.holders(ino) > 1:
+            await self._changing.bypassed(ino, before_bytes)
+        elif handle.is_direct:
+            self._kernel.forget_pages(ino)  # handles that are closed by now may have read some
+        return count
+
+    async def write_pages(self, number: int, offset_bytes: int, pages: Buffer) -> int:
+        """The kernel writes mapped pages back. They keep their offset, even if the handle has O_APPEND."""
+        handle = self._handles.file(number)
+        ino = handle.file.ino
+        await self._before_write(handle, is_cached=True)
+        with self._handles.waiting_write(ino):
+            await self._stores.write(handle, self._given[ino], offset_bytes, pages)
+            self._pending.written(ino)
+            await self._changing.written(ino, offset_bytes, offset_bytes + len(pages))
+            if handle.sync:
+                await handle.file.flush(durable=True)
+        return len(pages)
+
+    async def _before_write(self, handle: FileHandle, *, is_cached: bool) -> None:
+        if not handle.write:
+            raise PosixError(errno.EBADF)
+        handle.check_locks()
+        ino = handle.file.ino
+        self._fresh.add(ino)
+        if is_cached:
+            self._changing.expect_writes(ino)  # the handle may have been taken over
+            self._changing.filling(ino)
+        if handle.file.committed_inode.mode & _SET_ID:
+            await self._drop_set_id(handle.file.committed_inode)
+        await self._pending.before_write(ino)
+
+    async def _append(self, handle: FileHandle, data: Buffer) -> int:
+        """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
+        file, ino = handle.file, handle.file.ino
+        if data and not handle.sync:
+            if not self._metadata.has_write_lease(ino):
+                await self._metadata.request_write_lease(ino)
+            if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
+                await self._metadata.getattr(ino)
+            if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
+                if known.version > file.committed_inode.version:
+                    file.refresh(known)
+                if not handle.lost and file.append_in_memory(data):
+                    self._pending.written(ino)
+                    return file.size_bytes - len(data)
+        handle.check_locks()
+        return await file.append(data, durable=handle.sync)
+
+    async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
+        """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""
+        file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
+        end_bytes = offset_bytes + len(data)
+
+        async def accept(*, is_kept: bool) -> None:
+            """The file has room, so nothing comes between the check of the locks and the write."""
+            handle.check_locks()
+            await file.write(offset_bytes, data, is_kept=is_kept)
+            self._pending.written(ino)  # while this waited, a program may have got older times
+            if not handle.is_direct:
+                if (given := self._given.get(ino)) is not None:
+                    given.note_bytes(offset_bytes, data)
+                await self._changing.written(ino, offset_bytes, end_bytes)
+
+        if not leases.note_write(ino, offset_bytes, end_bytes) and data and not handle.sync:
+            with self._handles.waiting_write(ino):
+                await leases.request(file, offset_bytes, end_bytes)
+        if not handle.sync and leases.keeps(file, offset_bytes, end_bytes):
+            await file.wait_room()
+            if leases.keeps(file, offset_bytes, end_bytes):  # the lease may have been recalled meanwhile
+                await accept(is_kept=True)
+                return len(data)
+        with self._handles.waiting_write(ino), file.kept.paused():
+            if not leases.covers(ino, offset_bytes, end_bytes):
+                await leases.give_up(ino)
+            await file.wait_room()
+            dropped = file.dropped
+            await accept(is_kept=False)
+            await file.flush(durable=handle.sync)
+        if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
+            raise PosixError(file.dropped.errno, str(file.dropped))
+        return len(data)
+
+    async def _drop_set_id(self, inode: m.Inode) -> None:
+        """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the
+        mount (FUSE_HANDLE_KILLPRIV_V2)."""
+        mode = permission.without_set_id(inode.mode)
+        if mode != inode.mode:
+            await self._attributes.setattr(
+                m.SetAttr(m.ROOT_CREDENTIALS, inode.ino, mode=stat.S_IMODE(mode), by_handle=True)
+            )

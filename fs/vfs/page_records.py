@@ -1,0 +1,99 @@
+"""PageRecords: keeps the records of `fs/meta/given_pages.py` small, and the chunks that they refer to readable.
+
+Copies of written bytes become references once they are committed. What cannot, because other clients have changed the
+file, is freed by having the kernel drop the file's pages.
+
+Merging and moving replace chunks without a recall, and the old ones are deleted after the grace period. So references
+are fetched again well within that.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, Never
+from weakref import WeakKeyDictionary
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, MIB
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.meta.given_pages import GivenPages
+from shoalfs.fs.meta.open_handles import OpenHandles
+
+log = logging.getLogger("shoal.fs.page_records")
+
+KEPT_BYTES_MAX: Final = 128 * MIB  # of all files
+RENEW_S: Final = GARBAGE_GRACE_MS_DEFAULT / 3_000
+LOOK_S: Final = 10.0
+_SETTLE_BYTES: Final = 16 * MIB
+
+
+class PageRecords:
+    """Pages are recorded from its creation on; :meth:`run` must be running. ``collect``: :meth:`MappedPages.collect`.
+    ``share``: of the bounds."""
+
+    def __init__(self, handles: OpenHandles, collect: Callable[[InodeId], Awaitable[bool]], share: float = 1.0) -> None:
+        self._given = handles.mappings.given
+        self._collect = collect
+        self._share = share
+        self._new_bytes = 0
+        self._grown = trio.Event()
+        self._renew_s = WeakKeyDictionary[GivenPages, float]()
+        self._busy: set[GivenPages] = set()
+        handles.mappings.on_recorded = self._recorded
+
+    def _recorded(self, size_bytes: int) -> None:
+        self._new_bytes += size_bytes
+        if self._new_bytes >= _SETTLE_BYTES * self._share:
+            self._grown.set()
+
+    async def run(self) -> Never:
+        async with trio.open_nursery() as nursery:
+            while True:
+                with trio.move_on_after(LOOK_S):
+                    await self._grown.wait()
+                self._look(nursery)
+                self._new_bytes, self._grown = 0, trio.Event()
+        raise AssertionError
+
+    def _look(self, nursery: trio.Nursery) -> None:
+        now_s, kept = trio.current_time(), {given: given.settle() for given in self._given.values()}
+        excess_bytes = sum(kept.values()) - KEPT_BYTES_MAX * self._share
+        for given in sorted(kept, key=kept.__getitem__, reverse=True):
+            # Extents of others may have been cached here for long before the open.
+            first_s = now_s + (LOOK_S if given.file.foreign_changes else RENEW_S)
+            is_due = now_s >= self._renew_s.setdefault(given, first_s)
+            if (excess_bytes > 0 or is_due) and given not in self._busy:
+                self._busy.add(given)
+                nursery.start_soon(self._try, self._drop if excess_bytes > 0 else self._renew, given)
+            excess_bytes -= kept[given]
+
+    async def _try(self, work: Callable[[GivenPages], Awaitable[None]], given: GivenPages) -> None:
+        """What fails is still due at the next look."""
+        try:
+            await work(given)
+        except ShoalError as error:
+            log.debug("inode %d: its extents cannot be fetched again: %s", given.file.ino, error)
+        except Exception as error:
+            errno_of("keeping records of pages", f"inode {given.file.ino}", error)  # logs it
+        finally:
+            self._busy.remove(given)
+
+    async def _drop(self, given: GivenPages) -> None:
+        mark = given.mark()
+        if await self._collect(given.file.ino):
+            given.forget_before(mark)
+
+    async def _renew(self, given: GivenPages) -> None:
+        if ranges := given.in_chunks():
+            given.file.forget()
+        for start, end in ranges:
+            await given.file.committed.extents(start, end)
+            if given.is_current(start, end):
+                given.note_present(start, end)
+            await trio.lowlevel.checkpoint()
+        if not all(given.is_current(*one) for one in given.in_chunks()):
+            await self._drop(given)
+        if all(given.is_current(*one) for one in given.in_chunks()):
+            self._renew_s[given] = trio.current_time() + RENEW_S

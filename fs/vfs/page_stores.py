@@ -1,0 +1,204 @@
+"""PageStores: writes what programs have stored into pages that the kernel writes back, and nothing else of these pages.
+
+Ranks on several machines fill their own rows of one mapped array, and rows share pages. A page has the stores of this
+machine, and around them what it was given (`fs/meta/given_pages.py`), which other clients may have changed since.
+
+Changed and unchanged bytes alternate in most data, so each run of changed ones would be a tiny extent. Instead the
+pages are written whole, under a write lease, with the file's present bytes around the stores. If no other client has
+changed the file, those are the pages as they are. Only without a lease is each run written by itself.
+"""
+
+import errno
+import logging
+import re
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+import trio
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.limits import KIB
+from shoalfs.fs.base.gather import all_of
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.given_pages import Copy, GivenPages
+from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.mds.messages import Extent
+
+log = logging.getLogger("shoal.fs.page_stores")
+
+_FEW_RUNS: Final = 16  # are written rather than wait for a lease
+_LEASE_S: Final = 3.0  # the leader refuses a contended lease for a second, but one beyond a quota for ever
+_RETRY_S: Final = 0.05
+_ATTEMPTS_MAX: Final = 200
+_NEAR_BYTES: Final = 256 * KIB  # pages so close to each other are leased together
+_CHANGED: Final = b"\0" + b"\xff" * 255
+_INVERTED: Final = bytes(range(255, -1, -1))
+_RUN: Final = re.compile(rb"\xff+")
+
+
+def changes(before: Buffer, after: Buffer) -> bytes:
+    """A mask with 0xFF for each byte that differs, and 0 for the others."""
+    return (int.from_bytes(before) ^ int.from_bytes(after)).to_bytes(len(after)).translate(_CHANGED)
+
+
+def merged(present: Buffer, pages: Buffer, mask: bytes) -> bytes:
+    """The bytes of ``pages`` where the mask has 0xFF, and elsewhere those of ``present``. Stores beyond its end
+    are dropped, as by a truncation."""
+    pages, mask = pages[: len(present)], mask[: len(present)]
+    others = int.from_bytes(present)
+    return (others ^ ((others ^ int.from_bytes(pages)) & int.from_bytes(mask))).to_bytes(len(mask))
+
+
+@dataclass(slots=True)
+class _Leasing:
+    """Of one file. The kernel sends hundreds of WRITEs at once, one for each run of dirty pages."""
+
+    lock: trio.Lock = field(default_factory=trio.Lock)  # for one request at a time
+    waiting: list[tuple[int, int]] = field(default_factory=list)
+    last_end: int = 0
+    refused_s: float | None = None  # since when pages have waited in vain
+
+    def around(self, start: int, end: int) -> tuple[int, int]:
+        """The range with this WRITE, and those that wait near it."""
+        for low, high in sorted(self.waiting):
+            end = max(end, high) if low <= end + _NEAR_BYTES else end
+        for low, high in sorted(self.waiting, reverse=True):
+            start = min(start, low) if high >= start - _NEAR_BYTES else start
+        return start, end
+
+    def has_waited(self) -> bool:
+        if self.refused_s is None:
+            self.refused_s = trio.current_time()
+        return trio.current_time() > self.refused_s + _LEASE_S
+
+
+class _Present(NamedTuple):
+    """Bytes of the file. They are valid as long as one of the other fields stays the same."""
+
+    data: Buffer
+    tenure: object
+    foreign_changes: int
+
+
+class PageStores:
+    def __init__(self, core: Core, pending: PendingChanges, attributes: Attributes) -> None:
+        self._attributes = attributes
+        self._metadata = core.metadata
+        self._files = core.files
+        self._leases = pending.ranges
+        self._leasing = WeakKeyDictionary[GivenPages, _Leasing]()
+
+    async def write(self, handle: FileHandle, given: GivenPages, start: int, pages: Buffer) -> None:
+        """The stores are kept under a lease, or committed. Raises ShoalError."""
+        file, end = given.file, start + len(pages)
+        leasing = self._leasing.get(given) or self._leasing.setdefault(given, _Leasing())
+        is_next = 0 < start - leasing.last_end <= _NEAR_BYTES
+        self._leases.note_write(file.ino, leasing.last_end if is_next else start, end)
+        leasing.last_end, mask, present = end, None, None
+        for _ in range(_ATTEMPTS_MAX):
+            tenure = await self._lease(file, leasing, start, end)
+            handle.check_locks()
+            if tenure is not None and given.is_current(start, end):
+                return await self._write_whole(given, start, pages, pages)
+            if mask is None:
+                mask = changes(await self._given_bytes(given, start, pages), pages)
+                if b"\xff" not in mask:
+                    return None
+            elif tenure is None:
+                if mask.count(b"\xff\0") < _FEW_RUNS or leasing.has_waited():
+                    break
+                await trio.sleep(_RETRY_S)
+            elif present is not None and (present.tenure == tenure or present.foreign_changes == file.foreign_changes):
+                return await self._write_whole(given, start, pages, merged(present.data, pages, mask))
+            else:
+                before = file.foreign_changes
+                present = _Present(await file.read(start, len(pages)), tenure, before)
+        assert mask is not None
+        return await self._write_runs(handle, given, start, pages, mask)
+
+    async def _lease(self, file: FileData, leasing: _Leasing, start: int, end: int) -> object:
+        """Request the lease, and wait until the file takes a write at once. Returns as :meth:`_tenure`."""
+        if not self._leases.covers(file.ino, start, end):
+            leasing.waiting.append((start, end))
+            try:
+                async with leasing.lock:
+                    if not self._leases.covers(file.ino, start, end):
+                        await self._leases.request(file, *leasing.around(start, end))
+            finally:
+                leasing.waiting.remove((start, end))
+        if self._metadata.has_write_lease(file.ino):
+            await self._metadata.getattr(file.ino)
+        await file.wait_room()
+        if (tenure := self._tenure(file, start, end)) is not None:
+            leasing.refused_s = None
+        return tenure
+
+    def _tenure(self, file: FileData, start: int, end: int) -> object:
+        """None unless a write to the range is kept, and the file knows of all that others have written there. Two
+        results are equal only if no other client has written there in between."""
+        if not self._leases.keeps(file, start, end):
+            return None
+        if not self._metadata.has_write_lease(file.ino):
+            return self._leases.tenure(file)
+        if (inode := self._metadata.known(file.ino)) is None:
+            return None
+        self._attributes.seen(inode)
+        return file.foreign_changes
+
+    async def _write_whole(self, given: GivenPages, start: int, pages: Buffer, data: Buffer) -> None:
+        """The file takes the bytes before any other task runs."""
+        before = given.file.foreign_changes
+        if data:
+            await given.file.write(start, data)
+        given.note_bytes(start, pages)
+        if data != pages or given.file.foreign_changes != before:
+            given.outdate(start, start + len(pages))
+
+    async def _write_runs(self, handle: FileHandle, given: GivenPages, start: int, pages: Buffer, mask: bytes) -> None:
+        file = given.file
+        self._files.counters["pages_written_in_runs"] += 1
+        with file.kept.paused():
+            await self._leases.give_up(file.ino)
+            dropped = file.dropped
+            for run in _RUN.finditer(mask, 0, max(0, file.size_bytes - start)):
+                await file.wait_room()
+                handle.check_locks()
+                await file.write(start + run.start(), pages[run.start() : run.end()], is_kept=False)
+            await file.flush(durable=False)
+        if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
+            raise PosixError(file.dropped.errno, str(file.dropped))
+        given.note_bytes(start, pages)
+        given.outdate(start, start + len(pages))
+
+    async def _given_bytes(self, given: GivenPages, start: int, pages: Buffer) -> bytearray:
+        """What the pages were given. Where that is not recorded, as after a takeover, each byte counts as stored."""
+        found, extents = bytearray(pages).translate(_INVERTED), []
+        for one in given.contents(start, start + len(pages)):
+            if isinstance(one, Extent):
+                extents.append(one)
+                continue
+            data = one.data if isinstance(one, Copy) else bytes(one.end_bytes - one.offset_bytes)
+            found[one.offset_bytes - start : one.offset_bytes - start + len(data)] = data
+        read = await all_of([partial(self._read, given.file, extent) for extent in extents])
+        for extent, views in zip(extents, read, strict=True):
+            found[extent.offset_bytes - start : extent.end_bytes - start] = b"".join(views)
+        return found
+
+    async def _read(self, file: FileData, extent: Extent) -> list[memoryview]:
+        """Raises PosixError(EIO)."""
+        try:
+            return await self._files.reader.read(extent)
+        except ShoalError:
+            await self._metadata.refresh_map()
+        try:
+            return await self._files.reader.read(extent)
+        except ShoalError as error:
+            what = f"inode {file.ino}: stores to mapped bytes from {extent.offset_bytes} on are lost"
+            log.error("%s: what the pages had before cannot be read: %s: run `shoal status`", what, error)
+            raise PosixError(errno.EIO, str(error)) from error

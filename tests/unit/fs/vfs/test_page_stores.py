@@ -1,0 +1,267 @@
+"""Pages that two mounts write back, over real services. The tests play the kernel."""
+
+import errno
+import os
+from contextlib import asynccontextmanager, nullcontext
+from random import Random
+
+import pytest
+import trio
+
+from harness.in_process.vfs_world import world
+from shoalfs.base.errors import ChunkMissing, PosixError
+from shoalfs.fs.meta.given_pages import Copy
+from shoalfs.fs.vfs import page_records, page_stores
+from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.fs.vfs.mapped_pages import MappedPages
+from shoalfs.fs.vfs.page_records import PageRecords
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases.byte_ranges import ByteRanges
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import leased
+
+PAGE = 4096
+SIZE = 10 * PAGE  # more than fits into an inode
+OLD = Random(0).randbytes(SIZE)
+
+
+class Mapper:
+    """One mount, with a handle on the file `f` that it may map."""
+
+    def __init__(self, client):
+        self.client, self.files = client, client.vfs.files
+        self.mapped = MappedPages(client.handles, client.kernel, self.files)
+        self.records = PageRecords(client.handles, self.mapped.collect)
+
+    async def open(self):
+        self.number, keeps_pages = await self.client.open(b"f", os.O_RDWR)
+        self.file = self.client.handles.file(self.number).file
+        self.given = self.client.handles.mappings.given[self.file.ino]
+        return keeps_pages
+
+    async def fault(self, start=0, size=SIZE):
+        return bytearray(await self.files.read(self.number, start, size, fills_pages=True))
+
+    async def msync(self, pages, start=0):
+        await self.mapped.write(self.number, start, bytes(pages))
+        await self.files.flush(self.number)
+
+    async def pwrite(self, start, data):
+        await self.files.write(self.number, start, data)
+        await self.files.flush(self.number)
+
+
+@pytest.fixture
+async def pair(tmp_path):
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as a, cluster.client() as b:
+        await leased(a, b)
+        yield Mapper(a), Mapper(b)
+
+
+async def opened(pair, data=OLD):
+    await pair[0].client.write_file(b"f", data)
+    for mapper in pair:
+        await mapper.open()
+    return pair
+
+
+def columns(pages, column, value):
+    """Every fourth byte: as many runs as a page can have."""
+    pages[column::4] = bytes([value]) * (len(pages) // 4)
+    return pages
+
+
+async def check_columns(one, two, pages):
+    """``one`` has had these pages since before the stores of ``two``."""
+    expected = columns(columns(bytearray(pages), 0, 1), 1, 2)
+    await two.msync(columns(await two.fault(), 1, 2))
+    await one.msync(columns(pages, 0, 1))
+    assert await two.client.read_file(b"f") == expected
+    await one.msync(columns(pages, 2, 3))  # the kernel has not dropped them yet
+    assert await two.client.read_file(b"f") == columns(expected, 2, 3)
+    assert one.file.committed_inode.extents <= 2
+
+
+@pytest.mark.parametrize("given_by", ["chunk", "inode", "hole", "write", "uncommitted", "earlier_open", "punch"])
+async def test_stores_of_two_mounts_to_the_same_pages_are_all_kept(pair, given_by):
+    one, two = await opened(pair, {"inode": OLD[:PAGE], "hole": b""}.get(given_by, OLD))
+    if given_by == "hole":
+        await one.client.vfs.attributes.setattr(m.SetAttr(ROOT, one.file.ino, size_bytes=SIZE))
+    if given_by in ("write", "uncommitted"):
+        await one.files.write(one.number, 0, OLD[::-1])
+    pages = bytearray(OLD[::-1]) if given_by == "write" else await one.fault()
+    if given_by == "earlier_open":
+        await one.client.close(one.number)
+        assert await one.open()
+    if given_by == "punch":
+        mode = m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE
+        await FileRanges(one.client.handles, None, None).allocate(one.number, 100, 200, mode)
+        pages[100:300] = bytes(200)
+    await check_columns(one, two, pages)
+
+
+async def test_pages_of_the_only_writer_are_written_without_a_read(pair, monkeypatch):
+    one, two = await opened(pair)
+    pages = await one.fault()
+    monkeypatch.setattr(one.client.data_path.reader, "read", None)
+    for column in range(2):
+        await one.msync(columns(pages, column, 1))
+    assert await two.client.read_file(b"f") == pages
+
+
+@pytest.mark.parametrize("size", [PAGE, SIZE])
+async def test_stores_without_a_lease_are_written_run_by_run(pair, monkeypatch, size):
+    one, two = await opened(pair, OLD[:size])
+    pages = await one.fault(0, 256)
+    await two.pwrite(1, b"two")
+
+    async def refused(*_):
+        await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(one.client.metadata, "request_write_lease", refused)
+    monkeypatch.setattr(page_stores, "_LEASE_S", 0.0)
+    await one.msync(columns(pages, 0, 1))
+    assert await two.client.read_file(b"f") == b"\1two" + pages[4:] + OLD[256:size]
+    assert one.client.data_path.counters["pages_written_in_runs"] == 1
+
+
+async def test_write_elsewhere_during_a_merge_is_kept(pair, monkeypatch):
+    one, two = await opened(pair)
+    pages, read = await one.fault(), one.file.read
+    await two.pwrite(10, b"first")
+
+    async def overtaken(start, size):
+        monkeypatch.undo()
+        data = await read(start, size)
+        await two.pwrite(20, b"second")
+        await one.files.write(one.number, SIZE - 1, b"!")  # so it has a lease again
+        return data
+
+    monkeypatch.setattr(one.file, "read", overtaken)
+    await one.msync(b"one" + pages[3:PAGE])
+    assert (
+        await two.client.read_file(b"f") == b"one" + OLD[3:10] + b"first" + OLD[15:20] + b"second" + OLD[26:-1] + b"!"
+    )
+
+
+async def test_pages_do_not_undo_a_truncation_elsewhere(pair):
+    one, two = await opened(pair)
+    pages = await one.fault()
+    await two.client.vfs.attributes.setattr(m.SetAttr(ROOT, two.file.ino, size_bytes=100))
+    await one.msync(columns(pages, 0, 1))
+    assert await two.client.read_file(b"f") == pages[:100]
+
+
+async def test_last_page_does_not_undo_an_append_on_the_same_mount(pair):
+    one, two = await opened(pair, OLD[:-100])
+    pages = await one.fault() + bytes(100)
+    await one.files.write((await one.client.open(b"f", os.O_WRONLY | os.O_APPEND))[0], 0, b"a" * 100)
+    await one.msync(b"one" + pages[3:])
+    assert await two.client.read_file(b"f") == b"one" + OLD[3:-100] + b"a" * 100
+
+
+async def test_unreadable_earlier_bytes_fail_the_write_back(pair, monkeypatch):
+    one, two = await opened(pair)
+    pages = await one.fault()
+    await two.pwrite(10, b"two")
+
+    async def missing(extent):
+        raise ChunkMissing
+
+    monkeypatch.setattr(one.client.data_path.reader, "read", missing)
+    with pytest.raises(PosixError) as raised:
+        await one.msync(b"one" + pages[3:])
+    assert raised.value.errno == errno.EIO
+    assert await two.client.read_file(b"f") == OLD[:10] + b"two" + OLD[13:]
+
+
+@asynccontextmanager
+async def upkeep(mapper, monkeypatch):
+    monkeypatch.setattr(page_records, "LOOK_S", 0.01)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(mapper.records.run)
+        yield
+        nursery.cancel_scope.cancel()
+
+
+async def until(condition):
+    with trio.fail_after(30):
+        while not condition():
+            await trio.sleep(0.01)
+
+
+async def test_copies_of_committed_bytes_become_references(pair, monkeypatch):
+    one, two = await opened(pair)
+    await one.pwrite(0, OLD[::-1])
+    async with upkeep(one, monkeypatch):
+        await until(lambda: not any(isinstance(found, Copy) for found in one.given.contents(0, SIZE)))
+    await check_columns(one, two, bytearray(OLD[::-1]))
+
+
+async def test_copies_beyond_the_bound_end_with_a_drop_of_the_pages(pair, monkeypatch):
+    one, two = await opened(pair)
+    await one.pwrite(0, OLD[::-1])
+    await two.pwrite(0, b"two")
+    await one.client.vfs.attributes.getattr(one.file.ino)
+    one.client.kernel.pages.clear()
+    monkeypatch.setattr(page_records, "KEPT_BYTES_MAX", SIZE // 2)
+    async with upkeep(one, monkeypatch):
+        await until(lambda: not one.given.contents(0, SIZE))
+    assert one.file.ino in one.client.kernel.pages
+
+
+async def test_references_follow_extents_that_are_merged_elsewhere(pair, monkeypatch):
+    one, two = await opened(pair)
+    monkeypatch.setattr(two.file.merger, "ragged", lambda: None)
+    for start in range(0, SIZE, 2048):
+        await two.pwrite(start, OLD[start : start + 2048])
+    pages = await one.fault()
+    assert await two.file.merge(0, SIZE)
+    async with upkeep(one, monkeypatch):
+        await until(lambda: len(one.given.contents(0, SIZE)) == 1)
+    await check_columns(one, two, pages)
+
+
+async def test_random_reads_of_one_extent_need_one_record(pair):
+    await opened(pair[::-1])
+    pair[0].given.forget_before(pair[0].given.mark())
+    for page in (7, 2, 5, 2):
+        await pair[0].fault(page * PAGE, PAGE)
+    assert pair[0].given.contents(0, SIZE) == list(pair[0].file.known_extents)
+
+
+def test_bytes_that_another_session_is_committing_are_not_leased():
+    ranges = ByteRanges()
+    ranges.note_commit("change", 1, [(100, 110)])
+    assert (ranges.add(2, 0, 200), ranges.add(2, 105, 106), ranges.add_while_free(2, [(109, 120)])) == (100, 105, 0)
+    assert ranges.add(1, 100, 102) == 102
+    ranges.committing.clear()
+    assert ranges.add(2, 105, 200) == 200
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_read_gets_the_bytes_of_a_write_that_waits_for_its_lease(pair, monkeypatch, fails):
+    """Programs may have seen them in a page that was dropped since."""
+    one, _ = await opened(pair)
+    ranges, waits, go_on = one.client.pending.ranges, trio.Event(), trio.Event()
+
+    async def waiting(*_):
+        waits.set()
+        await go_on.wait()
+        if fails:
+            raise PosixError(errno.EIO)
+
+    async def write():
+        with pytest.raises(PosixError) if fails else nullcontext():
+            await one.pwrite(200, b"new")
+
+    monkeypatch.setattr(ranges, "note_write", lambda *_: False)
+    monkeypatch.setattr(ranges, "request", waiting)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(write)
+        await waits.wait()
+        assert await one.fault() == OLD[:200] + b"new" + OLD[203:]
+        one.client.kernel.pages.clear()
+        go_on.set()
+    assert (await one.fault())[200:203] == (OLD[200:203] if fails else b"new")
+    assert not fails or one.file.ino in one.client.kernel.pages
