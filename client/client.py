@@ -101,9 +101,8 @@ class AsyncClient:
         """As :meth:`scan`, many at a time. ``caches`` False: quicker, if few of the files will be used."""
         with os_errors(path):
             directory = await self.shared.walker.inode(self.user, path)
-            cookie = 0
+            request = m.ReadDir(self.user, directory.ino, 0, READDIR_ENTRIES_MAX, is_uncached=not caches)
             while True:
-                request = m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX, is_uncached=not caches)
                 page = await self.shared.metadata.readdir(request)
                 attributes, found = self._vfs.attributes, [(entry.name, entry.inode) for entry in page.entries]
                 changing = set(page.unleased)  # another client may have written to these
@@ -116,21 +115,19 @@ class AsyncClient:
                 yield found
                 if page.eof or not page.entries:
                     return
-                cookie = page.entries[-1].cookie
+                request = request.after(page)
 
     async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]], None]:
         """As :meth:`scan`, but only names with their modes, many at a time: quicker for huge directories."""
         with os_errors(path):
             directory = await self.shared.walker.inode(self.user, path)
-            cookie = 0
+            request = m.ReadDir(self.user, directory.ino, 0, READDIR_ENTRIES_MAX)
             while True:
-                page = await self.shared.metadata.readdir(
-                    m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
-                )
+                page = await self.shared.metadata.readdir(request)
                 yield [(entry.name, entry.inode.mode) for entry in page.entries]
                 if page.eof or not page.entries:
                     return
-                cookie = page.entries[-1].cookie
+                request = request.after(page)
 
     async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[bytes, list[Entry]], None]:
         """Every directory below ``path`` with its entries, from the top; symlinks are not followed. Directories that

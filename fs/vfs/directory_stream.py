@@ -1,8 +1,9 @@
 """DirectoryStreams: reads directories page by page, and fetches the next page ahead.
 
 A page is as old as its request. That is enough for POSIX: names that exist all the time are listed exactly once
-(cookies are stable), and rewinddir(3) starts with the present state. But the *attributes* of an entry may have changed,
-and the kernel caches those that it gets. So callers that pass an entry on must take them from
+(cookies are stable), and rewinddir(3) starts with the present state. Names that are made after the first page are left
+out, so a listing ends even if its reader renames each entry. But the *attributes* of an entry may have changed, and the
+kernel caches those that it gets. So callers that pass an entry on must take them from
 :meth:`~shoalfs.fs.vfs.vfs.Vfs.newest` at that moment.
 
 A directory of one page is listed again from memory while it and all its entries are leased and its names are unchanged:
@@ -72,6 +73,7 @@ class Listing:
         self.wants_attributes = False
         self._page = _NOTHING
         self._page_after = 0  # the cookie after which it begins
+        self._end_cookie = 0  # of the first page since the last rewind
         self._ahead: _Ahead | None = None
         self._names: NamePage | None = None
         self._names_ahead: _Ahead | None = None
@@ -106,6 +108,7 @@ class Listing:
     def _rewind(self, whole: m.Listing) -> None:
         self._page, self._page_after, self.wants_attributes = whole, 0, False
         self._ahead = self._names = self._names_ahead = None
+        self._end_cookie = whole.end_cookie
 
     def ends_at(self, cookie: int) -> bool:
         """After a rewind: whether no entry follows this cookie."""
@@ -135,6 +138,7 @@ class Listing:
             page = ahead.names
         if not (page and page.covers(cookie)):
             page = await self._listings.names(self._request(cookie, True))
+        self._end_cookie = self._end_cookie or page.end_cookie
         if not page.eof:
             self._names_ahead = self._listings.fetch_ahead(self._request(page.last, True))
         self._names = page
@@ -152,11 +156,15 @@ class Listing:
         if listing is None and cookie:
             listing = await self._listings.metadata.readdir(self._request(cookie, False))
         self._page, self._page_after = listing or await self._listings.first_page(self._request(0, False)), cookie
+        self._end_cookie = (cookie and self._end_cookie) or self._page.end_cookie
 
     def _request(self, cookie: int, names_only: bool) -> m.ReadDir:
         names = READDIR_NAMES_MAX if cookie else READDIR_NAMES_MAX // 2  # the program waits only for the first page
         count = names if names_only else READDIR_ENTRIES_MAX
-        return m.ReadDir(self.who, self.ino, cookie, count, names_only=names_only, with_kinds=names_only)
+        end = self._end_cookie if cookie else 0
+        return m.ReadDir(
+            self.who, self.ino, cookie, count, names_only=names_only, with_kinds=names_only, end_cookie=end
+        )
 
 
 class DirectoryStreams:

@@ -16,7 +16,7 @@ class NamePage:
         self._kinds = page.kinds or bytes([entry.inode.mode >> 12 for entry in page.entries])
         self._after = after
         self.last = page.entries[-1].cookie if page.entries else page.last_cookie
-        self.eof = page.eof
+        self.eof, self.end_cookie = page.eof, page.end_cookie
 
     def covers(self, cookie: int) -> bool:
         """Whether it says what follows this cookie."""

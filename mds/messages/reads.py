@@ -2,6 +2,8 @@
 
 from typing import Final
 
+import msgspec
+
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Credentials, Extent, Inode
@@ -110,6 +112,11 @@ class ReadDir(Message, frozen=True):
     names_only: bool = False  # the reply may have a payload instead of entries, and then leases no inode
     with_kinds: bool = False
     is_uncached: bool = False  # grant no leases, but name the inodes that would get none. Older leaders ignore it
+    end_cookie: int = 0  # set: only entries before it. Older leaders ignore it
+
+    def after(self, page: "Listing") -> "ReadDir":
+        """The request for the page after this one, which has entries."""
+        return msgspec.structs.replace(self, cookie=page.entries[-1].cookie, end_cookie=page.end_cookie)
 
 
 class DirEntry(Message, frozen=True, gc=False):
@@ -130,6 +137,9 @@ class Listing(Message, frozen=True):
     unleased: tuple[InodeId, ...] = ()  # if the request has a session: the inodes that it may not cache
     kinds: bytes = b""  # of the names in the payload, if requested: d_type of readdir(3)
     last_cookie: int = 0  # of these
+    # For the requests of the next pages. It leaves out the names that are made from now on, so a listing ends even if
+    # its reader renames or creates entries. 0: there is no such bound.
+    end_cookie: int = 0
 
 
 LISTED_TOGETHER_MAX: Final = 64

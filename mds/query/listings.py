@@ -16,6 +16,7 @@ import msgspec
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LISTING_BYTES_MAX, READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
@@ -45,7 +46,7 @@ def with_attributes(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> Sto
         damaged = [not one for one in found]
     count = _fitting(list(map(add, map(len, page.names), map(len, stored))))
     entries = map(StoredEntry, page.cookies[:count], page.names, map(msgspec.Raw, stored), damaged)
-    return StoredListing(tuple(entries), page.eof and count == len(stored))
+    return StoredListing(tuple(entries), page.eof and count == len(stored), end_cookie=_end(directory, request))
 
 
 def size_bytes(listing: StoredListing) -> int:
@@ -53,19 +54,26 @@ def size_bytes(listing: StoredListing) -> int:
     return sum([len(entry.name) + len(entry.inode) + _ENTRY_BYTES for entry in listing.entries])
 
 
-def names_only(txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes]:
+def names_only(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> tuple[StoredListing, bytes]:
     """Raises DamagedRecord."""
     page = _by_cookie(txn, request, READDIR_NAMES_MAX)
     count = _fitting(list(map(len, page.names)))
     names = msgspec.msgpack.encode(tuple(zip(page.cookies[:count], page.names, page.inos, strict=False)))
     kinds = _kinds(txn, request.ino, page)[:count] if request.with_kinds else b""
     last = page.cookies[count - 1] if count else 0
-    return StoredListing((), page.eof and count == len(page.names), kinds=kinds, last_cookie=last), names
+    eof = page.eof and count == len(page.names)
+    return StoredListing((), eof, kinds=kinds, last_cookie=last, end_cookie=_end(directory, request)), names
+
+
+def _end(directory: m.Inode, request: m.ReadDir) -> int:
+    """Entries of snapshots have cookies of their own, and no program renames them."""
+    return 0 if is_shown(directory.ino) else request.end_cookie or directory.next_cookie
 
 
 def _by_cookie(txn: BulkTxn, request: m.ReadDir, count_max: int) -> _Page:
     count = max(1, min(request.count, count_max))
-    found, values = txn.page(keys.listing(request.ino, request.cookie + 1), keys.under(b"E", request.ino)[1], count + 1)
+    end = keys.listing(request.ino, request.end_cookie) if request.end_cookie else keys.under(b"E", request.ino)[1]
+    found, values = txn.page(keys.listing(request.ino, request.cookie + 1), end, count + 1)
     rows = records.LISTING.decode_all(found, values[:count])
     names, inos, kinds = (list(map(attrgetter(field), rows)) for field in ("name", "ino", "kind"))
     return _Page(keys.second_fields(found[:count]), names, inos, kinds, len(found) <= count)

@@ -161,8 +161,7 @@ def readdir_many(
 
 def read_names(txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes]:
     """Without attributes. Raises as :func:`readdir`."""
-    _listable(txn, request)
-    return listings.names_only(txn, request)
+    return listings.names_only(txn, _listable(txn, request), request)
 
 
 def _listable(txn: ReadTxn, request: m.ReadDir) -> m.Inode:
@@ -170,7 +169,7 @@ def _listable(txn: ReadTxn, request: m.ReadDir) -> m.Inode:
     if not directory.is_dir:
         raise PosixError(errno.ENOTDIR)
     permission.check(request.who, directory, permission.READ)
-    if not 0 <= request.cookie < keys.U64_MAX:
+    if not (0 <= request.cookie < keys.U64_MAX and 0 <= request.end_cookie <= keys.U64_MAX):
         raise PosixError(errno.EINVAL)
     return directory
 

@@ -26,6 +26,7 @@ class StoredListing(Message, frozen=True):
     unleased: tuple[InodeId, ...] = ()
     kinds: bytes = b""
     last_cookie: int = 0
+    end_cookie: int = 0
 
 
 class StoredListings(Message, frozen=True):

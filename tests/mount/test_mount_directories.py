@@ -1,6 +1,7 @@
 """Listing directories, also large ones, also while they change."""
 
 import os
+from itertools import islice
 from pathlib import Path
 
 from harness.posix.libc import DirStream
@@ -117,3 +118,18 @@ def test_a_listing_has_current_sizes(mnt: Path):
         assert [entry.stat().st_size for entry in os.scandir(mnt)] == [5]
         file.write(bytes(100_000))
         assert [entry.stat().st_size for entry in os.scandir(mnt)] == [100_005]
+
+
+def test_listing_ends_although_its_reader_renames_entries(mnt: Path):
+    """More names than a page with attributes has."""
+    names = [*map(os.fsdecode, fill(mnt, 1_100))]
+    for uses_attributes in (False, True):
+        seen = []
+        with os.scandir(mnt) as entries:
+            for entry in islice(entries, 2 * len(names)):
+                assert not uses_attributes or not entry.stat().st_size
+                if len(seen) % 100 == 0:
+                    os.rename(entry.path, mnt / "busy")
+                    os.rename(mnt / "busy", entry.path)
+                seen.append(entry.name)
+        assert sorted(seen) == names

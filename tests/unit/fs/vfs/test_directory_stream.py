@@ -294,3 +294,19 @@ def test_walk_is_predicted_in_depth_and_within_its_bounds(entries, ahead_max):
         ahead.update(due)
         assert len(ahead) <= 2 * ahead_max, "subdirectories push those out of the window that are fetched already"
     assert missed == [0, 10, 11, 12, 13]
+
+
+@pytest.mark.parametrize("names_only", [False, True])
+async def test_names_made_during_a_listing_come_only_after_a_rewind(full, names_only):
+    one, directory, names, _ = full
+    number = one.vfs.opendir(ROOT, directory)
+    first = await one.vfs.readdir(number, 0)
+    await one.vfs.rename(ROOT, directory, names[0], directory, b"renamed", 0)
+    await one.write_file(b"new", b"", directory)
+    await one.closes.settle()
+    if names_only:
+        page = await one.vfs.listings.get(number).names_after(first[-1].cookie)
+        assert (page.eof, page.last) == (True, first[0].cookie + len(names) - 1)
+    else:
+        assert await rest(one, number, first[-1].cookie) == names[PAGE:]
+    assert await rest(one, number) == [*names[1:], b"renamed", b"new"]
