@@ -48,7 +48,7 @@ from shoalfs.process.config_values import Address as Address
 from shoalfs.process.config_values import ByteSize as ByteSize
 from shoalfs.process.config_values import HostPort as HostPort
 from shoalfs.process.machine_files import MachineFiles
-from shoalfs.transport.rdma.port_table import Fabric
+from shoalfs.transport.rdma.port_table import TIMEOUT_DEFAULT, Fabric
 
 if TYPE_CHECKING:
     from shoalfs.transport.carriers.tls import TlsPaths
@@ -337,7 +337,13 @@ class NetTable(_Table, frozen=True, kw_only=True):
     not encrypted over RDMA (docs/operations/rdma.md)."""
     rdma_device: str = ""
     """The RDMA device to use, such as `mlx5_1`, or one port of it, such as `mlx5_1/2`. Empty: the one with the
-    service's address, else the first active InfiniBand port."""
+    service's address, else the fastest active InfiniBand port."""
+    rdma_partition: Annotated[int, Meta(ge=0, le=0xFFFF)] = 0
+    """The InfiniBand partition key, such as `0x8001`. 0: that of the IPoIB interface with the service's address, else
+    the port's first."""
+    rdma_timeout: Annotated[int, Meta(ge=8, le=24)] = TIMEOUT_DEFAULT
+    """A packet without acknowledgement is sent again after 4.096 µs times 2 to this power, as with `NCCL_IB_TIMEOUT`.
+    After seven times the connection breaks."""
     rdma_traffic_class: Annotated[int, Meta(ge=0, le=255)] = 0
     """The traffic class of RDMA packets. On RoCE it is four times the DSCP, plus the ECN bits."""
     rdma_service_level: Annotated[int, Meta(ge=0, le=15)] = 0
@@ -345,7 +351,9 @@ class NetTable(_Table, frozen=True, kw_only=True):
 
     @property
     def fabric(self) -> Fabric:
-        return Fabric(self.rdma_device, self.rdma_traffic_class, self.rdma_service_level)
+        return Fabric(
+            self.rdma_device, self.rdma_traffic_class, self.rdma_service_level, self.rdma_partition, self.rdma_timeout
+        )
 
 
 class LogTable(_Table, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from shoalfs.transport.rdma.link import VerbsLink
 from shoalfs.transport.rdma.memory import OUT_AT, Pool
 from shoalfs.transport.rdma.messages import HEADER_BYTES, MessageHeader, encode_header
 from shoalfs.transport.rdma.negotiation import Accepted, Dialled
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
 
 PLACE = "tcp:127.0.0.1:0"
 
@@ -30,9 +31,9 @@ def place(nursery):
     return Place(Carriers.standard(None, "rdma"), PLACE, nursery)
 
 
-async def linked():
+async def linked(fabric=ANY_FABRIC):
     """Both ends of one verbs connection."""
-    carriers = Carriers.standard(None, "rdma")
+    carriers = Carriers.standard(None, "rdma", fabric)
     listener = await carriers.listen(PLACE)
     ends = []
 
@@ -235,7 +236,7 @@ async def test_a_peer_that_ignores_its_credits_is_cut_off():
 
 async def test_retries_that_are_exceeded():
     """The other queue pair is gone, its TCP connection is not: as if the fabric had lost the path."""
-    ours, theirs = await linked()
+    ours, theirs = await linked(Fabric(timeout=14))
     break_pair(theirs)
 
     async def ask():

@@ -53,8 +53,9 @@ from shoalfs.transport.rdma.link import Event, What
 from shoalfs.transport.rdma.memory import BULK_BYTES, IN_AT, OUT_AT, RECEIVE_AT, SEND_AT, SEND_SLOTS, Pool
 from shoalfs.transport.rdma.messages import RDMA_VERSION, Endpoint, Offer
 from shoalfs.transport.rdma.native_channel import Handover, Offered, ReceiveTable, extension
-from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric, NoVerbs, Port, choose_port, gid_text
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric, NoVerbs, Port, gid_text
 from shoalfs.transport.rdma.ports import as_no_verbs, device_table, verbs
+from shoalfs.transport.rdma.sysfs import find_port
 from shoalfs.transport.wire.link import Link
 
 log = logging.getLogger("shoal.transport.rdma")
@@ -69,10 +70,8 @@ _WORK_MAX: Final = 2 * SEND_SLOTS + RDMA_BULK_SLOTS
 _COMPLETIONS_MAX: Final = _WORK_MAX + 2 * RDMA_CREDITS
 _PORT_KEPT_S: Final = 10.0
 _READS_AT_ONCE: Final = RDMA_BULK_SLOTS
-# An unacknowledged packet is sent again after 4.096 us * 2^14 = 67 ms, seven times in all: half a second. Soft-RoCE
-# takes a count of 7 as "for ever". A missing receive is tried again after 0.64 ms, three times; it means a bug, or a
-# hostile peer.
-_TIMEOUT: Final = 14
+# An unacknowledged packet is sent again after the fabric's timeout, seven times in all. Soft-RoCE takes a count of 7
+# as "for ever". A missing receive is tried again after 0.64 ms, three times; it means a bug, or a hostile peer.
 _RETRIES: Final = 6
 _RNR_TIMER: Final = 12
 _RNR_RETRIES: Final = 3
@@ -108,7 +107,7 @@ class Verbs:
 
     def __init__(self) -> None:
         self._devices: dict[str, Device] = {}
-        self._ports: dict[tuple[str, str], tuple[float, Port]] = {}  # by address and device: when it was found, and it
+        self._ports: dict[tuple[str, Fabric], tuple[float, Port]] = {}  # by address: when it was found, and it
         self.pairs: weakref.WeakSet[VerbsPair] = weakref.WeakSet()
         self.pool = Pool()
         self.requests = _Requests()
@@ -124,20 +123,20 @@ class Verbs:
     def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool, fabric: Fabric = ANY_FABRIC) -> "VerbsPair":
         """A queue pair, not connected yet, on the port that ``local_ip`` belongs to. ``fd`` is that of the TCP
         socket."""
-        port = self._port(local_ip, fabric.device)
+        port = self._port(local_ip, fabric)
         with as_no_verbs(port.device):
             device = self._devices.get(port.device)
             if device is None:
                 device = self._devices[port.device] = Device(port.device)
             return VerbsPair(self, device, port, fd, f"{name} verbs {port.device}", pulls=pulls, fabric=fabric)
 
-    def _port(self, local_ip: str, device: str) -> Port:
+    def _port(self, local_ip: str, fabric: Fabric) -> Port:
         """The port for ``local_ip``, kept for _PORT_KEPT_S: finding it takes milliseconds, but addresses move."""
         now = time.monotonic()
-        found_at, port = self._ports.get((local_ip, device), (0.0, None))
+        found_at, port = self._ports.get((local_ip, fabric), (0.0, None))
         if port is None or now - found_at > _PORT_KEPT_S:
-            port = choose_port(device_table(), local_ip, device)
-            self._ports[local_ip, device] = now, port
+            port = find_port(device_table(), local_ip, fabric)
+            self._ports[local_ip, fabric] = now, port
         return port
 
 
@@ -235,7 +234,7 @@ class VerbsPair:
             cap=cap,
             sq_sig_all=0,
         )
-        initial = QPAttr(port_num=self.port.number)
+        initial = self._attributes()
         initial.qp_access_flags = (
             0 if self.pulls else verbs.IBV_ACCESS_REMOTE_READ | verbs.IBV_ACCESS_REMOTE_WRITE
         ) | verbs.IBV_ACCESS_LOCAL_WRITE
@@ -246,6 +245,11 @@ class VerbsPair:
         self._poller = select.epoll()
         self._poller.register(channel_fd, select.EPOLLIN)
         self._poller.register(fd, select.EPOLLIN | select.EPOLLRDHUP)
+
+    def _attributes(self) -> Any:
+        attributes = QPAttr(port_num=self.port.number)
+        attributes.pkey_index = self.port.partition_index
+        return attributes
 
     def _register(self, device: Device) -> None:
         if self.pulls:
@@ -294,14 +298,14 @@ class VerbsPair:
             self._peer_landing = (offer.landing_address, offer.landing_key)
             self._peer_outgoing = (offer.outgoing_address, offer.outgoing_key)
         with as_no_verbs(self.port.device):
-            attributes = QPAttr(port_num=self.port.number)
+            attributes = self._attributes()
             attributes.path_mtu = min(peer.mtu, self.port.mtu)
             attributes.dest_qp_num = peer.queue_pair
             attributes.rq_psn = peer.first_psn
             attributes.sq_psn = self._first_psn
             attributes.max_rd_atomic = attributes.max_dest_rd_atomic = _READS_AT_ONCE
             attributes.min_rnr_timer = _RNR_TIMER
-            attributes.timeout = _TIMEOUT
+            attributes.timeout = self._fabric.timeout
             attributes.retry_cnt = _RETRIES
             attributes.rnr_retry = _RNR_RETRIES
             attributes.ah_attr = address_of(peer, self.port, self._fabric)

@@ -69,6 +69,8 @@ def test_configured_device_or_port_is_chosen_among_several_fabrics():
 
 
 def test_keys_of_the_configuration_reach_the_carrier():
-    net = NetTable(rdma_device="mlx5_1", rdma_traffic_class=106, rdma_service_level=3)
+    net = NetTable(
+        rdma_device="mlx5_1", rdma_traffic_class=106, rdma_service_level=3, rdma_partition=7, rdma_timeout=20
+    )
     carrier = Carriers.standard(None, net.transport, net.fabric)._by_scheme["tcp"]
-    assert carrier._choice.fabric == Fabric("mlx5_1", 106, 3)
+    assert carrier._choice.fabric == Fabric("mlx5_1", 106, 3, 7, 20)
