@@ -315,7 +315,7 @@ _VERSION: Final = Listed("text", "text", ("text",), 1, 1, 1, 1, 1, "text")
 
 def _bench() -> object:
     settings = bench_plan.Settings(1, 1, 1, 1, ("epoch",))
-    measured = [bench_report.Measured((1,), 1, 1, {"name": 1})]
+    measured = [bench_report.Measured((1,), 1, 1 << 20, {"name": 1})]
     steps = [(step, measured) for step in bench_plan.steps(settings, ["name"]) if step.unit]
     return bench_report.as_json("path", "text", bench_report.Outcome(settings, ["name"], steps))
 

@@ -50,7 +50,8 @@ def host_of(member: str) -> str:
 
 
 class Meeting:
-    """``members``: sorted, and so grouped by host; known after the first round. ``wait_s``: for the others."""
+    """``members``: sorted, and so grouped by host; known after the first round, like ``chair``.
+    ``wait_s``: for the others."""
 
     def __init__(self, path: str, count: int, wait_s: float) -> None:
         self._path = path
@@ -59,7 +60,7 @@ class Meeting:
         self._round = 0
         self.me = re.sub(r"[^\w.-]", "_", socket.gethostname()).lstrip(".") + "+" + secrets.token_hex(6)
         self.members: list[str] = []
-        self._chair = ""
+        self.chair = ""
         self.is_chair = False
         self.data = f"{path}/data"
 
@@ -93,12 +94,12 @@ class Meeting:
         if self.is_chair:
             self._write(news, {member: self._read(f"{said}/{member}", msgspec.Raw) for member in self._all(on_tick)})
         elif not self._wait(lambda names: str(self._round) in names, _CHAIR_FIRST * self.wait_s, on_tick):
-            self._dismiss({*self.members}.difference(self._list(said)) | {self._chair} - {""})
+            self._dismiss({*self.members}.difference(self._list(said)) | {self.chair} - {""})
             raise ShoalError(f"the machine that leads the run has not answered: {self._if_left()}")
         values = self._read(news, dict[str, kind])  # type: ignore[valid-type]
         if self.me not in values:
             raise self._taken()
-        self._round, self.members, self._chair = self._round + 1, sorted(values), next(iter(values))
+        self._round, self.members, self.chair = self._round + 1, sorted(values), next(iter(values))
         return dict(sorted(values.items()))
 
     def _all(self, on_tick: Callable[[], None]) -> list[str]:

@@ -11,6 +11,7 @@ from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import size
 
 _SHORT_S: Final = 1.0
+_FETCHED_PERCENT_MIN: Final = 80  # with less, the speed is that of this machine's memory, which no real data set fits
 _SERVERS_SHOWN_MAX: Final = 20
 
 
@@ -61,12 +62,16 @@ def as_json(directory: str, filesystem: str, outcome: Outcome) -> dict[str, Any]
                 "job": job.name,
                 "workload": job.step,
                 "bytes_per_s": round(job.bytes_per_s),
-                "fed": round(rows[job.step]["bytes_per_s"] / job.bytes_per_s, 2),
+                "fed": round(rows[job.step]["bytes_per_s"] / job.bytes_per_s, 4),
             }
             for job in JOBS
-            if job.step in rows
+            if job.step in rows and not _is_from_caches(rows[job.step])
         ],
     }
+
+
+def _is_from_caches(row: Mapping[str, Any]) -> bool:
+    return row["fetched_percent"] is not None and row["fetched_percent"] < _FETCHED_PERCENT_MIN
 
 
 def _row(step: Step, hosts: Sequence[str], by_member: Sequence[Measured]) -> dict[str, Any]:
@@ -108,13 +113,24 @@ def show(report: Mapping[str, Any]) -> None:
     _show_servers([row for row in rows if row["servers"]])
     print_line()
     for job in report["accelerators"]:
-        each = f"{size(job['bytes_per_s'])}/s each"
-        print_line(f"This would feed {job['fed']:,.1f} H100 accelerators that train {job['job']} ({each}).")
+        print_line(_verdict(job))
+    for name, row in ((job.name, row) for job in JOBS for row in rows if row["name"] == job.step):
+        if _is_from_caches(row):
+            cached = f"{100 - row['fetched_percent']} % of its reads came from caches"
+            print_line(f"No estimate for {name}: {cached}. Raise --size and --seconds.")
     print_line("All bytes that were read were correct.")
     if hosts == 1:
-        print_line("One machine has names in its caches, and shares with no other: for that, start it on several.")
+        print_line("One machine reads only what it wrote itself. To measure sharing, run this on several at once.")
     if any(row["took_ms"] < 1000 * _SHORT_S for row in rows):
         print_line(f"A workload that takes under {_SHORT_S:g} s says little: raise --size or --seconds.")
+
+
+def _verdict(job: Mapping[str, Any]) -> str:
+    fed, needed = job["fed"], f"{size(job['bytes_per_s'])}/s"
+    if fed >= 1:
+        return f"This would feed {fed:,.1f} H100 accelerators that train {job['job']} ({needed} each)."
+    part = f"{int(100 * fed)} %" if fed >= 0.01 else "under 1 %"
+    return f"This is {part} of what one H100 accelerator needs to train {job['job']} ({needed})."
 
 
 def _cells(row: Mapping[str, Any]) -> dict[str, str]:

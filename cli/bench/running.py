@@ -64,6 +64,8 @@ def run(meeting: Meeting, own: Settings, *, is_shoal: bool) -> Outcome:
     with bar.shown():
         offered = meeting.share(own if meeting.is_chair else None, Settings | None)  # type: ignore[arg-type]
         settings = next(filter(None, offered.values()))
+        if not meeting.is_chair:
+            say(f"{len(meeting.members)} commands have met: the one on {host_of(meeting.chair)} prints the result")
         hosts = [*map(host_of, meeting.members)]
         steps = plan.steps(settings, hosts)
         meeting.wait_s += settings.seconds * max(step.limit for step in steps)  # one may finish at once

@@ -50,7 +50,7 @@ def bench(
             metavar="N",
             min=1,
             max=10_000,
-            help="How many of these commands run together; default: as srun or mpirun say, or 1.",
+            help="How many of these commands run together; default: as srun, mpirun or torchrun say, or 1.",
         ),
     ] = None,
     name: Annotated[
@@ -62,8 +62,8 @@ def bench(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Measure an epoch, a checkpoint, a model load, a shared directory and a shared file, in a few minutes. It checks
-    the bytes that it reads, and removes its files. Start it on many machines at once with srun, mpirun or ssh: they
-    meet in DIR, and one of them prints the result."""
+    the bytes that it reads, and removes its files. Start it on many machines at once with srun, mpirun, torchrun or
+    ssh: they meet in DIR, and one of them prints the result."""
     if not (seconds > 0 and wait > 0):  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--seconds or --wait")
     if not set(parts := tuple(only.split(","))) <= set(PARTS):
@@ -73,12 +73,20 @@ def bench(
     directory = os.path.realpath(directory)
     if not os.path.isdir(directory) or not os.access(directory, os.W_OK | os.X_OK):
         raise UserError(f"bench: {directory}: name a directory in which you can create files")
-    machines = machines or launchers.count(os.environ)
+    machines = machines or launchers.count(os.environ, has_terminal=_has_terminal())
     processes = processes or min(32, max(8, 2 * len(os.sched_getaffinity(0))))
     settings = Settings(processes, seconds, *_room(directory, size_text, machines, processes), parts)
     name = name or (launchers.name(os.environ) if machines > 1 else secrets.token_hex(4))
     if (found := _run(directory, name, machines, wait, settings)) is not None:
         (print_json if output is Format.JSON else report.show)(found)
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True
 
 
 def _run(directory: str, name: str, machines: int, wait_s: float, settings: Settings) -> dict[str, Any] | None:

@@ -31,7 +31,8 @@ def start(directory, *options, **environment):
 def test_tasks_of_srun_print_one_result_and_leave_nothing(tmp_path):
     (tmp_path / "mine").write_text("kept")
     members = [start(tmp_path, "--json", SLURM_STEP_NUM_TASKS="2", SLURM_JOB_ID="7") for _ in range(2)]
-    silent, printed = sorted(member.communicate()[0] for member in members)
+    (silent, said), (printed, _) = sorted(member.communicate() for member in members)
+    assert "2 commands have met: the one on" in said
     assert ([member.returncode for member in members], silent, os.listdir(tmp_path)) == ([0, 0], "", ["mine"])
     found = json.loads(printed)
     assert (found["processes"], [row["name"] for row in found["workloads"]]) == (4, ALL)
@@ -168,10 +169,24 @@ def test_rate_is_that_of_the_slowest_machine_and_shares_add_up(capsys):
     found = report.as_json("/d", "fuse", report.Outcome(settings, ["a", "b"], [(write, written), (epoch, read)]))
     assert [one["stored_percent"] for one in found["workloads"][0]["servers"][:3]] == [75, 25, 0]
     assert (found["workloads"][1]["files_per_s"], found["workloads"][1]["fetched_percent"]) == (1_818, 25)
-    assert [(job["job"], job["fed"]) for job in found["accelerators"]] == [("ResNet-50", 1)]
+    assert [(job["job"], job["fed"]) for job in found["accelerators"]] == []
     report.show(found)
     text = capsys.readouterr().out
-    assert [words for words in ("75.0 %", "10 more", "b: 61.0 MiB/s", "feed 1.0 H100") if words not in text] == []
+    expected = ("75.0 %", "10 more", "b: 61.0 MiB/s", "No estimate for ResNet-50: 75 % of its reads came from caches")
+    assert [words for words in expected if words not in text] == []
+    assert "H100" not in text
+
+
+@pytest.mark.parametrize(
+    ("files", "words"), [(3_636, "feed 2.0 H100"), (73, "is 4 % of what one H100"), (5, "under 1 % of what one H100")]
+)
+@pytest.mark.parametrize("fetched_bytes", [None, 1 << 30])
+def test_epoch_from_servers_is_compared_with_an_accelerator(capsys, files, words, fetched_bytes):
+    settings = plan.Settings(1, 1, 1 << 30, 100, ("epoch",))
+    _, epoch = (step for step in plan.steps(settings, ["a"]) if step.unit)
+    outcome = report.Outcome(settings, ["a"], [(epoch, [report.Measured((files,), 1, fetched_bytes)])])
+    report.show(report.as_json("/d", "fuse", outcome))
+    assert words in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -182,7 +197,17 @@ def test_rate_is_that_of_the_slowest_machine_and_shares_add_up(capsys):
         ({"OMPI_COMM_WORLD_SIZE": "8", "SLURM_STEP_NUM_TASKS": "3", "SLURM_STEP_ID": "0"}, (8, "run")),
         ({"PMI_SIZE": "2", "PMIX_NAMESPACE": "../a@1"}, (2, "---a-1")),
         ({"PMI_SIZE": "many"}, (1, "run")),
+        ({"WORLD_SIZE": "16"}, (1, "run")),
+        ({"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "16", "MASTER_PORT": "9", "PMI_SIZE": "2"}, (16, "none-9")),
     ],
 )
 def test_launcher_gives_the_count_and_the_name(environment, expected):
     assert (launchers.count(environment), launchers.name(environment)) == expected
+
+
+def test_shell_of_srun_pty_is_one_command_unless_it_starts_a_launcher():
+    shell = {"SLURM_STEP_NUM_TASKS": "8", "SLURM_PTY_PORT": "4000", "PMI_SIZE": "8"}
+    assert launchers.count(shell, has_terminal=True) == 1
+    assert launchers.count(shell, has_terminal=False) == 8
+    assert launchers.count(shell | {"OMPI_COMM_WORLD_SIZE": "3"}, has_terminal=True) == 3
+    assert launchers.count(shell | {"PMI_SIZE": "3", "MPI_LOCALNRANKS": "1"}, has_terminal=True) == 3
