@@ -6,6 +6,9 @@ processes, and has a link beside them to the installed interpreter (`release/fil
 
 import os
 import sys
+from typing import Final
+
+_COMMAND: Final = "/usr/bin/shoal"
 
 
 def _is_bundled() -> bool:
@@ -22,3 +25,16 @@ def installed_python() -> str:
     """For what outlasts an upgrade: units of systemd, and handovers."""
     link = os.path.join(os.path.dirname(sys.prefix), "python")
     return link if _is_bundled() and os.path.islink(link) else sys.executable
+
+
+def service_command(python: str = "") -> list[str]:
+    """How a unit of systemd starts the shoalfs of this interpreter, by default the installed one. That of a package is
+    below /usr/lib, where SELinux takes it for a library, and would confine the service like systemd itself."""
+    python = python or installed_python()
+    first = os.fsencode(f"#!{python}\n")
+    try:
+        with open(_COMMAND, "rb") as file:
+            is_its = file.read(len(first)) == first
+    except OSError:
+        is_its = False
+    return [_COMMAND] if is_its else [python, "-P", "-m", "shoalfs"]

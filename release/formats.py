@@ -1,6 +1,7 @@
 """Packs the tree as an archive, a .deb and an .rpm."""
 
 import os
+import shutil
 from pathlib import Path
 from typing import Final
 
@@ -23,13 +24,16 @@ def install(built: Path, root: Path, helpers: str) -> list[str]:
     """Put the files of a system package below ``root``. ``helpers``: where mount(8) looks. Returns what it owns."""
     package = f"{HOME}/package"
     tree.copy(built, root / package[1:], is_system=True)
-    links = {f"{'/usr/bin' if name == 'shoal' else helpers}/{name}": f"{package}/bin/{name}" for name in tree.COMMANDS}
+    links = {f"{helpers}/{name}": f"{package}/bin/{name}" for name in tree.COMMANDS if name != "shoal"}
     links |= {f"/usr/share/{name}": f"{package}/share/{name}" for name in (manual.PAGE, *manual.COMPLETIONS.values())}
     links["/usr/share/doc/shoalfs"] = f"{package}/share/licenses"
     for name, target in links.items():
         (root / name[1:]).parent.mkdir(parents=True, exist_ok=True)
         os.symlink(target, root / name[1:])
-    return [HOME, *links]
+    # Units start it. It is no link, because SELinux chooses the domain of a service by the label of the file itself.
+    (root / "usr/bin").mkdir(exist_ok=True)
+    shutil.copy(root / package[1:] / "bin/shoal", root / "usr/bin")
+    return [HOME, "/usr/bin/shoal", *links]
 
 
 def _script(action: str) -> str:

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.process.interpreter import installed_python
+from shoalfs.process.interpreter import service_command
 
 _FOLDER: Final = Path(__file__).with_name("templates")
 _CONFIG: Final = "/etc/shoalfs/shoal.toml"
@@ -21,6 +21,6 @@ def text(name: str, python: str = "", config: str = _CONFIG) -> str:
     """
     if name not in names():
         raise UserError(f"template: {name}: no such template: choose one of {', '.join(names())}")
-    python = python or installed_python()
-    command = f'"{python.replace("%", "%%")}" -P -m shoalfs'  # "%" begins a specifier of systemd
+    program, *words = service_command(python)
+    command = " ".join([f'"{program.replace("%", "%%")}"', *words])  # "%" begins a specifier of systemd
     return (_FOLDER / name).read_text().replace(_CONFIG, config).replace("@SHOAL@", command)

@@ -5,6 +5,8 @@ a problem names the next command to run, or the one thing to change.
 """
 
 import enum
+import re
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -12,7 +14,7 @@ from typing import Final, Protocol
 
 from shoalfs.base.errors import NotAllowed, ShoalError, UserError
 from shoalfs.base.limits import CONNECTIONS_MAX, MIB
-from shoalfs.cli.reports import backups
+from shoalfs.cli.reports import backups, selinux
 from shoalfs.cli.reports.certificates import ends_soon, how_to_renew
 from shoalfs.cli.reports.fallbacks import Fallback
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, READY_MADE, Packages, compiler
@@ -21,7 +23,7 @@ from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
-from shoalfs.transport.rdma.port_table import DevicePort, Fabric, NoVerbs, choose_port
+from shoalfs.transport.rdma.port_table import DevicePort, Fabric, NoVerbs, Port
 from shoalfs.transport.wire.link import LinkInfo
 from shoalfs.version import __version__
 
@@ -90,8 +92,11 @@ class Machine(Protocol):
     def huge_pages_free(self) -> int:
         """The number of free huge pages of 2 MiB."""
 
-    def rdma_hardware(self) -> bool:
-        """Whether the kernel has an RDMA device."""
+    def selinux(self) -> selinux.Selinux | None:
+        """None: it is off."""
+
+    def rdma_hardware(self) -> Sequence[str]:
+        """The RDMA devices of the kernel."""
 
     def module(self, name: str) -> bool:
         """Whether the kernel has the module, loaded or built in."""
@@ -108,6 +113,9 @@ class Machine(Protocol):
     def local_ips(self, address: str) -> list[str]:
         """The addresses of this machine from which it would reach, or at which it would serve, this tcp: address. Empty
         if the name is unknown or there is no route."""
+
+    def port(self, table: Sequence[DevicePort], local_ip: str, fabric: Fabric) -> Port:
+        """The port that serves this address. Raises NoVerbs."""
 
     def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
         """Create a queue pair, with all the memory that it needs, and release it. Raises NoVerbs."""
@@ -135,6 +143,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
         yield Line(Mark.WRONG, "right to mount", trouble, IN_CONTAINER)
     yield from _kernel(machine.kernel_release())
     yield from (Line(Mark.NOTE, *fallback) for fallback in machine.fallbacks())
+    yield from _selinux(machine.selinux())
     yield from _nfs(machine)
     yield from _network(machine, config)
     if config.cluster.directory:
@@ -160,6 +169,22 @@ def _kernel(release: str) -> Iterator[Line]:
     for limit in limits:
         remedy = "use a newer kernel, unless this one has backports of what you need" if limit is limits[-1] else ""
         yield Line(Mark.NOTE, "linux", f"before {limit.before}: {limit.cost}", remedy)
+
+
+def _selinux(found: selinux.Selinux | None) -> Iterator[Line]:
+    if found is None:
+        return
+    mode = "enforcing" if found.is_enforcing else "permissive"
+    confined = [one for one in found.started if one.type not in selinux.UNCONFINED_TYPES]
+    if not confined:
+        yield Line(Mark.OK, "selinux", f"{mode}: services of shoalfs are not confined")
+    for one in confined:
+        who = f"{one.unit} starts" if one.unit else "a unit of systemd would start"
+        text = f"{mode}: {who} {one.file}, of the type {one.type}: the policy keeps such a service from the network"
+        remedy = f"semanage fcontext -a -t bin_t {shlex.quote(re.escape(one.file))}; restorecon {shlex.quote(one.file)}"
+        if one.program != found.new_program:
+            remedy = f"write it again with `shoal config template`, so that it starts {found.new_program}"
+        yield Line(Mark.WRONG if found.is_enforcing and one.unit else Mark.NOTE, "selinux", text, remedy)
 
 
 def _nfs(machine: Machine) -> Iterator[Line]:
@@ -275,8 +300,13 @@ def _rdma(machine: Machine, config: Config) -> Iterator[Line]:
     except NoVerbs as error:
         yield Line(Mark.WRONG, "device", str(error), "ibv_devinfo")
         return
-    if not table:
+    if unknown := [name for name in machine.rdma_hardware() if all(port.device != name for port in table)]:
+        text = f"{', '.join(unknown)}: the kernel has it, but libibverbs has no driver for it or may not open it"
+        remedy = "ls -l /dev/infiniband; if ibv_devinfo shows it, install shoalfs from source, with that rdma-core"
+        yield Line(Mark.NOTE if table else Mark.WRONG, "device", text, remedy)
+    elif not table:
         yield Line(absent, "device", "none", "rdma link show")
+    if not table:
         return
     yield from _devices(table)
     yield from _memory(machine)
@@ -347,7 +377,7 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
         )
     for ip in ips:
         try:
-            port = choose_port(table, ip, config.net.rdma_device)
+            port = machine.port(table, ip, config.net.fabric)
         except NoVerbs as error:
             yield Line(Mark.WRONG, "address", f"{ip}: {error}", "ip address show; rdma link show")
             continue
@@ -356,11 +386,12 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
         except NoVerbs as error:
             yield Line(Mark.WRONG, "address", f"{ip}: {port.device}/{port.number}: {error}", "ulimit -l; dmesg | tail")
         else:
-            yield Line(
-                Mark.OK,
-                "address",
-                f"{ip}: {port.device}/{port.number}, GID {port.gid_index}; a queue pair can be created",
-            )
+            partition = f", partition {port.partition:#06x}" if port.partition else ""
+            where = f"{port.device}/{port.number}, GID {port.gid_index}{partition}"
+            yield Line(Mark.OK, "address", f"{ip}: {where}; a queue pair can be created")
+        if port.is_guess:
+            text = f"{ip} is on no IPoIB interface: {port.device}/{port.number} may be on the wrong fabric"
+            yield Line(Mark.NOTE, "address", text, "set [net] rdma_device, or give the services IPoIB addresses")
 
 
 def _remote(config: Config) -> list[str]:

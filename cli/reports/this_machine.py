@@ -13,7 +13,7 @@ import trio
 
 from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
-from shoalfs.cli.reports import backups
+from shoalfs.cli.reports import backups, selinux
 from shoalfs.cli.reports.fallbacks import Fallback, fallbacks
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
@@ -22,7 +22,8 @@ from shoalfs.host.connection import Reach, call, carriers_of
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.carriers.tls import own_certificate_ends
-from shoalfs.transport.rdma.port_table import DevicePort, Fabric
+from shoalfs.transport.rdma import sysfs
+from shoalfs.transport.rdma.port_table import DevicePort, Fabric, Port
 from shoalfs.transport.wire.link import LinkInfo
 
 _FUSE: Final = "/dev/fuse"
@@ -112,11 +113,11 @@ class ThisMachine:
         except OSError:
             return 0
 
-    def rdma_hardware(self) -> bool:
-        try:
-            return bool(os.listdir("/sys/class/infiniband"))
-        except OSError:
-            return False
+    def selinux(self) -> selinux.Selinux | None:
+        return selinux.examine()
+
+    def rdma_hardware(self) -> Sequence[str]:
+        return sysfs.kernel_devices()
 
     def module(self, name: str) -> bool:
         shown = {"fuse": "/sys/class/misc/fuse", "ib_uverbs": "/sys/class/infiniband_verbs"}
@@ -151,6 +152,9 @@ class ThisMachine:
         except OSError:
             return []
         return [ip for ip in (_way_out(family, place) for family, _, _, _, place in found[:1]) if ip]
+
+    def port(self, table: Sequence[DevicePort], local_ip: str, fabric: Fabric) -> Port:
+        return sysfs.find_port(table, local_ip, fabric)
 
     def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
         from shoalfs.transport.rdma.queue_pair import process_verbs

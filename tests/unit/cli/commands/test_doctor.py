@@ -11,12 +11,15 @@ import pytest
 
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
 from shoalfs.base.limits import MIB
+from shoalfs.cli.cluster import shipped
+from shoalfs.cli.reports import selinux
 from shoalfs.cli.reports.host_checks import Mark, examine
+from shoalfs.cli.reports.selinux import Selinux, Started
 from shoalfs.fs.native.packages import install_command
 from shoalfs.host.kernel_limits import LIMITS
 from shoalfs.host.nfs_exports import Export
 from shoalfs.process.config import Address, Config, MountTable, NetTable, TlsTable
-from shoalfs.transport.rdma.port_table import DevicePort, Gid, NoVerbs, gid_of
+from shoalfs.transport.rdma.port_table import DevicePort, Gid, NoVerbs, choose_port, gid_of
 from shoalfs.transport.wire.link import LinkInfo
 
 IP = "10.1.2.3"
@@ -50,7 +53,8 @@ class Fake:
     memlock: int | None = None
     huge: int = 280
     modules: tuple[str, ...] = ("fuse", "ib_uverbs")
-    hardware: bool = True
+    hardware: tuple[str, ...] = ("mlx5_0",)
+    labels: Selinux | None = None
     uverbs: str = ""
     pyverbs: str = ""
     table: list[DevicePort] | NoVerbs = field(default_factory=lambda: [port()])
@@ -122,6 +126,12 @@ class Fake:
     def local_ips(self, address):
         return list(self.ips) if address == "tcp:m1:7400" else []
 
+    def selinux(self):
+        return self.labels
+
+    def port(self, table, local_ip, fabric):
+        return choose_port(table, local_ip, fabric.device)
+
     def queue_pair(self, local_ip, fabric):
         if self.pair is not None:
             raise self.pair
@@ -131,6 +141,11 @@ class Fake:
 
     def dial(self, address, config):
         return _or_raise(self.answer)
+
+
+def labelled(new_program, kind="lib_t", is_enforcing=True):
+    started = Started("shoal-mds.service", "/opt/lib/python", "/opt/lib/python", kind)
+    return Selinux(is_enforcing, [started], new_program)
 
 
 def in_days(count):
@@ -144,7 +159,7 @@ def _or_raise(value):
 
 
 def test_a_machine_on_which_all_is_well():
-    lines = list(examine(Fake(), CONFIG))
+    lines = list(examine(Fake(labels=labelled("", "bin_t")), CONFIG))
     assert {line.mark for line in lines} == {Mark.OK}
     assert not any(line.next for line in lines)
     texts = {line.topic: line.text for line in lines}
@@ -167,7 +182,9 @@ def test_a_machine_on_which_all_is_well():
         (Fake(pyverbs="cannot be loaded: No module"), "pyverbs", "No module", "python3-pyverbs"),
         (Fake(modules=("fuse",)), "kernel", "ib_uverbs is not loaded", "modprobe -a ib_uverbs"),
         (Fake(uverbs="/dev/infiniband: No such file"), "kernel", "No such file", "rdma link show"),
-        (Fake(table=[]), "device", "none", "rdma link show"),
+        (Fake(table=[]), "device", "mlx5_0: the kernel has it, but libibverbs has no driver", "ibv_devinfo"),
+        (Fake(labels=labelled("/opt/lib/python")), "selinux", "of the type lib_t", "semanage fcontext -a -t bin_t"),
+        (Fake(labels=labelled("/usr/bin/shoal")), "selinux", "shoal-mds.service starts", "starts /usr/bin/shoal"),
         (Fake(table=NoVerbs("mlx5_0: Failed to open")), "device", "Failed to open", "ibv_devinfo"),
         (Fake(table=[port("down")]), "device", "mlx5_0/1: RoCE, down", "rdma link show mlx5_0/1"),
         (Fake(table=[port(gids=[Gid(0, gid_of(IP), False)])]), "GID", "no RoCE v2 GID", "ip address show"),
@@ -207,6 +224,9 @@ def test_what_is_wrong_names_the_next_step(machine, topic, text, next_):
         (Fake(memlock=100 * MIB), "memlock", "enough for 22 connections"),
         (Fake(table=[port(mtu=3)]), "MTU", "packets of 1024 bytes"),
         (Fake(table=[port(), port("down")]), "device", "mlx5_0/1: RoCE, down"),
+        (Fake(hardware=("ionic_0", "mlx5_0")), "device", "ionic_0: the kernel has it"),
+        (Fake(table=[port(infiniband=True, gids=[Gid(0, bytes(16), False)])] * 2), "address", "on no IPoIB interface"),
+        (Fake(labels=labelled("/usr/bin/shoal", is_enforcing=False)), "selinux", "permissive"),
         (Fake(ips=()), "addresses", "no configured address"),
         (
             Fake(answer=LinkInfo("tls", reason="the peer declined: no RDMA device here")),
@@ -227,8 +247,8 @@ def test_infiniband_needs_no_address_in_its_table():
     assert {line.mark for line in examine(Fake(table=[ib]), CONFIG)} == {Mark.OK}
 
 
-NONE = Fake(hardware=False, table=[], answer=LinkInfo("tls", reason="no RDMA device here"))
-NO_BINDING = Fake(hardware=False, pyverbs="cannot be loaded", answer=LinkInfo("tls", reason="pyverbs"))
+NONE = Fake(hardware=(), table=[], answer=LinkInfo("tls", reason="no RDMA device here"))
+NO_BINDING = Fake(hardware=(), pyverbs="cannot be loaded", answer=LinkInfo("tls", reason="pyverbs"))
 
 
 @pytest.mark.parametrize("machine", [NONE, NO_BINDING])
@@ -291,3 +311,21 @@ def test_older_kernel_has_its_limits_named(release, first):
 def test_manual_has_the_same_kernel_limits():
     manual = (Path(__file__).parents[4] / "docs/guide/install.md").read_text()
     assert "".join(f"| {limit.before} | {limit.cost} |\n" for limit in LIMITS) in manual
+
+
+def test_units_of_a_package_start_its_command_whose_label_is_read(tmp_path, monkeypatch):
+    """The package's interpreter has the label of a library."""
+    command, python, units = tmp_path / "shoal", tmp_path / "100%/python", tmp_path / "etc/systemd/system"
+    command.write_text(f"#!{python}\n")
+    units.mkdir(parents=True)
+    (units / "shoal-mds.service").write_text(shipped.text("shoal-mds.service", str(python)))
+    monkeypatch.setattr("shoalfs.process.interpreter._COMMAND", str(command))
+    (units / "shoal-tier.service").write_text(shipped.text("shoal-tier.service", str(python)))
+    assert selinux.examine(tmp_path) is None
+    (tmp_path / "sys/fs/selinux").mkdir(parents=True)
+    (tmp_path / "sys/fs/selinux/enforce").write_text("1")
+    labels = {str(command): b"system_u:object_r:bin_t:s0\0", str(python): b"system_u:object_r:lib_t:s0\0"}
+    monkeypatch.setattr("os.getxattr", lambda path, name: labels[path])
+    found = selinux.examine(tmp_path)
+    assert found.is_enforcing
+    assert [(one.program, one.type) for one in found.started] == [(str(python), "lib_t"), (str(command), "bin_t")]
