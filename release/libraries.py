@@ -13,22 +13,31 @@ from release.inputs import PYTHON
 from release.steps import JOBS, PINS, emptied, kept
 from release.toolchain import Toolchain, in_parallel, unpack
 
-PROVIDERS: Final = ("bnxt_re", "cxgb4", "efa", "erdma", "hns", "irdma", "mana", "mlx4", "mlx5", "qedr", "rxe", "siw")
+PROVIDERS: Final = (
+    *("bnxt_re", "cxgb4", "efa", "erdma", "hfi1verbs", "hns", "ionic", "irdma"),
+    *("mana", "mlx4", "mlx5", "ocrdma", "qedr", "rxe", "siw", "vmw_pvrdma"),
+)
 """The drivers of RDMA devices."""
 # Those that transport/rdma imports, and those that these import.
 _PYVERBS: Final = (
     *("qp", "device", "cq", "cmid", "mr", "srq", "addr", "pd", "wr"),
-    *("wq", "xrcd", "base", "enums", "flow", "dmabuf", "libibverbs_enums", "librdmacm_enums"),
+    *("wq", "xrcd", "base", "comp_cntr", "flow", "dmabuf", "libibverbs_enums", "librdmacm_enums"),
 )
 LICENSES: Final = {
-    "fuse": "LGPL-2.1-only",
-    "isa-l": "BSD-3-Clause",
+    "fuse3": "LGPL-2.1-only",
+    "libisal": "BSD-3-Clause",
+    "libnl3": "LGPL-2.1-only",
     "pyfuse3": "LGPL-2.1-or-later",
     "pysyncobj": "MIT",
     "rdma-core": "Linux-OpenIB OR GPL-2.0-only",
-    "xxHash": "BSD-2-Clause",
+    "xxhash": "BSD-2-Clause",
 }
-_REVISION: Final = 1  # raise it with a change of this file: the libraries are kept from one build to the next
+_REVISION: Final = 2  # raise it with a change of this file: the libraries are kept from one build to the next
+
+
+def _release(archive: Path) -> str:
+    """Name and version, such as `rdma-core-65.0`."""
+    return archive.name.partition(".tar.")[0].removesuffix(".orig").replace("_", "-")
 
 
 def _built(
@@ -39,12 +48,12 @@ def _built(
 
     def build(place: Path) -> None:
         source = tools.unpacked(archive)
-        for folder in ("lib", "include", "site-packages", f"licenses/{source.name}"):
+        for folder in ("lib", "include", "site-packages", f"licenses/{_release(archive)}"):
             (place / folder).mkdir(parents=True)
         make(source, place)
         for pattern in licenses.split():
             for file in source.glob(pattern):
-                shutil.copy(file, place / "licenses" / source.name)
+                shutil.copy(file, place / "licenses" / _release(archive))
         shutil.rmtree(source)
 
     return kept(f"{tools.processor.name}/{name}", [tools.place, archive, PYTHON, _REVISION, *more], build)
@@ -125,6 +134,26 @@ def pysyncobj(tools: Toolchain) -> Path:
     return _built(tools, "pysyncobj", inputs.python_source("pysyncobj"), "LICENSE*", make)
 
 
+def netlink(tools: Toolchain) -> Path:
+    """libnl. Only over netlink does libibverbs learn the driver of a device. Without that it recognises devices by PCI
+    numbers and names, which most drivers list in part or not at all."""
+
+    def make(source: Path, place: Path) -> None:
+        target = (f"--host={tools.processor.name}-linux-gnu", f"CC={tools.gcc}", f"AR={tools.program('ar')}")
+        options = ("CFLAGS=-O1", "--disable-static", "--disable-cli", "--disable-debug", "--sysconfdir=/etc")
+        tools.run("./configure", *target, *options, cwd=source)
+        tools.run("make", f"-j{JOBS}", "lib/libnl-3.la", "lib/libnl-route-3.la", cwd=source)
+        shutil.copytree(source / "include/netlink", place / "include/netlink")
+        (place / "pkgconfig").mkdir()
+        for name in ("nl", "nl-route"):
+            _install(source / f"lib/.libs/lib{name}-3.so.200", place, f"lib{name}-3.so.200")
+            about = f"Name: {name}\nDescription: {name}\nVersion: 3\n"
+            flags = f"Cflags: -I{place}/include\nLibs: -L{place}/lib -l{name}-3\n"
+            (place / f"pkgconfig/lib{name}-3.0.pc").write_text(about + flags)
+
+    return _built(tools, "netlink", inputs.source("libnl3"), "COPYING", make)
+
+
 def _cython(tools: Toolchain, source: Path, *options: str) -> Path:
     code = source.with_suffix(".c")
     tools.run("python", "-m", "cython", *options, source, "-o", code)
@@ -145,11 +174,12 @@ def _pyverbs_code(tools: Toolchain) -> Path:
 
 def verbs(tools: Toolchain) -> Path:
     """libibverbs with its drivers, and its binding, which must be of the same release."""
+    archive, libnl = inputs.source("rdma-core"), netlink(tools)
     code, headers = _pyverbs_code(tools), inputs.python_headers(tools.processor, PYTHON)
 
     def make(source: Path, place: Path) -> None:
         build, package = source / "build", place / "site-packages/pyverbs"
-        _make_verbs(tools, source, build)
+        _make_verbs(tools, source, build, libnl)
         for name in ("libibverbs.so.1", "librdmacm.so.1"):
             _install(build / "lib" / name, place, name)
         drivers = [next((build / "lib").glob(f"lib{name}-rdmav*.so")) for name in PROVIDERS]
@@ -160,6 +190,7 @@ def verbs(tools: Toolchain) -> Path:
         package.mkdir()
         for file in (source / "pyverbs").glob("*.py"):
             shutil.copy(file, package)
+        (package / "__version__.py").write_text(f"__version__ = {_release(archive).rpartition('-')[2]!r}\n")
         suffix = inputs.extension_suffix(tools.processor, PYTHON)
         flags = ("-O1", "-w", "-fno-strict-aliasing", f"-I{headers}", f"-I{build}/include", f"-I{source}/pyverbs")
         linked = (f"-L{place}/lib", "-Wl,--as-needed", "-libverbs", "-lrdmacm")
@@ -174,10 +205,10 @@ def verbs(tools: Toolchain) -> Path:
         needed = [word for driver in drivers for word in ("--add-needed", driver.name)]
         tools.run("patchelf", *needed, package / f"device{suffix}")
 
-    return _built(tools, "verbs", inputs.source("rdma-core"), "COPYING.*", make, code, PROVIDERS)
+    return _built(tools, "verbs", archive, "COPYING.*", make, code, PROVIDERS, libnl)
 
 
-def _make_verbs(tools: Toolchain, source: Path, build: Path) -> None:
+def _make_verbs(tools: Toolchain, source: Path, build: Path, libnl: Path) -> None:
     settings = {
         "CMAKE_SYSTEM_NAME": "Linux",
         "CMAKE_SYSTEM_PROCESSOR": tools.processor.name,
@@ -190,15 +221,15 @@ def _make_verbs(tools: Toolchain, source: Path, build: Path) -> None:
         "CMAKE_SKIP_RPATH": 1,
         "CMAKE_INSTALL_PREFIX": "/usr",
         "VERBS_PROVIDER_DIR": "",
-        "ENABLE_RESOLVE_NEIGH": 0,  # it needs libnl, and only address handles use it
         "NO_PYVERBS": 1,
         "NO_MAN_PAGES": 1,
     }
-    tools.run("cmake", "-GNinja", *(f"-D{key}={value}" for key, value in settings.items()), "-S", source, "-B", build)
+    options = [f"-D{key}={value}" for key, value in settings.items()]
+    tools.run("env", f"PKG_CONFIG_LIBDIR={libnl}/pkgconfig", "cmake", "-GNinja", *options, "-S", source, "-B", build)
     known = {line.partition(":")[0] for line in tools.run("ninja", "-C", build, "-t", "targets", "all").splitlines()}
     drivers = [name if name in known else next(t for t in known if t.startswith(f"{name}-rdmav")) for name in PROVIDERS]
     tools.run("ninja", f"-j{JOBS}", "-C", build, "ibverbs", "rdmacm", *drivers)
 
 
 def all_of(tools: Toolchain) -> list[Path]:
-    return [build(tools) for build in (xxhash, isal, fuse, pyfuse3, pysyncobj, verbs)]
+    return [build(tools) for build in (xxhash, isal, fuse, pyfuse3, pysyncobj, netlink, verbs)]

@@ -10,14 +10,17 @@ from release import inputs
 from release.inputs import BUILDER, CLIENT_PYTHONS, DEBIAN_MIRROR, GLIBC, PROCESSORS, PYTHON, Processor
 from release.steps import PINS, ROOT, WORK, emptied, run
 
-_TOOLS: Final = (f"python={PYTHON}", "pip", "cmake", "make", "meson", "nasm", "ninja", "patchelf", "pkg-config")
+_TOOLS: Final = (
+    *(f"python={PYTHON}", "pip", "bison", "cmake", "flex", "make"),
+    *("meson", "nasm", "ninja", "patchelf", "pkg-config"),
+)
 # pyverbs needs that Cython.
 _PYTHON_TOOLS: Final = ("cython<3.1", "hatchling<2", "setuptools", "setuptools-scm", "wheel")
 _GCC: Final = "14"
 _EXTRAS: Final = ("s3", "objects", "csi")
 _WITHOUT_WHEELS: Final = ("pyfuse3", "pysyncobj")
-_SOURCES: Final = ("fuse3", "xxhash", "libisal", "rdma-core")
-_SOURCES_SUITE: Final = "trixie"
+# By Debian's suite. New RDMA cards need the newest drivers.
+_SOURCES: Final = {"trixie": ("fuse3", "xxhash", "libisal", "libnl3"), "forky": ("rdma-core",)}
 _IMAGE_SUITE: Final = "bookworm"
 _IMAGE: Final = (
     "base-files",
@@ -52,8 +55,9 @@ def pin() -> None:
         apt = private_apt(processor, _IMAGE_SUITE)
         # Of fuse3 the image needs one program, and not what its scripts depend on.
         _write(f"{name}-image.debian", _debian(apt, "download", "fuse3", *_closure(apt)))
-    apt = private_apt(BUILDER, _SOURCES_SUITE, "deb-src")
-    files = _debian(apt, "source", "--only-source", *_SOURCES)
+    files = []
+    for suite, names in _SOURCES.items():
+        files += _debian(private_apt(BUILDER, suite, "deb-src"), "source", "--only-source", *names)
     _write("sources.debian", (line for line in files if ".orig.tar." in line and ".asc " not in line))
 
 

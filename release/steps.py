@@ -6,8 +6,10 @@ import runpy
 import shlex
 import shutil
 import subprocess
+import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +19,7 @@ PINS: Final = ROOT / "release/pins"
 WORK: Final = ROOT / ".shoal/release"
 VERSION: Final[str] = runpy.run_path(str(ROOT / "src/shoalfs/version.py"))["__version__"]
 JOBS: Final = len(os.sched_getaffinity(0))
+SHOWN_S: Final = 30.0
 _SHOWN_LINES: Final = 40
 
 
@@ -48,6 +51,29 @@ def emptied(directory: Path) -> Path:
     return directory
 
 
+@contextmanager
+def shown(name: str) -> Iterator[None]:
+    """Print a line when the step begins, every SHOWN_S while it runs, and when it is done."""
+    began, ended = time.monotonic(), threading.Event()
+
+    def show(state: str) -> None:
+        print(f"{name}: {state} {time.monotonic() - began:.0f} s\n", end="", flush=True)  # one write, among threads
+
+    def keep_showing() -> None:
+        while not ended.wait(SHOWN_S):
+            show("running for")
+
+    print(f"{name}: started\n", end="", flush=True)
+    thread = threading.Thread(target=keep_showing)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+    show("done in")
+
+
 def kept(name: str, inputs: Iterable[object], make: Callable[[Path], object]) -> Path:
     """The directory that ``make`` has filled: now, or in an earlier build with the same inputs. A path among them
     stands for the file's contents, or for the inputs of another such directory."""
@@ -56,11 +82,10 @@ def kept(name: str, inputs: Iterable[object], make: Callable[[Path], object]) ->
     directory = WORK / name
     stamp = _stamp(directory)
     if not (directory.is_dir() and stamp.exists() and stamp.read_text() == key):
-        began = time.monotonic()
         stamp.unlink(missing_ok=True)
-        make(emptied(directory))
+        with shown(name):
+            make(emptied(directory))
         stamp.write_text(key)
-        print(f"{name}: {time.monotonic() - began:.0f} s", flush=True)
     return directory
 
 

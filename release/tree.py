@@ -10,7 +10,7 @@ from typing import Final
 
 from release import elf, inputs, libraries, manual, product
 from release.inputs import HOME, PYTHON
-from release.steps import FILES, JOBS, ROOT, VERSION, WORK, emptied, kept, run, sha256
+from release.steps import FILES, JOBS, ROOT, VERSION, WORK, emptied, kept, run, sha256, shown
 from release.toolchain import Toolchain
 
 SITE: Final = f"lib/python{PYTHON}/site-packages"
@@ -32,6 +32,12 @@ def build(tools: Toolchain) -> Path:
     """Its files are hard links: replace one, never change it."""
     tree = emptied(WORK / tools.processor.name / "tree")
     base = _base(tools)
+    with shown(f"{tools.processor.name}/tree"):
+        _add_product(tools, base, tree)
+    return tree
+
+
+def _add_product(tools: Toolchain, base: Path, tree: Path) -> None:
     run("cp", "-al", f"{base}/.", tree)
     shutil.copytree(product.python_files(), tree / SITE, dirs_exist_ok=True)
     names = ("MOUNT", "READ_ENGINE", "CHUNKSERVER", "PAYLOADS", "VERBS")
@@ -44,7 +50,6 @@ def build(tools: Toolchain) -> Path:
     digest = hashlib.sha256(" ".join([sha256(base.with_suffix(".inputs")), *own]).encode()).hexdigest()
     (tree / "BUILD").write_text(f"{VERSION}-{digest[:12]}\n")
     _compile_python(tree, tree / SITE / "shoalfs")
-    return tree
 
 
 def copy(tree: Path, place: Path, *, is_system: bool) -> None:
