@@ -161,6 +161,13 @@ def _forget_in_child() -> None:
 os.register_at_fork(after_in_child=_forget_in_child)
 
 
+def attributes_of(port: Port) -> Any:
+    """Those of a queue pair that depend on its port alone."""
+    attributes = QPAttr(port_num=port.number)
+    attributes.pkey_index = port.partition_index
+    return attributes
+
+
 def address_of(peer: Endpoint, port: Port, fabric: Fabric) -> Any:
     """How packets from ``port`` reach the peer. Raises PyverbsError."""
     route = GlobalRoute(
@@ -234,7 +241,7 @@ class VerbsPair:
             cap=cap,
             sq_sig_all=0,
         )
-        initial = self._attributes()
+        initial = attributes_of(self.port)
         initial.qp_access_flags = (
             0 if self.pulls else verbs.IBV_ACCESS_REMOTE_READ | verbs.IBV_ACCESS_REMOTE_WRITE
         ) | verbs.IBV_ACCESS_LOCAL_WRITE
@@ -245,11 +252,6 @@ class VerbsPair:
         self._poller = select.epoll()
         self._poller.register(channel_fd, select.EPOLLIN)
         self._poller.register(fd, select.EPOLLIN | select.EPOLLRDHUP)
-
-    def _attributes(self) -> Any:
-        attributes = QPAttr(port_num=self.port.number)
-        attributes.pkey_index = self.port.partition_index
-        return attributes
 
     def _register(self, device: Device) -> None:
         if self.pulls:
@@ -298,7 +300,7 @@ class VerbsPair:
             self._peer_landing = (offer.landing_address, offer.landing_key)
             self._peer_outgoing = (offer.outgoing_address, offer.outgoing_key)
         with as_no_verbs(self.port.device):
-            attributes = self._attributes()
+            attributes = attributes_of(self.port)
             attributes.path_mtu = min(peer.mtu, self.port.mtu)
             attributes.dest_qp_num = peer.queue_pair
             attributes.rq_psn = peer.first_psn
