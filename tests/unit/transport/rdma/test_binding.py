@@ -18,9 +18,9 @@ from shoalfs.transport.rdma import queue_pair
 from shoalfs.transport.rdma.messages import Endpoint
 from shoalfs.transport.rdma.port_table import Fabric, Port, gid_of
 
-port = Port("rxe0", 1, gid_of("10.0.0.1"), 1, 5, 0, False)
+port = Port("rxe0", 1, gid_of("10.0.0.1"), 1, 5, 0, False, 0x8005, 2)
 address = queue_pair.address_of(Endpoint(1, 1, gid_of("10.1.2.3"), 5, 0), port, Fabric("", 106, 3))
-print(address.dgid, address.traffic_class, address.sl, flush=True)
+print(address.dgid, address.traffic_class, address.sl, queue_pair.attributes_of(port).pkey_index, flush=True)
 
 class Pair:
     def __del__(self, write=os.write, getpid=os.getpid, parent=os.getpid()):
@@ -46,7 +46,7 @@ def test_address_has_the_configured_priority_and_a_forked_process_has_verbs_of_i
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == [
-        "0000:0000:0000:0000:0000:ffff:0a01:0203 106 3",
+        "0000:0000:0000:0000:0000:ffff:0a01:0203 106 3 2",
         "new: True kept: True",
         "0",
         "freed by the parent",
