@@ -104,7 +104,9 @@ def test_listings_go_on_across_changes(md):
     md.create(b"z")
     rest = listing(md, first.entries[-1].cookie)
     assert ([e.name for e in rest.entries], rest.eof) == ([b"d", b"f", b"g", b"h", b"z"], True)
-    assert listing(md, rest.entries[-1].cookie) == m.Listing((), eof=True)
+    assert listing(md, rest.entries[-1].cookie) == m.Listing((), eof=True, end_cookie=rest.end_cookie)
+    bounded = md.read(reads.readdir, m.ReadDir(ROOT, ROOT_INODE, 0, 100).after(first))
+    assert ([e.name for e in bounded.entries], bounded.eof) == ([b"d", b"f", b"g", b"h"], True)
     assert [e.name for e in listing(md, 0, 0).entries] == [b"a"]  # at least one
     fails(md, E.EINVAL, reads.readdir, m.ReadDir(ROOT, ROOT_INODE, -1, 1))
 
