@@ -71,6 +71,17 @@ def _hold_back(changer: Changer) -> trio.Event:
     return go
 
 
+def _take_name(world: StepWorld, directory: Node, name: bytes) -> int:
+    """Give the name to a new symlink without a recall, which no request does. Returns its inode."""
+    changes = {
+        m.Op.UNLINK: m.Unlink(ROOT, directory.ino, name),
+        m.Op.SYMLINK: m.Symlink(ROOT, directory.ino, name, b"new"),
+    }
+    for seq, (op, request) in enumerate(changes.items(), 1):
+        world.group.apply(encode_entry(1, [(world.mounts[1].session.session, m.command_of(op, request, 100, seq))]))
+    return world.stored(directory.ino)[directory.ino, name][0]
+
+
 async def _fails(what: str, call: Awaitable[Any]) -> None:
     try:
         await call
@@ -349,15 +360,15 @@ async def the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step(world
 
 
 @directed
-async def a_file_comes_after_another_mount_has_taken_its_name(world: StepWorld) -> None:
+async def a_file_is_refused(world: StepWorld) -> None:
     changer, _, top = await _begin(world)
     go = _hold_back(changer)
     await _file_as_step(changer, top, b"a")
     await changer.mkdir(top, b"b")
     changer.tree.is_over = True  # it has a second writer
-    newer = await world.mounts[1].programs.symlink(top.ino, b"a", b"newer")
+    newer = _take_name(world, top, b"a")
     go.set()
-    await trio.sleep(0.2)
+    await trio.sleep(PAUSE_S + 0.2)
     if (found := {ino for ino, _ in world.stored(top.ino).values()}) != {newer}:
         raise Broken(f"{found} are there, and not {newer} alone")
     if await changer.mount.programs.lookup(top.ino, b"a") != newer:
@@ -394,10 +405,7 @@ async def a_step_is_refused(world: StepWorld) -> None:
     await changer.remove(top, b"a")
     await changer.remove(top, b"b")
     changer.tree.is_over = True  # it has a second writer
-    changes = {m.Op.UNLINK: m.Unlink(ROOT, top.ino, b"a"), m.Op.SYMLINK: m.Symlink(ROOT, top.ino, b"a", b"newer")}
-    for seq, (op, request) in enumerate(changes.items(), 1):  # without a recall, which no request does
-        world.group.apply(encode_entry(1, [(world.mounts[1].session.session, m.command_of(op, request, 100, seq))]))
-    newer, _ = world.stored(top.ino)[top.ino, b"a"]
+    newer = _take_name(world, top, b"a")
     go.set()
     await trio.sleep(PAUSE_S + 0.2)
     if (found := {ino for ino, _ in world.stored(top.ino).values()}) != {newer, kept.ino}:
