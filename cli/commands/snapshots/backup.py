@@ -123,7 +123,10 @@ def _snapshot(reach: Reach, path: bytes) -> Iterator[Snapshot]:
     name, what = prefix + secrets.token_hex(4), f"backup: {os.fsdecode(path)}"
     ask(reach, what, remove_ours)
     try:
-        yield ask(reach, what, lambda snapshots: snapshots.take(path, name, is_for_backup=True))
+        snapshot = ask(reach, what, lambda snapshots: snapshots.take(path, name, is_for_backup=True))
+        for writes in snapshot.missing:
+            say(f"warning: {what} may lack writes: {writes}: run it again when that is resolved")
+        yield snapshot
     finally:
         ask(reach, what, remove_ours)
 
