@@ -1,5 +1,7 @@
 """Which mounts show a tree, and the wait for their mapped pages."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from shoalfs.client.mount_paths import MountPaths
@@ -44,3 +46,14 @@ def test_wait_outlasts_writes_that_the_kernel_sends_later(monkeypatch):
     monkeypatch.setattr(write_back, "_count_writes", lambda path: next(steps, None) or mappings.count_writes())
     write_back._wait_for_writes("/m")
     assert ended == [0, 1, 2]
+
+
+def test_wait_has_no_limit_while_writes_end(monkeypatch):
+    """One ends in each 400 s, until the tenth."""
+    now_s = []
+    clock = SimpleNamespace(monotonic=lambda: 400 * len(now_s), sleep=now_s.append)
+    monkeypatch.setattr(write_back, "time", clock)
+    monkeypatch.setattr(write_back, "_count_writes", lambda path: (20, min(len(now_s), 10)))
+    with pytest.raises(TimeoutError):
+        write_back._wait_for_writes("/m")
+    assert len(now_s) == 12
