@@ -31,6 +31,7 @@ from shoalfs.base.limits import (
     CHANGES_TOGETHER_MAX,
     INODE_RANGE_MAX,
     LEASE_TTLS,
+    REQUEST_TIMEOUT_MS_MAX,
     SESSION_RENEWALS_PER_TTL,
     SESSION_TTL_MS,
     SLOTS_PER_SESSION,
@@ -421,7 +422,7 @@ class MdsClient:
                 slow=self._owner.slow(),
             )
             try:
-                reply = (await self._leader.call(RENEW, renew, 2 * period_ms)).body
+                reply = (await self._leader.call(RENEW, renew, min(2 * period_ms, REQUEST_TIMEOUT_MS_MAX))).body
                 self._leader.note_contact()
                 term = reply.term
                 await self.locks.leader_is(term)
