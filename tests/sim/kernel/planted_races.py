@@ -124,6 +124,7 @@ def an_invalidation_is_evicted_with_its_inode(patch: Patch) -> None:
     patch.setattr(KernelCache, "detects_evictions", lambda self: True)
 
 
-@mistake("one_mount", "record", 30)
+@mistake("one_mount", "record", 52)
 def a_page_that_is_read_again_during_a_write_stays(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "reading", lambda self, ino, start, end: None)
+    patch.setattr(ChangingFiles, "writes", lambda self, ino: [])
