@@ -63,7 +63,7 @@ def attributes_of_a_directory_are_installed_after_a_create(patch: Patch) -> None
     patch.setattr(Vfs, "changed", lambda self, *inos: None)
 
 
-@mistake("attributes", "mode", 28)
+@mistake("rebuild", "mode", 10)
 def a_recall_misses_an_inode_that_is_built_late(patch: Patch) -> None:
     def replies(self: Any, real: Any = RepliesInFlight._replies) -> Any:
         for reply in real(self):

@@ -276,6 +276,24 @@ class RaceWorld(FileWorld):
 
         await self._race(change, self._list)
 
+    async def rebuild(self) -> None:
+        """A recall follows the reply to a lookup, from which the kernel has yet to build the inode."""
+        changer, reader = self.kernels
+
+        async def stat_soon() -> None:
+            await trio.sleep(self.chance.uniform(0, 0.025))
+            await self._stat(reader)
+
+        async def change(kernel: Kernel) -> None:
+            await self._reclaim(reader)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(stat_soon)
+                await self._chmod(changer)
+            await self._stat(reader)
+
+        for _ in range(3):
+            await self._race(change)
+
     async def follow_and_chmod(self) -> None:
         await self._race(self._append, self._read, self._read, self._chmod_growing)
 
@@ -403,6 +421,7 @@ RACES = (
     "poll",
     "chmods",
     "evict",
+    "rebuild",
     "follow_and_chmod",
     "mixed",
     "new_files",
