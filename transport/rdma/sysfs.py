@@ -1,6 +1,7 @@
 """Finds the port and the partition for an address, with what Linux shows of RDMA devices and IP over InfiniBand."""
 
 import ctypes
+import ipaddress
 import os
 import socket
 from collections.abc import Sequence
@@ -71,7 +72,8 @@ def interface_of(ip: str) -> str:
             family = ctypes.c_ushort.from_address(one.address).value if one.address else socket.AF_UNSPEC
             if (place := _ADDRESS_IN.get(family)) is not None:
                 address = ctypes.string_at(one.address, place.stop)[place]
-                if gid_of(socket.inet_ntop(family, address)) == wanted:
+                # Not socket.inet_ntop: pysyncobj replaces it by a function that works only on Windows.
+                if gid_of(str(ipaddress.ip_address(address))) == wanted:
                     return os.fsdecode(one.name).partition(":")[0]  # a further address may have a label
             at = one.next
         return ""
