@@ -180,3 +180,4 @@
 #define FRAME_REPLY 3
 #define FRAME_ERROR 4
 #define FRAME_NOTIFY 5
+#define FRAME_WAIT 6
