@@ -104,7 +104,7 @@ async def test_unlinked_open_file_survives_a_restart_of_the_service(tmp_path, mo
     async with node(tmp_path) as carriers, client(carriers) as session:
         ino = (await create(session, b"x")).ino
         await session.mutate(m.Op.UNLINK, m.Unlink(ROOT, ROOT_INODE, b"x"), m.Unlinked)
-        number = session.session
+        number, with_it = session.session, await inodes(session)
     async with node(tmp_path) as carriers, open_network(carriers, hello()) as network:
         leader = LeaderFinder(network, [ADDRESS])
         told = (await leader.call(m.RENEW, m.Renew(number))).body
@@ -112,7 +112,7 @@ async def test_unlinked_open_file_survives_a_restart_of_the_service(tmp_path, mo
         late = m.Renew(number, opens=(), reported_term=told.term - 1)
         assert (await leader.call(m.RENEW, late)).body.want_opens, "what was reported to another one does not count"
         await trio.sleep(0.6)
-        assert (await leader.call(m.GETATTR, m.GetAttr(ino))).body.inode.nlink == 0
+        assert (await leader.call(m.STATUS, m.GetStatus())).body.inodes == with_it  # a read would wait for the report
         assert not (await leader.call(m.RENEW, m.Renew(number, opens=(), reported_term=told.term))).body.want_opens
 
         async def gone():
