@@ -21,7 +21,12 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS, WRITE_BACK_STALL_TTLS
+from shoalfs.base.limits import (
+    RECALL_TIMEOUT_TTLS,
+    REQUEST_TIMEOUT_MS_MAX,
+    WRITE_BACK_ATTEMPT_TTLS,
+    WRITE_BACK_STALL_TTLS,
+)
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import (
@@ -38,7 +43,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.transport.rpc.server import Connection
 
 RECALLED_PER_MESSAGE_MAX: Final = 4_096  # names and inodes in one invalidation, so that it fits a frame
-RECALL_ATTEMPT_MS: Final = 2_000  # an invalidation that is not acknowledged in this time is sent again
+RECALL_ATTEMPT_MS: Final = 2_000  # the shortest wait for the acknowledgement of an invalidation
 
 log = logging.getLogger("shoal.mds.recalls")
 
@@ -189,18 +194,21 @@ class Recalls:
         attempt_ms: int,
         on_answer: Callable[[A], None] | None = None,
     ) -> A | None:
-        """Send the request until the session answers; None if the session or the leadership has ended."""
+        """Send the request until the session answers; None if the session or the leadership has ended. An attempt lasts
+        until the session would be fenced, at least ``attempt_ms``: the next would make the client begin again."""
         sessions, since_ms = self._sessions, None
         while self._is_current() and sessions.knows(session):
             since_ms = sessions.contact_ms(session) if since_ms is None else since_ms
-            if sessions.contact_ms(session) - since_ms >= sessions.ttl_ms * RECALL_TIMEOUT_TTLS:
+            left_ms = int(sessions.ttl_ms * RECALL_TIMEOUT_TTLS) - (sessions.contact_ms(session) - since_ms)
+            if left_ms <= 0:
                 self._fence(session, f"does not acknowledge {method.name}")
+            timeout_ms = min(max(attempt_ms, left_ms), REQUEST_TIMEOUT_MS_MAX)
             if (link := self._links.get(session)) is not None:
                 with trio.CancelScope() as attempt:
                     self._attempts[attempt] = session
                     self.sent += 1
                     try:
-                        return (await link.call(method, request, timeout_ms=attempt_ms, on_answer=on_answer)).body
+                        return (await link.call(method, request, timeout_ms=timeout_ms, on_answer=on_answer)).body
                     except ShoalError as error:
                         log.debug("session %d did not acknowledge: %s", session, error)
                     finally:

@@ -155,6 +155,18 @@ async def test_recall_is_acknowledged_after_late_names_are_forgotten(cluster, ho
         assert two.kernel.names > told
 
 
+async def test_a_wait_for_a_thread_outlasts_the_attempts_of_a_recall(cluster, monkeypatch):
+    """Each attempt would begin the wait again, until the leader fenced a healthy mount."""
+    monkeypatch.setattr("shoalfs.mds.leases.recalls.RECALL_ATTEMPT_MS", 600)
+    monkeypatch.setattr("shoalfs.fs.meta.metadata_cache.WRITE_BACK_TTLS", 0.05)
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        await one.write_file(b"f", b"")
+        await part_sent(two)
+        with trio.fail_after(6):
+            await one.vfs.unlink(ROOT, ROOT_INODE, b"f")
+
+
 async def test_listing_with_names_that_are_not_cached_delays_no_recall(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
