@@ -321,7 +321,8 @@ def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
 
     def write(name: str, size_bytes: int) -> None:
         with open(target / name, "wb", buffering=0) as file:
-            file.write(bytes(size_bytes))
+            # Not bytes(size): the kernel sends untouched memory page by page, and near a quota each is committed.
+            file.write(b"x" * size_bytes)
             os.fsync(file.fileno())
 
     def usage() -> tuple[m.Usage, ...]:
