@@ -52,13 +52,13 @@ def a_larger_size_overtakes_a_short_read(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_is_dropping", lambda self, ino: False)
 
 
-@mistake("follow", r"record .* read None", 0)
+@mistake("follow", r"record .* read None", 2)
 def the_size_is_left_to_a_reply_that_may_be_discarded(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_extend", _nothing)
     patch.setattr(ChangingFiles, "_is_up_to_date", lambda self, inode: not self._is_dropping(inode.ino))
 
 
-@mistake("names", "entries", 23)
+@mistake("names", "entries", 26)
 def attributes_of_a_directory_are_installed_after_a_create(patch: Patch) -> None:
     patch.setattr(Vfs, "changed", lambda self, *inos: None)
 

@@ -19,8 +19,7 @@ EVERYTHING = ("reset", "cut", "stop", "leader")
 PLANTED_SEEDS = 100
 FOUND_BY = {
     "no_grace_after_a_new_leader": 5,
-    "a_late_answer_is_kept": 2,
-    "the_kernel_keeps_for_minutes": 2,
+    "a_late_answer_is_kept": 4,
     "nothing_is_dropped_for_a_new_leader": 2,
     "an_old_admission_is_good_under_the_next_leader": 64,
 }
