@@ -320,9 +320,10 @@ def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
     volume, point, target = csi.create("small", 4 * MIB, files="3"), site.staging(), site.target()
 
     def write(name: str, size_bytes: int) -> None:
-        with open(target / name, "wb", buffering=0) as file:
+        with open(target / name, "wb") as file:  # it goes on after a short write, and so gets the error
             # Not bytes(size): the kernel sends untouched memory page by page, and near a quota each is committed.
             file.write(b"x" * size_bytes)
+            file.flush()
             os.fsync(file.fileno())
 
     def usage() -> tuple[m.Usage, ...]:
