@@ -18,16 +18,19 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from bench.metadata.quotas import fill
-
 from harness.cluster import Cluster, shoal
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.mds.client.snapshots import SnapshotClient
+from shoalfs.mds.model import dentry
+from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.write_batch import WriteBatch
 
 _SNAPSHOTS = 50
 _SIZES = {"4 KiB": 4 << 10, "110 KiB": 110 << 10}
 _DIRECTORIES = 10
+_PER_DIRECTORY = 1_000
 _READERS = 4
 _names = count()
 
@@ -63,6 +66,24 @@ def _compare(title: str, rounds: int, candidates: Mapping[str, Callable[[], floa
         print(f"{title:28}{name:16}{median:10.1f}  ({min(values):.1f} to {max(values):.1f}) {ratio}", flush=True)
 
 
+def _fill(store: LmdbStore, files: int) -> None:
+    """Empty files, by the functions that the operations use."""
+    for first in range(0, files, _PER_DIRECTORY):
+        with store.write() as txn:
+            batch = WriteBatch(txn)
+            directory = _make(batch, ROOT_INODE, first, 0o40755)
+            for number in range(first, min(first + _PER_DIRECTORY, files)):
+                _make(batch, directory, number, 0o100644)
+            batch.flush()
+
+
+def _make(batch: WriteBatch, ino: InodeId, number: int, mode: int) -> InodeId:
+    parent = inodes.load(batch, ino)
+    child = inodes.make(batch, parent, mode=mode, uid=0, gid=0, now_ns=0, rdev=0, size_bytes=0)
+    inodes.store(batch, dentry.insert(batch, parent, b"%09d" % number, child, 0))
+    return child.ino
+
+
 def take(files: int, rounds: int) -> None:
     with ExitStack() as stack:
         candidates = {}
@@ -70,7 +91,7 @@ def take(files: int, rounds: int) -> None:
             cluster = _started(stack)
             cluster.down()
             store = LmdbStore.open(str(cluster.state / "data/mds-1/store"))
-            fill(store, number)
+            _fill(store, number)
             store.checkpoint().write()
             store.close()
             cluster.up()

@@ -19,14 +19,16 @@ from pathlib import Path
 
 import msgspec
 import trio
-from bench.metadata.extents import Bench
 
-from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId, chunk_id
+from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, chunk_id
 from shoalfs.cli.commands.fsck import Report, open_check, read_check
 from shoalfs.host.connection import Operator
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.model import usage
+from shoalfs.mds.model.store_format import Layout, format_store
+from shoalfs.mds.ops.log_entry import encode_entry
+from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -38,6 +40,7 @@ _PER_DIRECTORY = 1_000
 _PER_CHUNKED = 10
 _HASH = b"h" * 16
 _BYTES = b"x" * 100
+_SESSION = SessionId(1)
 CLUSTER = b"benchmark-of-mds"
 replace = msgspec.structs.replace
 
@@ -46,12 +49,15 @@ def fill(store: LmdbStore, files: int) -> None:
     """Rows as the operations write them, after the pattern of entries that these have made; sound for the check."""
     with store.read() as txn:
         applied = records.APPLIED.require(txn, keys.APPLIED)
-    bench = Bench(store)
+    format_store(store, CLUSTER, [m.Pool(PoolId(1), "hot", 1, 1)], Layout())
+    machine = Machine(store, OnDamage.STOP)
+    _apply(machine, m.Op.OPEN_SESSION, m.OpenSession(b"n" * 16, "bench"))
+    _apply(machine, m.Op.REGISTER_TARGET, m.RegisterTarget(bytes([1]) * 16, "node", "unix:/1", 1 << 40))
     who = m.Credentials(0, 0)
-    directory = _made(bench, m.Op.MKDIR, m.Mkdir(who, ROOT_INODE, b"pattern", 0o755))
-    small = _made(bench, m.Op.CREATE, m.Create(who, directory.ino, b"small", 0o644, True))
-    large = _made(bench, m.Op.CREATE, m.Create(who, directory.ino, b"large", 0o644, True))
-    bench.service(m.Op.END_SESSION, m.EndSession(SessionId(1)))  # nobody waits for leases of it
+    directory = _made(machine, 0, m.Op.MKDIR, m.Mkdir(who, ROOT_INODE, b"pattern", 0o755))
+    small = _made(machine, 1, m.Op.CREATE, m.Create(who, directory.ino, b"small", 0o644, True))
+    large = _made(machine, 2, m.Op.CREATE, m.Create(who, directory.ino, b"large", 0o644, True))
+    _apply(machine, m.Op.END_SESSION, m.EndSession(_SESSION))  # nobody waits for leases of it
     with store.read() as txn:
         counters = records.COUNTERS.require(txn, keys.COUNTERS)
         root = records.INODE.require(txn, keys.inode(ROOT_INODE))
@@ -107,9 +113,19 @@ def fill(store: LmdbStore, files: int) -> None:
         txn.put(keys.APPLIED, records.APPLIED.encode(applied))  # the log has none of this
 
 
-def _made(bench: Bench, op: m.Op, request: msgspec.Struct) -> m.Inode:
-    outcome, _ = bench.call(op, request)
-    return msgspec.msgpack.decode(outcome.body, type=OPERATIONS[op].reply).inode
+def _apply(machine: Machine, op: m.Op, request: msgspec.Struct, slot: int | None = None) -> m.Outcome:
+    """As the first command in a slot of the session; without a slot, as a command of the service."""
+    body = msgspec.Raw(msgspec.msgpack.encode(request))
+    session, sequence = (SessionId(0), 0) if slot is None else (_SESSION, 1)
+    index = machine.applied_index + 1
+    entry = encode_entry(index, [(session, m.Command(slot or 0, sequence, int(op), body))])
+    (outcome,) = machine.apply([(index, 1, entry)])[0]
+    assert outcome.code == 0, outcome
+    return outcome
+
+
+def _made(machine: Machine, slot: int, op: m.Op, request: msgspec.Struct) -> m.Inode:
+    return msgspec.msgpack.decode(_apply(machine, op, request, slot).body, type=OPERATIONS[op].reply).inode
 
 
 def _enter(txn, parent: InodeId, name: bytes, cookie: int, ino: InodeId, mode: int) -> None:

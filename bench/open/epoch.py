@@ -11,10 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.ladder.place import drop_kernel_caches
 from bench.open import files
 from bench.open.cluster import Cluster
 from bench.open.results import Results
+from bench.peers.hosts import drop_kernel_caches
 from torch.utils.data import DataLoader, Dataset
 
 from shoalfs.torch import EpochLoader, FileDataset, MountedDataset

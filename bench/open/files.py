@@ -6,15 +6,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.ladder.place import drop_kernel_caches
 from bench.open.cluster import Cluster
 from bench.open.processes import COUNTS, Timed, together
 from bench.open.results import Results
+from bench.peers.hosts import drop_kernel_caches
 
 import shoalfs
 
 SIZES_KIB: Final = (4, 100)
-_IN_DIRECTORY: Final = 500  # as in bench/ladder
+_IN_DIRECTORY: Final = 500
 
 
 def names(size_kib: int, count: int) -> list[str]:

@@ -13,10 +13,10 @@ from statistics import median
 from timeit import timeit
 from typing import Final
 
-from bench.ladder.place import drop_kernel_caches
 from bench.open.processes import COUNTS, Timed, together
 from bench.open.results import Results
 from bench.open.servers import BUCKET, Server
+from bench.peers.hosts import drop_kernel_caches
 
 OBJECTS: Final = 400
 LARGE_MIB: Final = 64

@@ -22,6 +22,12 @@ class Failed(Exception):
     """The benchmark cannot go on."""
 
 
+def drop_kernel_caches() -> None:
+    """Of all hosts, which share one kernel. Needs root."""
+    os.sync()
+    Path("/proc/sys/vm/drop_caches").write_text("3")
+
+
 def run(*command: object) -> str:
     words = [*map(str, command)]
     done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, cwd="/")

@@ -9,9 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.ladder.place import drop_kernel_caches
 from bench.peers import programs
-from bench.peers.hosts import Clock, Failed, Host, read_clocks
+from bench.peers.hosts import Clock, Failed, Host, drop_kernel_caches, read_clocks
 from bench.peers.rows import Row
 from bench.peers.sampling import sampling
 from bench.peers.systems import System

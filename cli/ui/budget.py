@@ -1,6 +1,6 @@
 """What the page may cost the leader's thread: three shares that are below 1 % together.
 
-The costs are estimates from the size of each reply, set above what `python -m bench ui` measures. The time of a call
+The costs are estimates from the size of each reply, set above what was measured with 2,400 disks. The time of a call
 would not do: it includes the network, and waiting for other clients.
 """
 

@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 @needs_resend
 def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(fresh: Cluster):
-    """With the lowest ceiling. `python -m bench holder memory` does the same at any size."""
+    """With the lowest ceiling."""
     ceiling_mib, names, file_mib = 256, 30_000, 6
     with limited(ceiling_mib * MIB) as group:
         if group is None:
@@ -22,7 +22,7 @@ def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(fresh: Cluster)
         fresh.up()
         pressure.prepare(fresh.point, names, file_mib)
         with Held(fresh, options=f"memory={ceiling_mib}MiB", program=group.program()) as held:
-            pressure.press(held.point, names, file_mib, lambda: None)
+            pressure.press(held.point, names, file_mib)
             assert (group.kills, held.status.takeovers) == (0, 0)
     assert (fresh.point / "checkpoint").stat().st_size == 32 * file_mib * MIB
 

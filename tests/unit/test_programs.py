@@ -21,7 +21,7 @@ def test_every_program_can_be_imported():
 
 
 def test_programs_are_listed_and_started_by_name():
-    assert "\n  ladder " in python("-m", "bench").stdout
-    assert "--rounds" in python("-m", "bench", "ladder", "--help").stdout
+    assert "\n  peers " in python("-m", "bench").stdout
+    assert "--rounds" in python("-m", "bench", "peers", "--help").stdout
     unknown = python("-m", "tests.long_runs", "absent")
     assert (unknown.returncode, "no such program" in unknown.stderr) == (2, True)

@@ -1,13 +1,11 @@
 """A mount with a holder, and programs that work on it while its server is killed.
 
 As a program: ``held.py NAME DIRECTORY STOP`` runs a workload until the file STOP exists, and at least once. It fails at
-the first error or wrong byte, and prints its rounds and the longest time that one call took.
+the first error or wrong byte.
 """
 
 import dataclasses
 import fcntl
-import importlib
-import json
 import multiprocessing
 import os
 import random
@@ -104,12 +102,9 @@ class Held:
         self.wait_serving(before.takeovers + 1)
 
 
-def kill_during_work(
-    held: Held, directory: Path, scratch: Path, kills: int, seed: int = 1, loader: str = "loader"
-) -> dict[str, dict]:
-    """Run the workloads in ``directory``, and kill the server so often. Returns what each has printed. ``loader``
-    "torch": a DataLoader of PyTorch."""
-    stop, chance, names = scratch / "stop", random.Random(seed), ("writer", "clone", loader)
+def kill_during_work(held: Held, directory: Path, scratch: Path, kills: int, seed: int = 1) -> None:
+    """Run the workloads in ``directory``, and kill the server so often."""
+    stop, chance, names = scratch / "stop", random.Random(seed), tuple(WORKLOADS)
     _make_repository(scratch / "origin")
     (directory / "samples").mkdir()
     for number in range(SAMPLES):
@@ -130,12 +125,12 @@ def kill_during_work(
             time.sleep(chance.uniform(0.05, 0.6))
             held.kill()
         stop.touch()
-        printed = {name: process.communicate(timeout=90)[0] for name, process in running.items()}
+        for process in running.values():
+            process.communicate(timeout=90)
     finally:
         for process in running.values():
             process.kill()
     assert {name: process.returncode for name, process in running.items()} == dict.fromkeys(names, 0)
-    return {name: json.loads(text) for name, text in printed.items()}
 
 
 def _make_repository(path: Path) -> None:
@@ -225,33 +220,14 @@ def _loader(directory: Path, scratch: Path) -> Iterator[bool]:
             yield True
 
 
-def _data_loader(directory: Path, scratch: Path) -> Iterator[bool]:
-    from torch.utils.data import DataLoader
-
-    paths = [entry.path for entry in os.scandir(directory / "samples")]
-    options = {"shuffle": True, "num_workers": 2, "persistent_workers": True}
-    loader = DataLoader(paths, 4, collate_fn=lambda batch: all(map(_load, batch)), **options)
-    while True:
-        for is_right in loader:
-            assert is_right
-            yield False
-        yield True
-
-
-WORKLOADS = {"writer": _writer, "clone": _clone, "loader": _loader, "torch": _data_loader}
+WORKLOADS = {"writer": _writer, "clone": _clone, "loader": _loader}
 
 
 def main(name: str, directory: str, stop: str) -> None:
-    if name == "torch":
-        importlib.import_module("torch.utils.data")  # takes seconds, which are no pause
-    rounds, longest_s, last = 0, 0.0, time.monotonic()
     print(flush=True)
     for is_round in WORKLOADS[name](Path(directory), Path(stop).parent):
-        longest_s, last = max(longest_s, time.monotonic() - last), time.monotonic()
-        rounds += is_round
         if is_round and os.path.exists(stop):
             break
-    print(json.dumps({"rounds": rounds, "longest_s": longest_s}))
 
 
 if __name__ == "__main__":

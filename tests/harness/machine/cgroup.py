@@ -33,12 +33,6 @@ class Cgroup:
         """Processes that the kernel has killed for lack of memory."""
         return self._counters("memory.oom_control" if self._is_v1 else "memory.events")["oom_kill"]
 
-    @property
-    def own_bytes(self) -> int:
-        """What the kernel cannot take back without swap."""
-        counters = self._counters("memory.stat")
-        return counters["rss" if self._is_v1 else "anon"] + counters["shmem"]
-
 
 def _parent() -> tuple[Path, bool] | None:
     for line in Path("/proc/self/cgroup").read_text().splitlines():

@@ -3,8 +3,7 @@
 import os
 import random
 import subprocess
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 MIB = 1 << 20
@@ -40,8 +39,8 @@ def prepare(directory: Path, names: int, file_mib: int) -> None:
         os.close(os.open(f"{below}/sample-{number:012}.jpeg", os.O_CREAT | os.O_WRONLY))
 
 
-def press(directory: Path, names: int, file_mib: int, look: Callable[[], None]) -> None:
-    """Fails at any error or wrong byte. ``look`` is called twenty times a second."""
+def press(directory: Path, names: int, file_mib: int) -> None:
+    """Fails at any error or wrong byte."""
 
     def walk() -> None:
         found = subprocess.run(
@@ -55,7 +54,5 @@ def press(directory: Path, names: int, file_mib: int, look: Callable[[], None]) 
     with ThreadPoolExecutor(READERS + 2) as threads:
         work = [threads.submit(_read, directory / f"shard-{file}", file, file_mib) for file in range(READERS)]
         work += [threads.submit(walk), threads.submit(write)]
-        while wait(work, 0.05).not_done:
-            look()
     for one in work:
         one.result()
