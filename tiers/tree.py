@@ -45,28 +45,30 @@ async def files_below(
         top = await walker.inode(client.user, path)
         if top.is_file:
             yield path, top, await walker.inode(client.user, os.path.dirname(path))
-    left = [(path, top, 0)] if top.is_dir else []
+
+    def first_page(directory: Inode) -> ReadDir:
+        return ReadDir(client.user, directory.ino, 0, READDIR_ENTRIES_MAX)
+
+    left = [(path, top, first_page(top))] if top.is_dir else []
     while left:
-        above, directory, cookie = left.pop()
-        if listed is not None and not cookie:
+        above, directory, request = left.pop()
+        if listed is not None and not request.cookie:
             if directory.ino in listed:
                 continue
             listed.add(directory.ino)
         try:
             with os_errors(above):
                 permission.check(client.user, directory, permission.EXECUTE)
-                page = await client.shared.metadata.readdir(
-                    ReadDir(client.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
-                )
+                page = await client.shared.metadata.readdir(request)
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
             continue
         if not page.eof:
-            left.append((above, directory, page.entries[-1].cookie))
+            left.append((above, directory, request.after(page)))
         for entry in page.entries:
             if entry.inode.is_dir:
-                left.append((os.path.join(above, entry.name), entry.inode, 0))
+                left.append((os.path.join(above, entry.name), entry.inode, first_page(entry.inode)))
             elif entry.inode.is_file:
                 yield os.path.join(above, entry.name), entry.inode, directory
             elif entry.inode.is_symlink:

@@ -3,7 +3,7 @@
 import errno
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from functools import partial
 from itertools import groupby
@@ -20,7 +20,7 @@ from shoalfs.client.datasets.manifest import DIRECTORY, FILE, PROGRAM, SYMLINK
 from shoalfs.client.datasets.stamps import Stamper
 from shoalfs.client.datasets.walk import open_walk
 from shoalfs.client.datasets.writer import Writer
-from shoalfs.client.errors import ungrouped
+from shoalfs.client.errors import do_each, ungrouped
 from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.client.mounted.write_back import write_back_below
@@ -29,7 +29,9 @@ from shoalfs.client.transfer.archive import Archives
 from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source, Wanted
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.client.transfer.places import SCHEMES, Access, is_archive, open_bucket
+from shoalfs.client.transfer.rights import denies_reading
 from shoalfs.host import mount_attributes, mountinfo
+from shoalfs.mds.messages import ACL_ACCESS, Inode
 
 _BATCH_FILES: Final = 1024
 _BATCH_BYTES: Final = 8 * MIB  # the next batch reuses its memory, and is read while this one is stored
@@ -79,6 +81,7 @@ async def _add_source(
             advance(len(entries))
     if (top := await source.describe_top()) is not None:
         _admit(writer, b"", top.mode)
+        _admit_lists(writer, [(top.mode, top.xattrs.get(ACL_ACCESS))])
 
 
 async def _add_page(writer: Writer, source: Source, page: list[Entry], stamp_of: Stamper) -> None:
@@ -93,6 +96,7 @@ async def _add_page(writer: Writer, source: Source, page: list[Entry], stamp_of:
     files = [entry for entry, _ in changed if entry.is_file and not entry.link and not entry.problem]
     await source.load([entry for entry in files if entry.size_bytes <= SMALL_BYTES])
     await source.describe([entry for entry in files if entry.size_bytes > SMALL_BYTES])
+    _admit_lists(writer, [(entry.mode, entry.xattrs.get(ACL_ACCESS)) for entry in page if entry.xattrs])
     for entry, stamp in changed:
         try:
             await _add_entry(writer, source, entry, stamp)
@@ -151,7 +155,7 @@ def _admit(writer: Writer, path: bytes, mode: int) -> int:
     if stat.S_ISLNK(mode):
         writer.has_symlinks = True
         return SYMLINK
-    needed = stat.S_IROTH | (stat.S_IXOTH if stat.S_ISDIR(mode) else 0)
+    needed = 0o055 if stat.S_ISDIR(mode) else 0o044
     writer.is_private |= mode & needed != needed
     if stat.S_ISDIR(mode):
         return DIRECTORY
@@ -159,6 +163,11 @@ def _admit(writer: Writer, path: bytes, mode: int) -> int:
         raise OSError(errno.EINVAL, "a data set has no devices, sockets or pipes: remove it", os.fsdecode(path))
     writer.has_files = True
     return PROGRAM if mode & stat.S_IXUSR else FILE
+
+
+def _admit_lists(writer: Writer, lists: Iterable[tuple[int, bytes | None]]) -> None:
+    """Modes with their access control lists, which can close a file to single users."""
+    writer.is_private |= any(denies_reading(mode, one) for mode, one in set(lists) if one)
 
 
 def _state(status: Status) -> tuple[int, int, int, int]:
@@ -180,7 +189,8 @@ class LiveTree:
     async def add_all(self, skipped: int) -> None:
         """``skipped``: the inode of the data set's own directory."""
         self._cluster = await _cluster_of(self._client)
-        _admit(self._writer, b"", (await self._client.stat(self._top)).mode)
+        _admit(self._writer, b"", (top := await self._client.stat(self._top)).mode)
+        await self._admit_lists(b"", {b".": top})
         async with ungrouped(open_walk(self._client, self._top, caches=not self._writer.entries.has_base)) as walk:
             while listed := await walk.next_page():
                 directory, page = listed
@@ -189,8 +199,25 @@ class LiveTree:
                     if status.is_dir:
                         walk.add(path + b"/")
                     await self._add(path, status)
+                await self._admit_lists(directory, found)
                 self._advance(len(found))
         await self._add_batch()
+
+    async def _admit_lists(self, directory: bytes, found: dict[bytes, Status]) -> None:
+        """An inode has its list. A listing through a mount does not, so there each file is asked."""
+
+        async def ask(name: bytes) -> None:
+            try:
+                one = await self._client.get_xattr(self._top + directory + name, ACL_ACCESS.decode())
+            except OSError as error:
+                if error.errno != errno.ENODATA:
+                    raise
+            else:
+                _admit_lists(self._writer, [(found[name].mode, one)])
+
+        if not self._writer.is_private:
+            _admit_lists(self._writer, [(one.mode, one.acl) for one in found.values() if isinstance(one, Inode)])
+            await do_each(ask, [name for name, one in found.items() if not (isinstance(one, Inode) or one.is_symlink)])
 
     def _keep_unchanged(self, directory: bytes, found: dict[bytes, Status]) -> list[tuple[bytes, Status]]:
         """Returns the others, with all directories: the base has no stamps for those."""

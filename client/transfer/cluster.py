@@ -45,6 +45,7 @@ class _Listing(NamedTuple):
     path: bytes
     inos: tuple[InodeId, ...]
     cookie: int = 0
+    end_cookie: int = 0
 
 
 class ClusterTree(Filesystem):
@@ -107,19 +108,18 @@ class ClusterTree(Filesystem):
             left = [_Listing(b"", (*self._avoided, (await self._find(b"")).ino))]
         while left:
             places = [left.pop() for _ in range(min(len(left), 8))]
-            for (path, _, _), page in zip(
-                places, await try_each(partial(self._list, left, wanted), places), strict=True
-            ):
+            for (path, *_), page in zip(places, await try_each(partial(self._list, left, wanted), places), strict=True):
                 if isinstance(page, OSError) and not path:
                     raise OSError(page.errno, page.strerror, self._top)
                 yield [Entry(path, stat.S_IFDIR, problem=str(page.strerror))] if isinstance(page, OSError) else page
 
     async def _list(self, left: list[_Listing], wanted: Wanted, place: _Listing) -> list[Entry]:
         """One page of a directory. Its next page and its subdirectories are added to ``left``."""
-        path, inos, cookie = place
-        listing = await self._client.shared.metadata.readdir(m.ReadDir(self._who, inos[-1], cookie, PAGE_ENTRIES))
+        path, inos, cookie, end_cookie = place
+        request = m.ReadDir(self._who, inos[-1], cookie, PAGE_ENTRIES, end_cookie=end_cookie)
+        listing = await self._client.shared.metadata.readdir(request)
         if listing.entries and not listing.eof:
-            left.append(_Listing(path, inos, listing.entries[-1].cookie))
+            left.append(_Listing(path, inos, listing.entries[-1].cookie, listing.end_cookie))
         page, more, numbers = [], [], {}
         for found in listing.entries:
             page.append(entry := Entry(os.path.join(path, found.name), 0))

@@ -3,6 +3,7 @@
 A copy is open to no user to whom its source was closed, whatever group and default list its new directory has.
 """
 
+import stat
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from typing import Final
@@ -36,6 +37,13 @@ def depends_on_group(entry: Entry) -> bool:
 
 def is_open_to_all(directory: Entry) -> bool:
     return directory.mode & 0o055 == 0o055 and ACL_ACCESS not in directory.xattrs
+
+
+def denies_reading(mode: int, access_list: bytes) -> bool:
+    """Whether some user other than its owner may not read the file, or list and enter the directory."""
+    needed = 0o5 if stat.S_ISDIR(mode) else 0o4
+    entries = (*_of_mode(mode), *_list_of(Entry(b"", mode, xattrs={ACL_ACCESS: access_list})))
+    return any(one.permissions & needed != needed for one in entries if one.tag is not Tag.USER_OBJ)
 
 
 def keep_group(entry: Entry, groups: Container[int] | None) -> bool:

@@ -27,6 +27,8 @@ from shoalfs.client.datasets.writer import open_writer
 from shoalfs.client.transfer.entries import Entry
 from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo
+from shoalfs.mds.messages import ACL_ACCESS, acl
+from shoalfs.mds.messages.acl import Tag
 from shoalfs.mds.model import store_format
 
 SET = Reference.parse("set")
@@ -342,3 +344,25 @@ async def test_archive_of_a_private_directory_is_a_private_version(client, tmp_p
         archive.add(tmp_path / "top", ".")
     await frozen_from(client, tmp_path / "shard.tar")
     assert [entry.status.mode & 0o777 for entry in await client.scandir(SET.directory)] == [0o400]
+
+
+@pytest.mark.parametrize("source", ["local", "cluster"])
+@pytest.mark.parametrize("name", [".", "a"])
+async def test_acl_that_denies_one_user_makes_a_private_version(client, tmp_path, source, name):
+    async def image_mode(permissions):
+        entries = [(Tag.USER_OBJ, 7), (Tag.USER, permissions, 1234), (Tag.GROUP_OBJ, 5), (Tag.MASK, 5), (Tag.OTHER, 5)]
+        value = acl.encode(tuple(acl.AclEntry(*one) for one in entries))
+        if source == "local":
+            os.setxattr(tmp_path / "top" / name, ACL_ACCESS, value)
+        else:
+            await client.set_xattr(f"/top/{name}", ACL_ACCESS.decode(), value)
+        await frozen_from(client, tmp_path / "top" if source == "local" else "shoal:///top")
+        (image,) = await client.scandir(SET.directory)
+        await client.remove_tree(SET.directory)
+        return image.status.mode & 0o777
+
+    (tmp_path / "top").mkdir()
+    (tmp_path / "top/a").write_bytes(b"1")
+    await client.mkdir("/top")
+    await client.write_many([("/top/a", b"1")])
+    assert [await image_mode(5), await image_mode(0)] == [0o444, 0o400]
