@@ -31,6 +31,7 @@ nav:
       - Python and fsspec: guide/python.md
       - PyTorch and TensorFlow: guide/pytorch.md
       - Checkpoints: guide/checkpoints.md
+      - Snapshots: guide/snapshots.md
       - Frozen data sets: guide/datasets.md
       - A cache on the node's disk: guide/node_cache.md
       - Why a job waits: guide/profile.md
@@ -73,6 +74,7 @@ nav:
       - Leases: internals/leases.md
       - Steps: internals/steps.md
       - Sharing: internals/sharing.md
+      - Snapshots: internals/snapshots.md
       - Native extension: internals/native.md
       - Replicated log: internals/raft.md
       - Chunk store: internals/chunk_store.md

@@ -34,7 +34,7 @@ STATIC = (
     Step("c-format", (sys.executable, "-m", "tests.runner.c_checks", "format")),
     Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True),
     Step("imports", (f"{BIN}/lint-imports",), yields=True),
-    Step("docs", (f"{BIN}/mkdocs", "build", "--strict", "--quiet", "--site-dir", ".shoal/site"), yields=True),
+    Step("docs", (f"{BIN}/mkdocs", "build", "--strict", "--site-dir", ".shoal/site"), yields=True),
     Step("types", (f"{BIN}/mypy",), yields=True),
 )
 ONLY_IN_ALL = {
