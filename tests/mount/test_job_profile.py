@@ -201,15 +201,17 @@ def test_missing_program_is_one_line(own):
 
 
 def python(program: str) -> str:
-    return f"{sys.executable} -c '{program}'"
+    return f"{sys.executable} -P -c '{program}'"  # imports do not search the mount
 
 
 def test_polled_lock_is_the_limit_unless_the_job_works(own):
+    """The pauses grow with the calls, so that a slow mount is no limit either."""
     program = """
 import contextlib, fcntl, time
 for _ in range(10):
+    began = time.time()
     with open("lock") as file, contextlib.suppress(BlockingIOError): fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    end = time.time() + 0.2
+    end = time.time() + max(0.2, 12 * (time.time() - began))
     while time.time() < end: %s
 """
     with open(own.point / "lock", "w") as held:
