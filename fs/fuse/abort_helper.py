@@ -1,20 +1,24 @@
 """A program that aborts a mount's connection to the kernel when the mount's process is killed.
 
-    python abort_helper.py PID CONNECTION
+    python abort_helper.py PID CONNECTION HOLDER
 
 A thread that waits for a page cannot be killed, and keeps /dev/fuse open (`fs/fuse/kernel_cache.py`). The READ that
-holds the page would then never fail, and the process and all programs on the mount would hang.
+holds the page would then never fail, and the process and all programs on the mount would hang. If the mount has a
+holder, a successor answers that request, so the connection is aborted only if the holder ends, too.
 
 It imports nothing of the package, and holds nothing of the mount.
 """
 
 import ctypes
+import errno
 import os
+import select
 import signal
 import sys
 
 _CONNECTIONS = "/sys/fs/fuse/connections"
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSCONFIG_CMD_CREATE = 430, 431, 432, 6  # glibc has these from 2.36 on only
+_PIDFD_OPEN = 434
 _PR_SET_PDEATHSIG = 1
 _PPID, _FLAGS = 4, 9  # fields of /proc/PID/stat
 _PF_EXITING = 4
@@ -22,9 +26,9 @@ _PF_EXITING = 4
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def command(device: str) -> list[str]:
+def command(device: str, holder_pid: int = 0) -> list[str]:
     """For the mount with this major:minor. Its main thread must start it."""
-    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), device.partition(":")[2]]
+    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), device.partition(":")[2], str(holder_pid)]
 
 
 def _open_abort_file(connection: str) -> int:
@@ -54,7 +58,23 @@ def _parent_is_ending() -> bool:
         return False  # it is gone, and the signal is pending
 
 
-def main(pid: str, connection: str) -> int:
+def _outlives(pid: int, holder_pid: int) -> bool:
+    """Wait until the parent or its holder has ended with all threads. Returns whether the parent is still there. Raises
+    OSError."""
+    ends = select.poll()
+    for one in (pid, holder_pid):
+        if (end := _libc.syscall(_PIDFD_OPEN, one, 0)) >= 0:
+            ends.register(end, select.POLLIN)
+        elif (code := ctypes.get_errno()) == errno.ESRCH:
+            break
+        else:
+            raise OSError(code, os.strerror(code))
+    else:
+        ends.poll()
+    return os.getppid() == pid
+
+
+def main(pid: str, connection: str, holder: str) -> int:
     """Returns an errno."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a service manager signals all processes
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGRTMIN)  # sent when the parent thread ends, whatever other threads do
@@ -63,7 +83,8 @@ def main(pid: str, connection: str) -> int:
         if os.getppid() == int(pid):
             if not _parent_is_ending():  # no signal comes for a thread that ended before the prctl
                 signal.sigwait([signal.SIGRTMIN])
-            os.write(abort, b"1")
+            if not int(holder) or _outlives(int(pid), int(holder)):
+                os.write(abort, b"1")
     except OSError as error:
         return error.errno or 1
     return 0

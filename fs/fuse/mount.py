@@ -463,15 +463,15 @@ async def _serve_kernel(
         nursery.start_soon(drain)
         nursery.start_soon(serve)
         nursery.start_soon(unmount)
-        if mount.held is None:  # a holder has a successor answer the requests
-            nursery.start_soon(_run_abort_helper, ours)
+        if ours:
+            nursery.start_soon(_run_abort_helper, ours, 0 if mount.held is None else mount.held.inheritance.holder_pid)
         await begun()
         mount.task_status.started()
 
 
-async def _run_abort_helper(device: str) -> None:
+async def _run_abort_helper(device: str, holder_pid: int) -> None:
     """Until cancelled. trio would start it from a worker thread, whose end it would take for that of the process."""
-    command, nothing = abort_helper.command(device), subprocess.DEVNULL
+    command, nothing = abort_helper.command(device, holder_pid), subprocess.DEVNULL
     try:
         process = subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing, cwd="/", process_group=0)  # noqa: ASYNC220 - see above
         try:

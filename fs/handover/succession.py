@@ -70,6 +70,7 @@ class Inheritance:
     memory: Memory
     device: int | None
     holder: socket.socket
+    holder_pid: int
     previous: PreviousSession
     takeovers: int
 

@@ -136,6 +136,7 @@ class _Holder:
     def _fork(self) -> Inheritance | None:
         """Returns None in the holder."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        holder_pid = os.getpid()
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
             if pid := os.fork():
@@ -152,7 +153,7 @@ class _Holder:
             signal.signal(GIVE_WAY, lambda *_: os._exit(GAVE_WAY))
             self._readiness.redirect(os.dup(theirs.fileno()))
             previous = self._previous or NoPreviousSession()
-            return Inheritance(self._memory, self._device, theirs, previous, self._takeovers)
+            return Inheritance(self._memory, self._device, theirs, holder_pid, previous, self._takeovers)
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from harness.faults.held import Held, needs_resend
 from harness.waits import waits_for_a_mount
 from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks import read_engine
@@ -217,7 +218,10 @@ def test_a_mount_ends_while_pages_wait_for_chunkservers(cluster: Cluster, mnt: P
     assert not is_mounted(point)
 
 
-def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster, mnt: Path):
+@pytest.mark.parametrize(
+    "killed", ["mount", *(pytest.param(one, marks=needs_resend) for one in ("holder first", "holder last"))]
+)
+def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster, mnt: Path, killed: str):
     """The write keeps its last page locked, and the recall sends a thread after that."""
 
     def waits_for_a_page() -> bool:
@@ -225,8 +229,13 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
         return any("folio" in name or "page" in name for name in waits)
 
     (mnt / "f").write_bytes(bytes(MIB))
-    point = cluster.mount("killed")
-    pid = cluster._mounts["killed"].pid
+    if killed == "mount":
+        point = cluster.mount("killed")
+        pids = [pid := cluster._mounts["killed"].pid]
+    else:
+        held = Held(cluster, "killed")
+        point, pid = held.point, held.status.server
+        pids = [held.holder.pid, pid] if killed == "holder first" else [pid, held.holder.pid]
     os.stat(mnt / "f")  # so the other mount gets no write lease
     command = ["dd", "if=/dev/zero", f"of={point / mnt.name}/f", "bs=300001", "count=1", "conv=notrunc", "oflag=sync"]
     with ThreadPoolExecutor(1) as pool, halted(cluster):
@@ -235,7 +244,9 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
         wait_until(lambda: waits_for_a_mount(writer.pid), "it writes")
         pool.submit((mnt / "f").chmod, 0o600)
         wait_until(waits_for_a_page, "a thread of the mount waits for the page")
-        os.kill(pid, signal.SIGKILL)
+        os.kill(pids[-1], signal.SIGSTOP if killed == "holder last" else 0)  # so that it starts no successor
+        for one in pids:
+            os.kill(one, signal.SIGKILL)
         try:
             assert writer.wait(SOON_S) == 1
         except subprocess.TimeoutExpired:

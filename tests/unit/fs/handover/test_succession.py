@@ -28,7 +28,7 @@ async def process(tmp_path, monkeypatch):
 
     @asynccontextmanager
     async def start():
-        held = Succession(Inheritance(memory, None, theirs, NoPreviousSession(), len(started)), CompiledPart())
+        held = Succession(Inheritance(memory, None, theirs, 0, NoPreviousSession(), len(started)), CompiledPart())
         started.append(held)
 
         def make_parts(session, chunks):
