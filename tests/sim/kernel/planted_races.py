@@ -52,7 +52,7 @@ def a_larger_size_overtakes_a_short_read(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_is_dropping", lambda self, ino: False)
 
 
-@mistake("follow", r"record .* read None", 2)
+@mistake("follow", r"record .* read None", 7)
 def the_size_is_left_to_a_reply_that_may_be_discarded(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_extend", _nothing)
     patch.setattr(ChangingFiles, "_is_up_to_date", lambda self, inode: not self._is_dropping(inode.ino))
@@ -73,7 +73,7 @@ def a_recall_misses_an_inode_that_is_built_late(patch: Patch) -> None:
     patch.setattr(RepliesInFlight, "_replies", replies)
 
 
-@mistake("open_names", "^b'.'", 6)
+@mistake("open_names", "^b'.'", 28)
 def listings_in_flight_are_noted_after_the_wait_for_pages(patch: Patch) -> None:
     async def wait(self: Any, overtaken: Any, within_s: float, real: Any = RepliesInFlight.wait) -> None:
         for one in overtaken:
@@ -93,7 +93,7 @@ def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "moved", _nothing)
 
 
-@mistake("poll", "mode", 11)
+@mistake("poll", "mode", 36)
 def overtaken_attributes_are_cached_under_the_newer_lease(patch: Patch) -> None:
     real = Attributes.attributes_left_s
     patch.setattr(Attributes, "attributes_left_s", lambda self, ino, version=None: real(self, ino))
@@ -114,12 +114,12 @@ def a_reply_to_setattr_is_taken_for_discarded(patch: Patch) -> None:
     patch.setattr(RepliesInFlight, "sent", sent)
 
 
-@mistake("follow_and_chmod", "record", 10)
+@mistake("follow_and_chmod", "record", 12)
 def the_size_is_raised_before_a_reply_lowers_it_again(patch: Patch) -> None:
     patch.setattr(RepliesInFlight, "may_set_size", lambda self, ino: False)
 
 
-@mistake("evict", "mode", 31)
+@mistake("evict", "mode", 17)
 def an_invalidation_is_evicted_with_its_inode(patch: Patch) -> None:
     patch.setattr(KernelCache, "detects_evictions", lambda self: True)
 
