@@ -47,7 +47,9 @@ LISTED_KINDS: Final = Feature("listed-kinds", 9)
 SNAPSHOTS: Final = Feature("snapshots", 10)
 SHARED_WRITES: Final = Feature("shared-writes", 10)
 DIRECTORY_TIMES: Final = Feature("directory-times", 10)
-# Those after the first version.
+COMMIT_TIMES: Final = Feature("commit-times", 11)
+MAPPED_LEASES: Final = Feature("mapped-leases", 11)  # of a connection alone: see `mds/grants/reach.py`
+# Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
     LINK_STEPS,
@@ -58,6 +60,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     SNAPSHOTS,
     SHARED_WRITES,
     DIRECTORY_TIMES,
+    COMMIT_TIMES,
 )
 
 OLDEST_VERSION: Final = FIRST_VERSION

@@ -181,6 +181,7 @@ class MdsClient:
         self.takes_links = False  # whether a step may be a LINK
         self.takes_whole_files = False
         self.takes_shared_writes = False
+        self.takes_commit_times = False
         self.steps_max = 0  # as in Mutated
         self.voters = 0  # as in Renewed
         self._map = opened.map
@@ -343,6 +344,7 @@ class MdsClient:
         """
         session = self.session
         sent = [command_of(Op.STEPS, Steps(tuple(one)), STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
+        self._ledger.sending(session, sent)
         with suppress(SessionGone):
             reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body
             self.steps_max = reply.steps_max
@@ -437,7 +439,7 @@ class MdsClient:
             report = nothing
             self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters
             self.takes_links, self.takes_whole_files = reply.takes_links, reply.takes_whole_files
-            self.takes_shared_writes = reply.takes_shared_writes
+            self.takes_shared_writes, self.takes_commit_times = reply.takes_shared_writes, reply.takes_commit_times
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.map_update)

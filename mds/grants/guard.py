@@ -28,6 +28,7 @@ _NOTHING_PROPOSED: Final = m.Mutated(0, ())
 
 Finish = Callable[[Any], Any]
 """Converts a handler's result into the reply that the client receives."""
+ReachIn = Callable[[ReadTxn], Reach]
 
 
 class Guard:
@@ -122,13 +123,14 @@ class Guard:
             session = SessionId(getattr(request, "session", 0))
             if session:
                 self._check_session(call, session)
-            reach = Reach(txn, restricted)
+            reach_in = partial(Reach, restricted=restricted, version=call.peer.version)
+            reach = reach_in(txn)
             if method is m.MUTATE:
-                admitted, finish = self._admit_commands(reach, request)
+                admitted, finish = self._admit_commands(reach, reach_in, request)
             else:
                 admitted = RULES[method](reach, request)
                 is_unchanged = replies.is_unchanged(restricted.maps_ids, method)
-                finish = _same if is_unchanged else partial(self._adjusted, restricted, method, admitted)
+                finish = _same if is_unchanged else partial(self._adjusted, reach_in, method, admitted)
         if session:
             self._note_use(session, reach.used)
         return admitted, finish
@@ -144,25 +146,24 @@ class Guard:
             self._used = {one: used for one, used in self._used.items() if self._sessions.knows(one)}
         self._used.setdefault(session, set()).update(serials)
 
-    def _admit_commands(self, reach: Reach, request: m.Mutate) -> tuple[Any, Finish]:
+    def _admit_commands(self, reach: Reach, reach_in: ReachIn, request: m.Mutate) -> tuple[Any, Finish]:
         if not 0 < len(request.commands) <= ENTRY_COMMANDS_MAX:
             raise BadMessage(f"1 to {ENTRY_COMMANDS_MAX} commands are allowed in one request")
         admitted = [commands.admitted(reach, request.session, command) for command in request.commands]
         proposed = tuple(one for one in admitted if isinstance(one, m.Command))
-        restricted = reach.restricted
 
         def finish(reply: Any) -> Any:
             with self._store.read() as txn:
-                return replies.mutated(Reach(txn, restricted), request, admitted, reply)
+                return replies.mutated(reach_in(txn), request, admitted, reply)
 
         return m.Mutate(request.session, proposed, request.at_once) if proposed else Answered(_NOTHING_PROPOSED), finish
 
-    def _adjusted(self, restricted: RestrictedClient, method: AnyMethod, request: Any, result: Any) -> Any:
+    def _adjusted(self, reach_in: ReachIn, method: AnyMethod, request: Any, result: Any) -> Any:
         reply, payload = result if isinstance(result, tuple) else (result, b"")
         if isinstance(request, Answered) and not isinstance(reply, m.LookedUp | m.Listing | m.FoundMany):
             return result  # it has no inode of a grant
         with self._store.read() as txn:
-            return replies.adjusted(Reach(txn, restricted), method, request, reply), payload
+            return replies.adjusted(reach_in(txn), method, request, reply), payload
 
 
 def _same(result: Any) -> Any:

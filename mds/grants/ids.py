@@ -80,6 +80,8 @@ def _each_id(grant: Grant, value: bytes, convert: Callable[[Ranges, int], int]) 
 
 
 def shown(grant: Grant, inode: m.Inode) -> m.Inode:
+    if not grant.uids and not grant.gids:
+        return inode
     return replace(
         inode,
         uid=_shown(grant.uids, inode.uid),

@@ -5,17 +5,21 @@ holds when a request is admitted still holds when it is applied.
 """
 
 import errno
+from typing import Final
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.versions import MAPPED_LEASES, NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import ids
-from shoalfs.mds.messages.grants import Grant, Grants
+from shoalfs.mds.messages.grants import NOBODY, Grant, Grants
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import permission
 from shoalfs.mds.model.access import realm
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+
+_UNMAPPED: Final = m.Credentials(NOBODY, NOBODY)
 
 
 class RestrictedClient:
@@ -28,9 +32,10 @@ class RestrictedClient:
 
 
 class Reach:
-    """``used``: the serials of the grants that have covered an inode so far."""
+    """``used``: the serials of the grants that have covered an inode so far. ``version``: of the connection."""
 
-    def __init__(self, txn: ReadTxn, restricted: RestrictedClient) -> None:
+    def __init__(self, txn: ReadTxn, restricted: RestrictedClient, version: int = NEWEST_VERSION) -> None:
+        self._asks_to_write = MAPPED_LEASES.is_in(version)
         self.txn = txn
         self.restricted = restricted
         self.used: set[int] = set()
@@ -72,6 +77,13 @@ class Reach:
         except PosixError:
             return False
         return True
+
+    def may_lease(self, inode: m.Inode) -> bool:
+        """A client opens a leased file without asking, and its kernel would let root open any. So where ids are mapped,
+        only files that all users may read are leased, and only to a client that asks before it opens one to write."""
+        if not inode.is_file or (grant := self.covering(inode)) is None or not grant.maps_ids:
+            return True
+        return self._asks_to_write and permission.permits(_UNMAPPED, inode, permission.READ)
 
     def is_unborn(self, session: SessionId, ino: InodeId) -> bool:
         """Whether only this session can create the inode, and has not yet. It will be in a directory that the name may

@@ -1,7 +1,6 @@
 """What the leader changes in a reply to a restricted client: it adds permits, and maps ids back. Pure.
 
-Under a grant that maps ids no file is leased. A client opens leased files without asking, and its kernel would let
-root open all of them.
+Under a grant that maps ids it takes away leases on files: see :meth:`Reach.may_lease`.
 """
 
 from collections.abc import Sequence
@@ -22,7 +21,6 @@ from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 
 _WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
-_LEASES: Final = ("leased", "write_leased")
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -47,10 +45,22 @@ def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
     if isinstance(reply, m.XattrValues):
         pairs = zip(request.inos, reply.items, strict=False)
         return m.XattrValues(tuple(_with_list(reach, ino, request.name, item) for ino, item in pairs))
-    if isinstance(reply, m.Listing):
-        files = (entry.inode.ino for entry in reply.entries if _is_mapped_file(reach, entry.inode))
-        reply = replace(reply, unleased=tuple({*reply.unleased, *files}))
-    return _shown(reach, reply, [])
+    if isinstance(reply, m.Listings):
+        return m.Listings(tuple(listing and _listing(reach, listing) for listing in reply.items))
+    if isinstance(reply, m.FetchedMany):
+        return m.FetchedMany(tuple([_fetched(reach, item) for item in reply.items]))
+    return _listing(reach, reply) if isinstance(reply, m.Listing) else _shown(reach, reply, [])
+
+
+def _listing(reach: Reach, listing: m.Listing) -> m.Listing:
+    files: list[InodeId] = []
+    entries = tuple([replace(entry, inode=_shown(reach, entry.inode, files)) for entry in listing.entries])
+    return replace(listing, entries=entries, unleased=tuple({*listing.unleased, *files}))
+
+
+def _fetched(reach: Reach, item: m.Fetched) -> m.Fetched:
+    files: list[InodeId] = []
+    return replace(item, inode=_shown(reach, item.inode, files), leased=item.leased and not files)
 
 
 def mutated(reach: Reach, request: m.Mutate, admitted: Sequence[m.Command | m.Outcome], reply: Any) -> Any:
@@ -104,10 +114,6 @@ def _mapping(reach: Reach, inode: m.Inode | None) -> Grant | None:
     return grant if grant is not None and grant.maps_ids else None
 
 
-def _is_mapped_file(reach: Reach, inode: m.Inode) -> bool:
-    return inode.is_file and _mapping(reach, inode) is not None
-
-
 def _with_list(reach: Reach, ino: InodeId, name: bytes, found: Any) -> Any:
     grant = _mapping(reach, reach.find(ino)) if name in m.ACL_NAMES else None
     return found if grant is None else replace(found, value=ids.shown_list(grant, found.value))
@@ -117,7 +123,7 @@ def _shown(reach: Reach, value: Any, files: list[InodeId]) -> Any:
     """``value`` with the machine's ids in all its inodes. Adds to ``files`` those that must not be leased."""
     if isinstance(value, m.Inode):
         grant = _mapping(reach, value)
-        if grant is not None and value.is_file:
+        if grant is not None and not reach.may_lease(value):
             files.append(value.ino)
         return value if grant is None else ids.shown(grant, value)
     if isinstance(value, tuple):
@@ -125,6 +131,6 @@ def _shown(reach: Reach, value: Any, files: list[InodeId]) -> Any:
     if not isinstance(value, msgspec.Struct):
         return value
     fields = {name: _shown(reach, getattr(value, name), files) for name in value.__struct_fields__}
-    if fields.get("inode") is not None and _is_mapped_file(reach, fields["inode"]):
-        fields |= {name: False for name in _LEASES if name in fields}
+    if (inode := getattr(value, "inode", None)) is not None and not reach.may_lease(inode):
+        fields |= {name: False for name in ("leased", "write_leased") if name in fields}
     return replace(value, **fields)

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from shoalfs.base.errors import NotAllowed, PosixError
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.base.method import AnyMethod, Message
@@ -96,18 +96,22 @@ def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
     """The reply makes the client request the others by themselves."""
 
     def kept(ino: InodeId) -> InodeId:
-        grant = reach.covering(reach.find(ino))
-        return _NO_INODE if grant is None or grant.maps_ids else ino
+        inode = reach.find(ino)
+        return ino if inode is not None and reach.covering(inode) and reach.may_lease(inode) else _NO_INODE
 
     return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])))
 
 
 def _readdir_many(reach: Reach, request: m.ReadDirMany) -> m.ReadDirMany:
-    """Where ids are mapped, each directory needs its own credentials."""
-    if reach.restricted.maps_ids:
-        raise NotAllowed("a client whose ids are mapped lists one directory at a time")
+    """Where ids are mapped, the credentials are right for one grant only: that of the first directory."""
     inos = request.inos[: m.LISTED_TOGETHER_MAX]
-    return replace(request, inos=tuple(ino if reach.covering(reach.find(ino)) else _NO_INODE for ino in inos))
+    grants = [reach.covering(reach.find(ino)) for ino in inos]
+    if reach.restricted.maps_ids and grants:
+        first = grants[0]
+        grants = [grant if grant is first else None for grant in grants]
+        if first is not None and first.maps_ids:
+            request = replace(request, who=ids.caller(first, request.who))
+    return replace(request, inos=tuple(ino if grant else _NO_INODE for ino, grant in zip(inos, grants, strict=True)))
 
 
 def _open(reach: Reach, request: m.Open) -> Any:

@@ -79,6 +79,11 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
 
+def _recalls_first(request: Any) -> bool:
+    """See :meth:`WriteLeases.recall_first`."""
+    return (type(request) is m.LeaseFree and request.recalls) or (type(request) is m.GetAttr and request.is_by_handle)
+
+
 def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[tuple[InodeId, bytes | None]]]:
     """The session, and what other sessions must have committed first: inodes, each with a name in it as for
     :meth:`Coherence.settle`. A listing need not show files that were created after its first page."""
@@ -207,6 +212,8 @@ class MdsService:
         before."""
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
+            if _recalls_first(request):
+                await self._writes.recall_first(call, request)
             await self._lead_with_room(request)
             if (reply := await self._look(function, call, request)) is not None:
                 return reply
@@ -246,7 +253,7 @@ class MdsService:
                 if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
                     raise NotLeader(self._log.leader_address())
                 return False
-            if self._must_make_room(request):
+            if self._must_make_room(request) or _recalls_first(request):
                 return False
             session, concerned = _settled_before(self._shown, request)
             for ino, name in concerned:
@@ -410,6 +417,7 @@ class MdsService:
             takes_links=self._state.setting(txn, reads.takes_links),
             takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
             takes_shared_writes=self._state.setting(txn, takes_shared_writes),
+            takes_commit_times=self._state.setting(txn, reads.takes_commit_times),
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )

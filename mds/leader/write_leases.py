@@ -4,13 +4,14 @@ import errno
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage, NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
+    CLOSED_BYTES_MAX,
     FILE_SIZE_BYTES_MAX,
     LEASED_ENTRIES_MAX,
     PREDICTED_NAMES_MAX,
@@ -31,6 +32,7 @@ from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.write_set import WriteSet, child_of
+from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call, Done
@@ -118,6 +120,30 @@ class WriteLeases:
         if name in _RESERVED or self._coherence.table.blocked(WriteSet({(directory.ino, name)})):
             return False
         return dentry.find(txn, directory, name) is None
+
+    async def recall_first(self, call: Call, request: Any) -> None:
+        """Before a LEASE_FREE with ``recalls``, and a GETATTR that ``is_by_handle``."""
+        await self._lead()
+        self._hear(call, request.session)
+        await (self._recall_small if isinstance(request, m.LeaseFree) else self._recall_new)(request)
+
+    async def _recall_new(self, request: m.GetAttr) -> None:
+        """A file handle leads to an inode without any name, so no directory's lease is recalled on the way."""
+        with self._view() as txn:
+            is_stored = not 0 < request.ino <= keys.U64_MAX or txn.get(keys.inode(request.ino)) is not None
+            creator = None if is_stored else scans.reserver_of(txn, request.ino)
+        if creator is not None and creator != request.session:
+            await self._coherence.recalls.write_back_all(creator)
+
+    async def _recall_small(self, request: m.LeaseFree) -> None:
+        """Only small files, because a mount that has one open drops its pages."""
+        session, table, asked = request.session, self._coherence.table, (*request.needed, *request.wanted)
+        if len(asked) > m.LEASED_TOGETHER_MAX or self._state.sessions.in_grace(session):
+            return
+        held = [ino for ino in asked if not {table.writer(ino) or session, *table.holders(ino)} <= {session}]
+        with self._view() as txn:
+            small = [ino for ino in held if _is_small(txn, ino)]
+        await self._coherence.bulk.recall(session, small)
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
@@ -252,6 +278,13 @@ def _to_create_in(txn: ReadTxn, who: m.Credentials, parent: InodeId) -> m.Inode 
         dentry.check_insert(who, directory, subdirectory=False)
         return directory
     return None
+
+
+def _is_small(txn: ReadTxn, ino: InodeId) -> bool:
+    with suppress(PosixError):
+        inode = inodes.load(txn, ino)
+        return not inode.is_dir and inode.size_bytes <= CLOSED_BYTES_MAX
+    return False
 
 
 def _is_kind(txn: ReadTxn, ino: InodeId, *, is_dir: bool) -> bool:

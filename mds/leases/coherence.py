@@ -32,6 +32,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
+from shoalfs.mds.leases.bulk_recalls import BulkRecalls
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.layout_turns import LayoutTurns
@@ -106,6 +107,7 @@ class Coherence:
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
         self.sharing = Sharing(nursery, self, now_ms)
+        self.bulk = BulkRecalls(nursery, self, now_ms)
         self.looks = Looks(self, self.sharing, now_ms)
         self.turns = LayoutTurns(nursery, self, sessions, now_ms)
         self._sessions = sessions

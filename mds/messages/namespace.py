@@ -249,7 +249,8 @@ class CommitInline(Message, frozen=True):
     Patches are applied in order. ``append``: each goes to the end of the file as of then; its offset is ignored. Raises
     LayoutConflict, without any change, if the file has extents or would grow past its ``inline_bytes_max``.
     ``written_ns``: when a program wrote this, for the file's mtime; None: the time of the commit. ``replaces``:
-    the file is truncated to no bytes first; from cluster version 10 on.
+    the file is truncated to no bytes first; from cluster version 10 on. ``changed_ns``: the ctime that programs have
+    seen, from version 11 on; None: the time of the commit.
     """
 
     ino: InodeId
@@ -257,6 +258,7 @@ class CommitInline(Message, frozen=True):
     append: bool = False
     written_ns: int | None = None
     replaces: bool = False
+    changed_ns: int | None = None
 
 
 class CommitExtents(Message, frozen=True):
@@ -266,8 +268,8 @@ class CommitExtents(Message, frozen=True):
     this commit. ``inline_version``: the extents replace all inline bytes of a file; raises LayoutConflict unless this
     is still its ``data_version``. A file without inline bytes needs no version. ``size_bytes``: the least size
     afterwards (None: the end of the extents). Each chunk needs ``min_ack`` receipts of current epochs, durable ones if
-    ``durable``. ``written_ns``: as in CommitInline. Inline extents are for files that have left their inode, each of
-    at most their ``inline_bytes_max``.
+    ``durable``. ``written_ns`` and ``changed_ns``: as in CommitInline. Inline extents are for files that have left
+    their inode, each of at most their ``inline_bytes_max``.
     """
 
     ino: InodeId
@@ -278,6 +280,7 @@ class CommitExtents(Message, frozen=True):
     size_bytes: int | None = None
     durable: bool = False
     written_ns: int | None = None
+    changed_ns: int | None = None
 
 
 class ReadFile(Message, frozen=True):

@@ -88,6 +88,7 @@ class GetAttr(Message, frozen=True):
     ino: InodeId
     session: SessionId = SessionId(0)  # set: the reply grants a lease on the inode
     is_for_rights: bool = False  # of a directory: unless it is leased, its size and times may be outdated
+    is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
 
 
 class ReadLink(Message, frozen=True):

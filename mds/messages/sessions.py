@@ -66,6 +66,7 @@ class Renewed(Message, frozen=True):
     pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
     takes_whole_files: bool = False  # the cluster knows PUT_FILE
     takes_shared_writes: bool = False  # the cluster knows CLAIM, byte ranges and ``CommitInline.replaces``
+    takes_commit_times: bool = False  # it knows ``CommitInline.changed_ns``
 
 
 LOCK_END: Final = (1 << 63) - 1
@@ -258,12 +259,14 @@ LEASED_TOGETHER_MAX: Final = 2_048
 
 
 class LeaseFree(Message, frozen=True):
-    """Request write leases on inodes that no other session caches, at most LEASED_TOGETHER_MAX; nothing is recalled.
-    Unless all of ``needed`` are granted, none of ``wanted`` is. What is granted counts as open until its RELEASE."""
+    """Request write leases on inodes that no other session caches, at most LEASED_TOGETHER_MAX. Unless all of
+    ``needed`` are granted, none of ``wanted`` is. What is granted counts as open until its RELEASE. ``recalls``: other
+    sessions are first asked to drop the small files among them."""
 
     session: SessionId
     needed: tuple[InodeId, ...]
     wanted: tuple[InodeId, ...] = ()
+    recalls: bool = False
 
 
 class FreeLeased(Message, frozen=True):

@@ -24,6 +24,14 @@ def sessions(txn: ReadTxn) -> list[tuple[SessionId, str]]:
     return [(SessionId(keys.first_field(key)), records.SESSION.decode(key, value).client) for key, value in rows]
 
 
+def reserver_of(txn: ReadTxn, ino: int) -> SessionId | None:
+    """The session that may create an inode with this number."""
+    for key, value in txn.range(*keys.all_of(b"S")):
+        if any(first <= ino < end for first, end in records.SESSION.decode(key, value).inodes):
+            return SessionId(keys.first_field(key))
+    return None
+
+
 def session_owners(txn: ReadTxn) -> dict[SessionId, str]:
     """The name in the certificate with which each session was opened."""
     rows = txn.range(*keys.all_of(b"S"))

@@ -8,7 +8,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import NEWEST_VERSION
+from shoalfs.base.versions import COMMIT_TIMES, NEWEST_VERSION
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
 
@@ -39,6 +39,13 @@ class Context(msgspec.Struct, frozen=True, gc=False):
         if not TIME_NS_MIN <= asked_ns <= TIME_NS_MAX:
             raise BadMessage(f"a file cannot be written at {asked_ns}")
         return asked_ns
+
+    def changed_ns(self, asked_ns: int | None, before_ns: int) -> int:
+        """The ctime that a commit gives a file which had ``before_ns``. One that the request names is neither from the
+        future nor the old one, because programs that look for changes compare it."""
+        if asked_ns is None or not COMMIT_TIMES.is_in(self.cluster_version):  # older nodes do not see the field
+            return self.now_ns
+        return min(max(asked_ns, before_ns + 1), self.now_ns)
 
     def check_growth(self) -> None:
         """Called before the first write of an operation that enlarges the store permanently. Raises ENOSPC if it is

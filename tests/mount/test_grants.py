@@ -232,6 +232,23 @@ def test_squashed_root_is_nobody(site, top):
     assert (top / "team/sub/19").read_bytes() == LARGE[:190_000]
 
 
+def test_squashed_root_gains_nothing_from_a_cached_file(site, top):
+    name, small = site.machine(), top / "team/small"
+    os.chown(small, 1000, 1000)
+    site.allow(name, inside(top), "--squash", "root")
+    point = site.mount(name, f"subdir={inside(top)}")
+    for changed in (small, point / "small"):
+        small.chmod(0o644)
+        assert [(point / "small").read_text() for _ in range(2)] == ["team", "team"]
+        assert code(os.open, point / "small", os.O_WRONLY) == code(os.truncate, point / "small", 0) == errno.EACCES
+        if changed == small:
+            small.chmod(0o600)
+        else:
+            run_as(lambda: (point / "small").chmod(0o600), 1000, 1000)
+        assert code((point / "small").read_text) == errno.EACCES
+    site.umount(point)
+
+
 def test_mapped_users_are_stored_as_others_and_shown_as_themselves(site, top):
     name = site.machine()
     os.chown(top / "team", 501_000, 501_000)

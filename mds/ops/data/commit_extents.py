@@ -70,7 +70,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
         size_bytes = max([inode.size_bytes, *ends])
     written = inodes.content_changed(
         inode,
-        context.now_ns,
+        context.changed_ns(request.changed_ns, inode.ctime_ns),
         written_ns=context.written_ns(request.written_ns),
         size_bytes=size_bytes,
         storage=Storage.EXTENTS if placed else inode.storage,

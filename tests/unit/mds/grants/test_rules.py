@@ -10,7 +10,7 @@ from shoalfs.base import permit
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_id
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
-from shoalfs.mds.grants import commands, ids, requests
+from shoalfs.mds.grants import commands, ids, replies, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
@@ -44,6 +44,26 @@ def fs():
     fs.do(MarkRealm(fs.team, is_last=True), session=0)
     fs.restricted = RestrictedClient("gpu", Grants((Grant(b"/team", fs.team, serial=1),)))
     return fs
+
+
+@pytest.mark.parametrize(("mode", "version", "is_leased"), [(0o644, 11, True), (0o640, 11, False), (0o644, 10, False)])
+def test_mapped_ids_lease_only_what_all_may_read_to_a_client_that_asks_to_write(fs, mode, version, is_leased):
+    ino = fs.create(b"f", parent=fs.team).ino
+    fs.do(m.SetAttr(ROOT, ino, mode=mode, uid=1000, gid=1000))
+    squashed = RestrictedClient("gpu", Grants((Grant(b"/team", fs.team, serial=1, squashes_root=True),)))
+    with fs.store.read() as txn:
+        reach = Reach(txn, squashed, version)
+        inode = reach.find(ino)
+        assert requests.RULES[m.FETCH_FILES](reach, m.FetchFiles(fs.session, (ino,))).inos == (ino * is_leased,)
+        assert replies.adjusted(reach, m.OPEN, None, m.Opened(inode, True, True)) == m.Opened(
+            inode, is_leased, is_leased
+        )
+        listings = m.Listings((m.Listing((m.DirEntry(3, b"f", inode),), eof=True), None))
+        assert replies.adjusted(reach, m.READDIR_MANY, None, listings).items[0].unleased == (
+            () if is_leased else (ino,)
+        )
+        listed = requests.RULES[m.READDIR_MANY](reach, m.ReadDirMany(ROOT, (fs.team, ROOT_INODE), fs.session))
+        assert (listed.who.uid, listed.inos) == (NOBODY, (fs.team, 0))
 
 
 def test_retry_gets_its_recorded_outcome_although_its_directory_is_gone(fs):
