@@ -12,7 +12,7 @@ from shoalfs.host.state_dir import ClusterRecord, StateDir
 from shoalfs.process.config import Address, HostPort
 
 MDS_CHOICES = (1, 3)
-NAMES_CHOICES = ("ordered", "durable")
+MODES = {"names": ("ordered", "durable"), "close": ("ordered", "commit", "durable")}  # of the mount
 NODES_MAX = 16  # chunkservers on one machine; more would only share the same disks
 MOUNT = "mount"
 
@@ -41,7 +41,7 @@ def servers(state: StateDir, cluster: ClusterRecord) -> list[Daemon]:
 def mount_tables(state: StateDir, cluster: ClusterRecord) -> dict[str, dict[str, object]]:
     """The configuration of the mount."""
     table = {"mds": list(peers(state, cluster).values()), **_metrics(cluster, cluster.mds + cluster.nodes)}
-    return {"cluster": {"id": cluster.cluster_id}, "mount": table | {"names": cluster.names}}
+    return {"cluster": {"id": cluster.cluster_id}, "mount": table | {key: getattr(cluster, key) for key in MODES}}
 
 
 def _metrics(cluster: ClusterRecord, earlier: int) -> dict[str, object]:

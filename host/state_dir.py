@@ -54,6 +54,7 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     made_points: tuple[str, ...] = ()  # mount points that `up --mkdir` created; a purge removes those that are empty
     metrics: str = ""  # HOST:PORT of the first process; empty: none. This one can be changed
     names: str = "durable"  # as in [mount], for the mounts on this machine; likewise. New clusters have "ordered"
+    close: str = "commit"  # as ``names``
 
 
 class RunRecord(msgspec.Struct, frozen=True):

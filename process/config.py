@@ -258,9 +258,12 @@ class MountTable(_Table, frozen=True, kw_only=True):
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: the mount sends one copy, and the chunkservers
     forward it. Use `chain` if the mount's network link is slower than the links between the servers."""
-    close: Literal["commit", "durable"] = "commit"
-    """`durable`: close returns when the file is on disk, as after fsync. `commit`: close returns when every mount can
-    see the data."""
+    close: Literal["commit", "ordered", "durable"] = "commit"
+    """`durable`: close returns when the file is on disk, as after fsync. `commit`: close returns when the servers have
+    the data; only new files that come in quick succession follow in batches. `ordered`: no close of a small change
+    waits, as on a local filesystem; it needs `names = "ordered"`. Other mounts always see the data
+    (docs/reference/durability.md). The default is for a file written by hand: `shoal up` and `shoal cluster` write
+    `ordered` for a new cluster."""
     names: Literal["durable", "ordered"] = "durable"
     """`durable`: mkdir, unlink, rename and similar calls return when the change is on disk. `ordered`: in directories
     that no other client uses they return at once, and the changes reach the disk in order, at the next fsync or
@@ -283,8 +286,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     to the metadata service (docs/reference/posix.md). Mount option: `nolock`."""
     holder: bool = False
     """Start a holder: a second process that keeps the mount alive, and replaces the serving process after a crash or
-    for an upgrade. Programs only see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`.
-    """
+    for an upgrade. Programs only see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`,
+    unless `close` is `ordered`."""
     subdir: str = ""
     """Directory of the cluster that becomes the root of the mount. Empty: the whole filesystem."""
     snapshot: str = ""

@@ -95,7 +95,7 @@ class Installation:
         return {
             "cluster": {"id": cluster_id, "name": self.name, "directory": str(files.directory)},
             "tls": {"ca": str(files.ca), "cert": str(files.cert), "key": str(files.key)},
-            "mount": {"names": "ordered"},
+            "mount": {"names": "ordered", "close": "ordered"},
         }
 
     def mds_table(self, options: MachineOptions, host: str) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.fs.holder.status import is_upgrade
-from shoalfs.host import joined, mountinfo, mountpoint, processes, shutdown_order, unmounting
+from shoalfs.host import joined, local_cluster, mountinfo, mountpoint, processes, shutdown_order, unmounting
 from shoalfs.host.connection import carriers_of, locate
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
@@ -76,8 +76,9 @@ def mount(
     if not settings.config.mount.mds:
         reach = locate(None, config, state)
         overrides |= {"mount.mds": list(reach.mds), "cluster.id": reach.cluster_id.hex() or None}
-        if config is None and "mount.names" not in overrides and (local := StateDir(state).cluster) is not None:
-            overrides["mount.names"], options = local.names, f"{options},names={local.names}".lstrip(",")
+        if config is None and (local := StateDir(state).cluster) is not None:
+            modes = [f"{key}={getattr(local, key)}" for key in local_cluster.MODES if f"mount.{key}" not in overrides]
+            overrides, options = overrides | parse_options(",".join(modes)), ",".join([options, *modes]).strip(",")
         settings = Settings("mount", config, overrides)
     if settings.config.mount.snapshot:
         settings = Settings("mount", config, overrides | _for_snapshot(settings.config.mount))

@@ -65,6 +65,14 @@ NamesOption = Annotated[
         "a new cluster) or durable.",
     ),
 ]
+CloseOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="WHEN",
+        help="The mount option `close`, which sets what closing a file waits for: ordered (default for a new cluster), "
+        "commit or durable.",
+    ),
+]
 
 
 def up(
@@ -89,6 +97,7 @@ def up(
     with_ui: UiOption = True,
     metrics: MetricsOption = None,
     names: NamesOption = None,
+    close: CloseOption = None,
     background: Annotated[
         bool, typer.Option("-d", "--daemon", help="Run in the background, and return once the filesystem is mounted.")
     ] = False,
@@ -99,7 +108,8 @@ def up(
     if served := joined.served_from(directory):
         raise UserError(f"state: {directory.path}: is in use for {served}: run `shoal cluster start`, or use --state")
     cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
-    cluster = _with_names(directory, _with_metrics(directory, cluster, metrics), names)
+    cluster = _with_mode(directory, _with_metrics(directory, cluster, metrics), "names", names)
+    cluster = _with_mode(directory, cluster, "close", close)
     daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long
     directory.create()
     with directory.locked():
@@ -145,15 +155,15 @@ def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | No
     return msgspec.structs.replace(cluster, metrics=metrics)
 
 
-def _with_names(directory: StateDir, cluster: ClusterRecord, names: str | None) -> ClusterRecord:
+def _with_mode(directory: StateDir, cluster: ClusterRecord, key: str, value: str | None) -> ClusterRecord:
     """None: as before. Raises UserError for an unknown value, and if the mount runs with another."""
-    if names is None or names == cluster.names:
+    if value is None or value == getattr(cluster, key):
         return cluster
-    if names not in local_cluster.NAMES_CHOICES:
-        raise UserError(f"--names {names}: expected {' or '.join(local_cluster.NAMES_CHOICES)}")
+    if value not in local_cluster.MODES[key]:
+        raise UserError(f"--{key} {value}: expected {' or '.join(local_cluster.MODES[key])}")
     if _mounts_of(directory):
-        raise UserError(f"--names {names}: the cluster is mounted with {cluster.names}: shoal down first")
-    return msgspec.structs.replace(cluster, names=names)
+        raise UserError(f"--{key} {value}: the cluster is mounted with {getattr(cluster, key)}: shoal down first")
+    return msgspec.structs.replace(cluster, **{key: value})
 
 
 @contextmanager
@@ -188,6 +198,7 @@ def settle(
             replicas=min(2, nodes) if replicas is None else replicas,
             target_bytes=_share(where, max(1, nodes)),
             names="ordered",
+            close="ordered",
         )
         local_cluster.check(wanted)
         return wanted

@@ -26,7 +26,7 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import CLOSED_BYTES_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.base.request_errors import errno_of
@@ -118,7 +118,7 @@ class FileData:
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._contents = contents
         self._dirty = DirtyRanges(inode.chunk_bytes)
-        self._backlog = backlog
+        self.backlog = backlog
         self._appends = Appends(contents, self._committer)
         self._written_ns = 0  # time of the last write here, by this machine's clock; 0: as in :attr:`committed_inode`
         self._services = services
@@ -169,6 +169,19 @@ class FileData:
         return not size_bytes or not (self._appends or self.in_memory(0, size_bytes)[1])
 
     @property
+    def may_commit_later(self) -> bool:
+        """Whether its kept changes are a few bytes for one command, whose loss would leave the file as it was. That is
+        not so after a truncation that is committed by itself."""
+        inode = self._contents.inode
+        if not self.kept or self.kept.pauses or self._refused is not None:
+            return False
+        if self._committer.truncation:
+            return 0 < self.size_bytes <= inode.inline_bytes_max
+        if self._appends:
+            return not (self._dirty or self.backlog) and len(self._appends) <= CLOSED_BYTES_MAX
+        return self.size_bytes <= CLOSED_BYTES_MAX and (inode.size_bytes > 0 or inode.data_version == 1)
+
+    @property
     def dated_inode(self) -> Inode:
         """The committed attributes, but with the times of :attr:`inode`, and the space that a file without holes
         uses."""
@@ -184,25 +197,21 @@ class FileData:
 
     @property
     def _uncommitted_end_bytes(self) -> int:
-        if not (self._backlog.cost_bytes or self._appends.cost_bytes):
+        if not (self.backlog.cost_bytes or self._appends.cost_bytes):
             return self._dirty.end_bytes
-        return max(self._dirty.end_bytes, self._backlog.end_bytes, self._appends.end_bytes)
+        return max(self._dirty.end_bytes, self.backlog.end_bytes, self._appends.end_bytes)
 
     @property
     def _cost_bytes(self) -> int:
         """The memory that uncommitted bytes use."""
-        written_bytes = self._dirty.cost_bytes + self._backlog.cost_bytes + self._appends.cost_bytes
+        written_bytes = self._dirty.cost_bytes + self.backlog.cost_bytes + self._appends.cost_bytes
         return written_bytes + bool(self._committer.truncation)
 
     @property
     def is_dirty(self) -> bool:
         """Whether there are uncommitted bytes here, or an uncommitted truncation."""
-        has_bytes = self._dirty.cost_bytes or self._backlog.cost_bytes or self._appends.cost_bytes
+        has_bytes = self._dirty.cost_bytes or self.backlog.cost_bytes or self._appends.cost_bytes
         return bool(has_bytes or self._committer.truncation)
-
-    @property
-    def backlog(self) -> Backlog:
-        return self._backlog
 
     @property
     def has_full_window(self) -> bool:
@@ -335,7 +344,7 @@ class FileData:
         """The uncommitted parts of [start, end), later writes over earlier ones, and the gaps."""
         pieces: list[tuple[int, Buffer]] = []
         gaps = [(start, end)]
-        for layer in (self._dirty, self._backlog, self._appends):
+        for layer in (self._dirty, self.backlog, self._appends):
             if layer:
                 above, gaps = gaps, []
                 for gap in above:
@@ -409,7 +418,7 @@ class FileData:
     def append_in_memory(self, data: Buffer) -> bool:
         """Accept ``data`` for the end of the file, whose write lease the caller holds. False: use :meth:`append`."""
         appends = self._appends
-        if self._dirty or self._backlog or self._lost or self._refused or not self._services.budget.has_room:
+        if self._dirty or self.backlog or self._lost or self._refused or not self._services.budget.has_room:
             return False
         if self._committer.truncation or self._appends_waiting or (not self._lock.value and not appends.is_committing):
             return False  # the end may be about to move
@@ -421,13 +430,12 @@ class FileData:
 
     async def _commit_appends(self, *, durable: bool) -> None:
         """Begins every commit. Appends that come meanwhile may stay, unless other writes have come after them."""
+        await self._appends.commit(self._doubt_appends, durable=durable)
+        if self._dirty or self.backlog:
+            await self._appends.commit(self._doubt_appends, durable=durable)
 
-        def lose() -> None:
-            self.lose(PosixError(errno.EIO, "appended bytes may or may not be in the file: their commit got no reply"))
-
-        await self._appends.commit(lose, durable=durable)
-        if self._dirty or self._backlog:
-            await self._appends.commit(lose, durable=durable)
+    def _doubt_appends(self) -> None:
+        self.lose(PosixError(errno.EIO, "appended bytes may or may not be in the file: their commit got no reply"))
 
     async def append(self, data: Buffer, *, durable: bool = False) -> int:
         """Append ``data`` to the file in one commit, even if other mounts append too. Returns its offset. Bytes written
@@ -568,9 +576,7 @@ class FileData:
         bits. ``may_wait``: it is the truncation at an open, under the write lease, which may be committed like
         a write."""
         if may_wait and self._contents.is_inline and self._lock.value and not (self.is_dirty or self._lost):
-            now_ns = time.time_ns()
-            self._committer.truncation = msgspec.structs.replace(request, who=ROOT_CREDENTIALS, mtime_ns=now_ns)
-            self._wrote(now_ns)
+            self._truncate_later(time.time_ns())
             return self.inode
         session = self._services.metadata.session
         if self._committer.truncation:
@@ -595,11 +601,15 @@ class FileData:
                 self._contents.reshaped(entry.inode)
         return self.inode
 
+    def _truncate_later(self, at_ns: int) -> None:
+        self._committer.truncation = SetAttr(ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True)
+        self._wrote(at_ns)
+
     def _cut(self, size_bytes: int) -> None:
         try:
             self._appends.clear()
             self._dirty.truncate(size_bytes)
-            self._backlog.truncate(size_bytes)
+            self.backlog.truncate(size_bytes)
         except Exception as error:
             raise self.break_off(error) from error
 
@@ -650,7 +660,7 @@ class FileData:
         self._committer.truncation = None
         self._appends.clear()
         self._dirty.truncate(0)
-        self._backlog.drop(self._backlog.units)
+        self.backlog.drop(self.backlog.units)
         self._recharge()
 
     def mark_refusal_reported(self) -> None:
@@ -681,7 +691,7 @@ class FileData:
         from now on."""
         self._lost = lost = self._fault(error)
         self._dirty = DirtyRanges(self._contents.inode.chunk_bytes)
-        self._backlog.clear()
+        self.backlog.clear()
         self._committer.truncation = None
         self._appends.clear()
         self._committer.forget_undurable()
@@ -713,7 +723,7 @@ class FileData:
         try:
             units = taken()
             for unit in units:
-                self._backlog.add(unit)
+                self.backlog.add(unit)
             self._recharge()
         except Exception as error:
             raise self.break_off(error) from error

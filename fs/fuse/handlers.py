@@ -206,7 +206,7 @@ class Operations(pyfuse3.Operations):
         """The kernel looks up "." and ".." for a handle of name_to_handle_at(2), as NFS servers use, if the handle is
         of another mount or the kernel has forgotten the file; programs never do. It follows ".." up to the root, which
         must have the kernel's number of the root."""
-        inode = await (self._vfs.attributes.getattr(ino) if name == b"." else self._vfs.parent_of(ino))
+        inode = await (self._vfs.attributes.by_handle(ino) if name == b"." else self._vfs.parent_of(ino))
         if not inode.nlink:
             raise PosixError(errno.ESTALE)
         self._add_reference(inode)

@@ -121,7 +121,8 @@ class MountOptions:
             self.table.replication,
             durable_close=self.table.close == "durable" or self.table.sync,
             ordered_names=self.table.names == "ordered",
-            creates_locally=not self.is_held,
+            ordered_close=self.table.close == "ordered",
+            creates_locally=not self.is_held or self.table.close == self.table.names == "ordered",
             notes_reads=not (self.table.no_atime or self.table.read_only),
             reports_opens=not self.no_open,
         )
@@ -303,6 +304,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 else:
                     takeover.attach(held, kernel, partial(_allow_names, mount, core))
                     locks = held.restore(parts, nursery)
+                    await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
                 if loader.shim is not None and held is None:

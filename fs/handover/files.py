@@ -1,8 +1,10 @@
 """KeptFiles: the files of a mount with all that a successor must know of their bytes.
 
 It records the written bytes (`fs/handover/journal.py`); whether committed bytes may not be on disk yet, so that the
-next fsync has to sync them; and whether bytes were lost, which has to be reported to the file's programs. Appends are
-committed before they return: they have no offset, so a successor could not know whether a commit of several had landed.
+next fsync has to sync them; and whether bytes were lost, which has to be reported to the file's programs.
+
+Appended bytes are recorded with the offset that they have under the write lease. A successor writes them there, so it
+need not know whether their commit has landed; and so does this process if that commit gets no reply.
 """
 
 import errno
@@ -20,7 +22,7 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.handles import KeptHandles, Loss
-from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.journal import DATED, TRUNCATED, Entry, Journal
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.meta.core import Core
 from shoalfs.mds.messages import Inode, SetAttr
@@ -64,15 +66,39 @@ class KeptFile(FileData):
         self._kept = kept
         self._core = core
         self._is_recorded = False  # as unsynced
+        self._dated_ns = 0  # the time in its last entry of the journal
         self.is_outdated = False  # its attributes may be those of a record, whatever is leased
 
     def restore(self) -> None:
         self._is_recorded = True
         self._doubt_durability()
-        for entry, data in list(self._kept.journal.read(self.ino)):
-            if data:
+        self._write_again()
+
+    def _doubt_appends(self) -> None:
+        self._appends.clear()
+        self._write_again()
+
+    def _write_again(self) -> None:
+        entries = list(self._kept.journal.read(self.ino))
+        for entry, data in entries:
+            if entry.offset_bytes == TRUNCATED:
+                super()._truncate_later(entry.written_ns)
+            elif data:
                 self._put(entry.offset_bytes, data, entry.written_ns)
         self._recharge()
+        if entries and (last := entries[-1][0]).offset_bytes == DATED:
+            dated = msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns)
+            self._services.metadata.keep_times(super().attributes_set(dated, mtime=True))
+
+    def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:
+        self._dated_ns = written_ns
+        super()._wrote(written_ns, is_kept=is_kept)
+
+    def attributes_set(self, inode: Inode, *, mtime: bool) -> Inode:
+        if mtime and self.is_dirty and inode.mtime_ns != self._dated_ns:
+            self._dated_ns = inode.mtime_ns
+            self._kept.journal.record(Entry(self.ino, DATED, 0, inode.mtime_ns))
+        return super().attributes_set(inode, mtime=mtime)
 
     def _doubt_durability(self) -> None:
         """Which chunks the predecessor has not synced is unknown, as for those of a clone: an fsync syncs all."""
@@ -95,7 +121,12 @@ class KeptFile(FileData):
         return count
 
     def append_in_memory(self, data: Buffer) -> bool:
-        return False
+        ledger, journal, offset_bytes = self._kept.ledger, self._kept.journal, self.size_bytes
+        if ledger.was_applied(requests.APPEND) or not journal.copy(data) or not super().append_in_memory(data):
+            return False
+        ledger.applied(requests.APPEND, b"")
+        journal.record(Entry(self.ino, offset_bytes, len(data), self._written_ns))
+        return True
 
     async def append(self, data: Buffer, *, durable: bool = False) -> int:
         """Returns -1 if a predecessor has appended the bytes."""
@@ -113,15 +144,19 @@ class KeptFile(FileData):
         self._kept.journal.remove(self.ino, before)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:
-        """A successor must not commit bytes that the truncation has cut off, so they are committed before it. It would
-        not know of a truncation that waits."""
+        """A successor must not commit bytes that the truncation has cut off, so they are committed before it."""
         if request.size_bytes is not None and self.is_dirty and not self.is_refused:
+            may_wait = False  # the lease may be recalled meanwhile
             try:
                 await self.flush(durable=False)
             except ShoalError:
                 if not self.is_refused:
                     raise  # otherwise there is no free space for them, and the truncation may be what helps
-        return await super().setattr(request)
+        return await super().setattr(request, may_wait=may_wait)
+
+    def _truncate_later(self, at_ns: int) -> None:
+        super()._truncate_later(at_ns)
+        self._kept.journal.record(Entry(self.ino, TRUNCATED, 0, at_ns))
 
     def _cut(self, size_bytes: int) -> None:
         self._kept.journal.cut(self.ino, size_bytes)

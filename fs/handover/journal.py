@@ -19,6 +19,10 @@ from shoalfs.base.limits import KIB, MIB
 from shoalfs.fs.handover.records import Records, Table
 
 JOURNAL_BYTES: Final = 32 * MIB
+# In the place of an offset, in an entry without bytes:
+TRUNCATED: Final = -1  # the file was truncated at its open
+DATED: Final = -2  # a program has set the mtime, to that of the entry
+
 _ENTRY_BYTES_MIN: Final = 4 * KIB  # bounds the number of records, and so the time of a takeover
 
 
@@ -58,17 +62,26 @@ class Journal:
 
     def add(self, ino: InodeId, offset_bytes: int, data: Buffer, written_ns: int) -> bool:
         """False: there is no room, and will be none until all files are committed."""
+        if has_room := self.copy(data):
+            self.record(Entry(ino, offset_bytes, len(data), written_ns))
+        return has_room
+
+    def copy(self, data: Buffer) -> bool:
+        """The first half of :meth:`add`, which has no effect yet."""
         if not self._entries and self._end_bytes:
             self._end_bytes, self._lap = 0, self._lap + 1
         position = self._end_bytes
         if position + len(data) > self._size_bytes or os.pwrite(self._fd, data, position) < len(data):
-            self._end_bytes = self._size_bytes
+            self._end_bytes = max(position, self._size_bytes)
             return False
-        entry = Entry(ino, offset_bytes, len(data), written_ns)
+        return True
+
+    def record(self, entry: Entry) -> None:
+        """The second half. An entry without bytes needs no first half, and no room."""
+        position = self._end_bytes
         self._note(position, entry)
         self._table.put(position, entry)
         self._table.commit()
-        return True
 
     def _note(self, position: int, entry: Entry) -> None:
         self._entries.setdefault(entry.ino, {})[position] = entry

@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 import lmdb
 import msgspec
 
-FORMAT: Final = 1  # of all that a successor inherits; code with another one cannot take over
+FORMAT: Final = 2  # of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -4,7 +4,7 @@ The metadata service applies a command once for each slot and sequence number of
 before a command leaves, its slot, its sequence number and the kernel's number of the request are recorded. A successor
 continues the session, and first learns the outcome of the last command of each slot. When the kernel sends a request
 again whose command was applied, that outcome is the reply. A command that failed has changed nothing, and is executed
-again.
+again. A call that needs no command has its outcome recorded together with its step (`fs/handover/steps.py`).
 
 Commits of bytes at an offset, fallocate and clones are executed again as well, as after a lost reply: they say what a
 range is to contain.
@@ -22,7 +22,7 @@ import trio
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.mds.messages import FOOTPRINTS, Command, Outcome
+from shoalfs.mds.messages import FOOTPRINTS, Command, Op, Outcome
 
 RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of a request
 APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is
@@ -56,7 +56,7 @@ def current() -> Request:
 
 class Requests:
     """The :class:`~shoalfs.mds.client.ledger.Ledger` of a mount's session. ``is_lost``: the one that was to be
-    continued has ended."""
+    continued has ended. ``stepped``: by slot, the replies to the predecessor's last batch of steps."""
 
     def __init__(self, records: Records) -> None:
         self._sessions = Table[int, int](records, "session", int, int)
@@ -69,6 +69,7 @@ class Requests:
         self._inherited = self._outcomes.read()
         self.continued = SessionId(self._session)
         self.is_lost = False
+        self.stepped: dict[int, bytes] = {}
         self.restored = trio.Event()
 
     # --- for the session ---------------------------------------------------------------------------------------------
@@ -88,8 +89,14 @@ class Requests:
 
     def settled(self, slot: int, outcome: Outcome) -> None:
         sent = self._unsettled.pop(slot)
-        if not outcome.code:
-            self._inherit(sent, bytes(outcome.body))
+        if outcome.code:
+            return
+        self._inherit(sent, bytes(outcome.body))
+        if sent.op == Op.STEPS:
+            self.stepped[slot] = bytes(outcome.body)
+
+    def last_sequence(self, slot: int) -> int:
+        return self._sent[slot].seq if slot in self._sent else 0
 
     def _inherit(self, sent: _Sent, body: bytes | None) -> None:
         if sent.unique:
@@ -116,31 +123,40 @@ class Requests:
         sent = self._sent.get(command.slot)
         request = current()
         if sent is not None and sent.unique and sent.unique == request.unique and not outcome.code:
-            self._outcomes.put((sent.unique, sent.op), bytes(outcome.body))
-            request.recorded.append(sent.op)
+            self.applied(sent.op, bytes(outcome.body))
+
+    def applied(self, op: int, body: bytes) -> None:
+        """Keep this outcome of the current request until its reply."""
+        if (request := current()).unique:
+            self._outcomes.put((request.unique, op), body)
+            request.recorded.append(op)
 
     # --- for the handlers --------------------------------------------------------------------------------------------
 
     @contextmanager
     def answering(self, unique: int) -> Iterator[None]:
-        """Encloses the handler of a request. The reply must follow without an await or a commit of the records."""
+        """Encloses the handler of a request, and commits what it has recorded. The reply must follow without an await
+        or a further commit."""
         request = Request(unique & ~RESENT)
         token = _current.set(request)
         try:
             yield
         finally:
             _current.reset(token)
+            self._outcomes.commit()
             for op in request.recorded:
                 self._outcomes.remove((request.unique, op))
+
+    def was_applied(self, op: int) -> bool:
+        """Whether :meth:`applied_before` decides the current request."""
+        return bool(self._inherited) and (current().unique, op) in self._inherited
 
     def applied_before(self, op: int) -> bytes | None:
         """The outcome, if a predecessor has had this operation applied for the current request. Raises PosixError(EIO)
         if that cannot be known."""
-        if not self._inherited:
+        if not self.was_applied(op):
             return None
         request = current()
-        if (request.unique, op) not in self._inherited:
-            return None
         request.recorded.append(op)
         body = self._inherited.pop((request.unique, op))
         if body is None:

@@ -3,10 +3,11 @@
 The order of a takeover:
 
 1. The session is continued, and the outcomes of the commands that were on their way are settled.
-2. Handles, written bytes and locks are restored, in one step and without a request. Until then no recall is answered
-   and nothing is reported to a new leader: the answers would say that nothing is open or written.
-3. The kernel sends again what was not answered (`fs/fuse/takeover.py`).
-4. In the background each open file is reported to the leader: the records do not say which ones it knew.
+2. Handles, written bytes, steps and locks are restored, in one step and without a request. Until then no recall is
+   answered and nothing is reported to a new leader: the answers would say that nothing is open or written.
+3. The steps are committed, because nothing is cached on which new ones could build.
+4. The kernel sends again what was not answered (`fs/fuse/takeover.py`).
+5. In the background each open file is reported to the leader: the records do not say which ones it knew.
 """
 
 import logging
@@ -32,6 +33,7 @@ from shoalfs.fs.handover.journal import JOURNAL_BYTES, Journal
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
+from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.native.interface import Tables
@@ -95,8 +97,7 @@ class Succession(Handover):
         self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
         self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
-        # Files whose close the leader may not know of. It keeps a removed file until then. Committed with the release.
-        self._closed = Table[InodeId, bool](records, "closed", InodeId, bool)
+        self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles)
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
@@ -110,10 +111,10 @@ class Succession(Handover):
         return self.requests.applied_before(op)
 
     def release_queued(self, ino: InodeId) -> None:
-        self._closed.put(ino, True)
+        self.steps.leasing((ino,))
 
     def release_sent(self, ino: InodeId) -> None:
-        self._closed.remove(ino)
+        self.steps.unreleased.remove(ino)
 
     def began(self, mounted: Mounted, device: int) -> None:
         """The first process has mounted. From now on a successor can take over."""
@@ -152,7 +153,7 @@ class Succession(Handover):
     # --- the takeover ------------------------------------------------------------------------------------------------
 
     def restore(self, parts: Parts, nursery: trio.Nursery) -> FileLocks:
-        """Step 2; step 4 runs in ``nursery``. Returns the locks of the mount."""
+        """Step 2; step 5 runs in ``nursery``. Returns the locks of the mount."""
         core, handles, journal = parts.core, self.handles, self.files.journal
         self._parts, self._table, self._nursery = parts, core.files, nursery
         self.files.restore(core.files)
@@ -160,24 +161,29 @@ class Succession(Handover):
         self._inherited = list({*handles.open_inodes(), *journal.inodes})
         for ino in self._inherited:
             handles.hold(ino)
-        for ino in journal.inodes:
-            parts.pending.inherit(ino)
+        parts.pending.inherit(self.steps.take(journal.inodes))
         self._restore_losses()
         locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
         handles.on_locks_lost = locks.lost
         if self.requests.is_lost:
+            parts.pending.session_lost()
             core.files.lose_all(SessionGone())
             core.session.locks.session_lost()
-        for ino in self._closed.read():
-            if not handles.holders(ino):
-                core.releases.add(ino, is_counted=False)
+        self._records.commit()
         self.requests.restored.set()
         nursery.start_soon(self._miss_holder)
         if self.mounted is not None:
             log.info("took over %d open files and %d written bytes", len(self._inherited), journal.used_bytes)
             nursery.start_soon(self._finish)
         return locks.file_locks
+
+    async def commit_steps(self) -> None:
+        """Step 3. The list goes on trying if this fails, and calls that depend on it wait."""
+        try:
+            await self._parts.pending.commit_closed()
+        except ShoalError as error:
+            log.warning("cannot commit the changes of the previous process yet: %s", error)
 
     def _restore_handles(self, kernel: Kernel) -> None:
         handles, vfs = self.handles, self._parts.vfs

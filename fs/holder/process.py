@@ -81,7 +81,7 @@ def hold(arguments: list[str], point: str, session_file_path: str, readiness: Re
     text = os.environ.pop(status.UPGRADE, None)
     if text is not None:
         trial = msgspec.json.decode(text, type=_Trial)
-        if trial.format != FORMAT:
+        if trial.format > FORMAT:
             raise UserError(f"this release keeps records of format {FORMAT}, the mount of {trial.format}: mount again")
         if trial.is_trial:
             return 0

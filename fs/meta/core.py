@@ -11,6 +11,7 @@ from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.fs.meta.step_records import StepRecords
 from shoalfs.mds.client.session import MdsClient
 
 
@@ -28,3 +29,4 @@ class Core:
     kernel: Kernel
     fetched: FetchedFiles
     changing: ChangingFiles
+    records: StepRecords

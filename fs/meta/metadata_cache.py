@@ -275,7 +275,7 @@ class MetadataCache:
 
     async def readdir_many(self, who: m.Credentials, inos: Sequence[InodeId]) -> Sequence[m.Listing | None]:
         """The first pages of these directories, as :class:`Listings` has them. Raises ShoalError: UnknownMethod or
-        NotAllowed if this client can get only one at a time."""
+        NotAllowed if the leader lists only one at a time for this client."""
         if len(inos) == 1:
             return [await self.readdir(m.ReadDir(who, inos[0], 0, READDIR_ENTRIES_MAX))]
         with self._cache.asking() as asking:

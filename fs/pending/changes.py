@@ -5,12 +5,13 @@ bottom up:
 
 =================== ===========================================================================================
 `step_list`         the changes in the order of the calls, and their sending
-`deferred_close`    closed new files: stores their chunks in batches, and hands them to the list with their content
+`deferred_close`    closed files: stores their chunks in batches, and commits them, new ones through the list
 `leased_view`       directories and files as the list has left them
 `native_creates`    takes over the files that the native extension has created
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the list
+`closed_steps`      makes complete steps of small new files
 `claimed_names`     puts new files there in shared directories; `name_pattern` predicts their names
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
@@ -21,7 +22,7 @@ bottom up:
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
@@ -29,9 +30,12 @@ from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.step_records import Inherited
 from shoalfs.fs.native.interface import Creates
+from shoalfs.fs.pending import step_list
 from shoalfs.fs.pending.cache_listener import CacheListener
 from shoalfs.fs.pending.claimed_names import ClaimedNames
+from shoalfs.fs.pending.closed_steps import ClosedSteps
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
@@ -57,11 +61,37 @@ class Counts(NamedTuple):
     steps_made: int
 
 
+class Modes(NamedTuple):
+    """Which calls return before their commit."""
+
+    creates_locally: bool  # False: the leader creates all files
+    shares: bool  # the mount takes claims and byte ranges
+    ordered_names: bool  # other changes of names do, too
+    ordered_close: bool  # with these: so does the close of any small change, however seldom programs make one
+    durable_close: bool  # none does: a close is an fsync of the file
+
+    @property
+    def returns_early(self) -> bool:
+        return self.creates_locally and not self.durable_close
+
+
+_OPS: Final = {
+    m.Mkdir: m.Op.MKDIR,
+    m.Symlink: m.Op.SYMLINK,
+    m.Link: m.Op.LINK,
+    m.Unlink: m.Op.UNLINK,
+    m.Rmdir: m.Op.RMDIR,
+}
+
+
+def _rewrites_later(core: Core, directories: DirectoryLeases) -> bool:
+    """Whether the close of an older file need not wait. Not in a cluster whose commits would change the ctime."""
+    return directories.is_eager and core.session.takes_commit_times
+
+
 class PendingChanges:
     """:meth:`run` must be running. ``released`` is called once for each handle that was given to :meth:`release`, when
-    it no longer counts as open. ``native``: the extension, if it may create files. ``creates_locally`` False: the
-    leader creates all files. ``is_ordered``: other changes of names return before their commit, too. ``durable_close``:
-    a close is an fsync of the file.
+    it no longer counts as open. ``native``: the extension, if it may create files.
 
     Methods that wait raise ShoalError. Those that return None for a request leave it to the leader."""
 
@@ -71,30 +101,31 @@ class PendingChanges:
         released: Callable[[InodeId, FileData | None], None],
         on_page: OnPage,
         native: Creates | None,
-        *,
-        creates_locally: bool,
-        is_ordered: bool,
-        durable_close: bool,
+        modes: Modes,
     ) -> None:
         self._core = core
+        self._records = core.records
         self._released = released
-        self._creates_locally = creates_locally
-        self._durable_close = durable_close
-        returns_early = creates_locally and not durable_close
+        self._modes = modes
+        is_ordered = modes.ordered_names and modes.returns_early
         # A part calls those that are made after it through these functions.
         hooks = Hooks(
             is_coming=lambda ino: self._closes.is_due(ino),
             created_empty=lambda request: self._creates.created_empty(request),
             revoke_native=self.end_native_creates,
         )
-        self._steps = steps = StepList(core, hooks, is_ordered=is_ordered and returns_early)
+        self._steps = steps = StepList(core, hooks, is_ordered=is_ordered)
         self.stepped = steps.inodes  # those that steps have changed
         self._closes: DeferredCloses = DeferredCloses(
-            steps, core.files, lambda file: self.commit(file, durable=False), released
+            steps,
+            core.files,
+            lambda file: self.commit(file, durable=False),
+            released,
+            lambda file: self._directories.is_eager and self._closed_steps.make(file),
         )
         view = LeasedView(core, steps)
         self._native: NativeCreates = NativeCreates(
-            native if returns_early else None,
+            native if modes.returns_early else None,
             core,
             self._closes,
             steps,
@@ -106,18 +137,22 @@ class PendingChanges:
         self.make_room = self._native.make_room
         self.checks_rights = self._native.checks_rights
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
-        self._directories = DirectoryLeases(core, steps, self._native, self._commits, on_page)
+        self._directories: DirectoryLeases = DirectoryLeases(
+            core, steps, self._native, self._commits, on_page, is_eager=is_ordered and modes.ordered_close
+        )
         self._entries = EntryLeases(core, steps, self._directories)
         self.listed = self._entries.listed
         below = (core, steps, view, self._native, self._commits)
-        self._creates: LocalCreates = LocalCreates(*below, self._directories)
+        self._creates: LocalCreates = LocalCreates(*below, self._directories, self._entries)
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
+        self._closed_steps: ClosedSteps = ClosedSteps(core, steps, self._names, released)
+        self.closing = self._closes.find
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now = self._names.remove_now
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
-        self.ranges = RangeLeases(core, is_enabled=creates_locally)
+        self.ranges = RangeLeases(core, is_enabled=modes.shares)
         self._recalls = WriteRecalls(*below, self._directories, self.ranges)
-        directories = self._directories if creates_locally else None
+        directories = self._directories if modes.creates_locally else None
         self.listener = CacheListener(core, below[1:], directories, self._creates, self._names, self.claims)
 
     async def run(self) -> None:
@@ -146,31 +181,50 @@ class PendingChanges:
     # --- names and attributes ----------------------------------------------------------------------------------------
 
     async def create(self, request: m.Create) -> m.Inode | None:
-        if not self._creates_locally:
+        if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
-        return await self._creates.make(request) or await self.claims.create(request)
+        made = await self._creates.make(request)
+        if made is None:
+            return await self.claims.create(request) if self._modes.shares else None
+        self._records.applied(m.Op.CREATE, m.Created(made, created=True))
+        return made
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has got or lost the name."""
+        if self._records.was_applied(op := _OPS[type(request)]):
+            return None
         if isinstance(request, (m.Unlink, m.Rmdir)):
-            return await self._names.remove(request)
-        return await (self._names.link(request) if isinstance(request, m.Link) else self._names.make(request))
+            inode = await self._names.remove(request)
+        else:
+            inode = await (self._names.link(request) if isinstance(request, m.Link) else self._names.make(request))
+        if inode is not None:
+            self._records.applied(op, m.Unlinked(inode) if op in (m.Op.UNLINK, m.Op.RMDIR) else m.Entry(inode))
+        return inode
 
     async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | InodeId | None:
         """A number: that pending file will be created under the new name. None: the leader has to rename.
         ``sync_source`` makes durable what was written to the source; it is called unless that is a pending file that
         gets a free name."""
+        if self._records.was_applied(m.Op.RENAME):
+            return None
         if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
             return pending
+        renamed = None
         if self._core.cache.name(request.parent, request.name) in self._steps.files:
             renamed = await self._names.rename(request, is_synced=False)
-            if renamed is not None:
-                return renamed
-        await sync_source()
-        return await self._names.rename(request, is_synced=True)
+        if renamed is None:
+            await sync_source()
+            renamed = await self._names.rename(request, is_synced=True)
+        if renamed is not None:
+            self._records.applied(m.Op.RENAME, renamed)
+        return renamed
 
     async def set_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For an inode that the leader knows, or a directory."""
+        if self._records.was_applied(m.Op.SETATTR):
+            return None
+        if request.ino in self._steps.rewritten:
+            await self._closes.settle((request.ino,))  # before the caller takes the lock that this commit needs
         return await self._names.set_attributes(request)
 
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
@@ -182,8 +236,10 @@ class PendingChanges:
 
     async def closed_attributes(self, file: FileData) -> m.Inode | None:
         """The times that a program gets of a closed file must not change with its commit. Returns attributes that the
-        commit will contain. None: no commit is due any more."""
-        if file.ino in self._closes:
+        commit will contain. None: no commit is due any more, or it keeps whatever times are shown."""
+        if file.ino in self._closes and (
+            file.ino in self._steps.files or not _rewrites_later(self._core, self._directories)
+        ):
             if file.is_solid and self._creates.settle_times(file.dated_inode):
                 return file.attributes_set(file.dated_inode, mtime=True)
             await self._closes.settle((file.ino,))
@@ -193,10 +249,13 @@ class PendingChanges:
 
     async def before_overwrite(self, file: m.Inode) -> None:
         """Request the write lease of a small file that is being truncated. A program that replaces one after the other
-        gets those of their neighbours with one request. Not where the leader creates all files: a holder's next process
-        would not know that it has to release them."""
-        if not self._creates_locally:
+        gets those of their neighbours with one request."""
+        if not self._modes.creates_locally:
             return
+        if self._directories.is_eager:
+            # Its old content is committed whole first, or the truncation could not wait for the new one.
+            await self._closes.settle((file.ino,))
+            await self._commits.settle(m.GetAttr(file.ino))
         self._directories.changed_attributes()
         if not self._core.metadata.has_write_lease(file.ino):
             await self._entries.ask_beside(file.parent)
@@ -216,11 +275,17 @@ class PendingChanges:
         follows in a batch (`fs/pending/deferred_close.py`)."""
         new, writes = self._steps.files.get(file.ino), self._core.cache.writes
         is_hidden = new is not None and (new.request.parent in writes or new.is_claimed) and file.ino in writes
+        is_rewritten = new is None and file.ino in writes and _rewrites_later(self._core, self._directories)
         try:
-            if is_hidden and not self._durable_close and not file.is_refused and self._closes.takes(file):
+            if is_rewritten and file.may_commit_later and self._closes.takes(file):
+                file.shown()  # programs may get these times while the commit is on its way
+                self._steps.place(file.ino, is_rewritten=True)
                 await self._closes.add(file)
                 return
-            await self.commit(file, durable=self._durable_close)
+            if is_hidden and not self._modes.durable_close and not file.is_refused and self._closes.takes(file):
+                await self._closes.add(file)
+                return
+            await self.commit(file, durable=self._modes.durable_close)
         except PosixError:
             file.mark_refusal_reported()
             raise
@@ -261,9 +326,9 @@ class PendingChanges:
         if file.ino in self._steps.files:
             await self._commits.commit(file.ino)
 
-    async def wait_closed(self, ino: InodeId) -> ShoalError | None:
-        """Wait for the commit that follows the close of the file. Returns its error."""
-        return await self._closes.settle((ino,))
+    async def wait_closed(self, ino: InodeId | None) -> ShoalError | None:
+        """Wait for the commit that follows the close of the file (None: of all that are not new). Returns its error."""
+        return await self._closes.settle(tuple(self._steps.rewritten) if ino is None else (ino,))
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier changes of names are on disk, or it fails."""
@@ -307,9 +372,12 @@ class PendingChanges:
         """Those with uncommitted changes, which a new leader has to know."""
         return self._recalls.kept()
 
-    def inherit(self, ino: InodeId) -> None:
-        """The mount's previous process has left uncommitted bytes of this file."""
-        self._recalls.inherit(ino)
+    def inherit(self, left: Inherited) -> None:
+        """Take over the changes of the mount's previous process."""
+        step_list.inherit(self._steps, self._records, left)
+        for ino in left.written:
+            self._recalls.inherit(ino)
+        self._entries.born(*left.leased)
 
     def meet_new_leader(self) -> None:
         self._recalls.meet_new_leader()

@@ -25,6 +25,7 @@ from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.commits")
 
+_ALL_NUMBERS: Final = 1 << 64
 _INODE_FIELDS: Final = ("ino", "source", "parent", "new_parent")
 _CHANGES_DIRECTORY: Final = m.SetAttr | m.SetXattr | m.RemoveXattr
 """Requests that affect who may create files in a directory, or with which attributes."""
@@ -49,7 +50,8 @@ class Commits:
     async def settle(self, request: Any) -> None:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
         ino: Any = getattr(request, "ino", None)
-        if ino in self._steps and (ino in self._new_files or isinstance(request, m.CommitInline | m.CommitExtents)):
+        is_commit = isinstance(request, m.CommitInline | m.CommitExtents)
+        if ino in self._steps and (is_commit or self.is_closing(ino)):
             # The caller may have the lock of the file. Its close waits for that, and the places of later ones for it.
             await self.commit_these([ino])
             self._hurry_closes()
@@ -89,7 +91,7 @@ class Commits:
 
     async def commit_steps(self) -> None:
         """As :meth:`StepList.wait_committed`, with the files that were closed in the native extension."""
-        if self._steps.is_ordered:
+        if self._steps.is_ordered or self._steps.steps:
             self._native.take_closed()
             self._hurry_closes()
             await self._steps.wait_committed()
@@ -100,8 +102,12 @@ class Commits:
         await self._closes.settle(tuple(self._new_files))
         await self.commit_steps()
 
+    def is_closing(self, ino: InodeId) -> bool:
+        """Whether the file is pending, or waits for the commit that follows its close."""
+        return ino in self._new_files or ino in self._closes
+
     def _hurry_closes(self) -> None:
-        if self._steps.places:
+        if self._steps.places or self._steps.rewritten:
             self._closes.hurry()
 
     async def commit_with_bytes(self, request: m.CommitInline) -> m.Committed | None:
@@ -147,7 +153,7 @@ class Commits:
                     raise result
 
     async def _create(self, contents: Mapping[InodeId, Held]) -> dict[InodeId, m.Created | ShoalError]:
-        if self._steps.steps:
+        if self._steps.steps or self._steps.rewritten:
             self._hurry_closes()  # a step before these files may wait for one
         return await self._steps.create(contents)
 
@@ -159,7 +165,8 @@ class Commits:
         while not self._session.has_inode_numbers:
             async with self._reserving:
                 if not self._session.has_inode_numbers:
-                    await self._commit_below(self._session.inode_range - INODE_RANGE_MAX)
+                    end = self._session.inode_range  # 0: all that is here is of a previous process
+                    await self._commit_below(end - INODE_RANGE_MAX if end else _ALL_NUMBERS)
                     await self._session.reserve_inodes()
 
     async def _commit_below(self, first: int) -> None:

@@ -1,4 +1,4 @@
-"""DeferredCloses: commits new files a moment after their close, many at a time.
+"""DeferredCloses: commits files a moment after their close, many at a time.
 
 In a directory under a write lease (`fs/pending/local_create.py`) other clients cannot see a file before the lease is
 recalled. So close(2) of a new file need not wait for its commit. The commits of all files that are closed meanwhile are
@@ -6,6 +6,9 @@ sent in one request and become one log entry. Files that do not fit into their i
 first, all at the same time, and are committed with their extents. If another client accesses a file, it is committed
 first. A stat on this mount returns times that the commit will keep. fsync, also of the directory, waits for the commit
 (docs/internals/steps.md, docs/decisions/0013-local-changes.md).
+
+With `close = "ordered"` the same holds for small changes of older files under their write leases. Each is committed by
+its own command, at the same time as the others of its batch.
 
 Steps of a batch, and what remains if this mount dies before the next step:
 
@@ -89,7 +92,9 @@ def _fits_inode(file: FileData | PlainFile) -> bool:
 
 class DeferredCloses:
     """``commit`` commits one file and its creation; ``released`` is called afterwards, once for each handle that was
-    released meanwhile. A file whose commit fails stays and is tried again; until then it counts as open and written to.
+    released meanwhile. ``make_step`` may take a new file at its release, and then does both in its own way.
+
+    A file whose commit fails stays and is tried again; until then it counts as open and written to.
     Bounds: CLOSED_FILES_MAX files or CLOSED_WAITING_BYTES_MAX bytes wait, besides files whose closes wait too, and as
     many are being committed; the limit on dirty bytes bounds those that failed. :meth:`run` must be running."""
 
@@ -99,12 +104,14 @@ class DeferredCloses:
         files: FileTable,
         commit: Callable[[FileData], Awaitable[None]],
         released: Callable[[InodeId, FileData | None], None],
+        make_step: Callable[[FileData], bool],
     ) -> None:
         self._steps = steps
         self._files = files
         self._plain = files.plain
         self._commit = commit
         self._released = released
+        self._make_step = make_step
         # In the order of the closes. Invariant: a file is in at most one of the two.
         self._waiting: dict[InodeId, _Closed] = {}
         self._under_way: dict[InodeId, _Closed] = {}
@@ -129,7 +136,7 @@ class DeferredCloses:
 
     def takes(self, file: FileData) -> bool:
         """Whether the close of this file may be left to :meth:`add`."""
-        is_small = file.size_bytes <= CLOSED_BYTES_MAX
+        is_small = file.size_bytes <= CLOSED_BYTES_MAX or (file.ino not in self._steps.files and file.may_commit_later)
         return not self._failing and not self.ended and is_small and file.ino not in self._under_way
 
     @property
@@ -191,7 +198,8 @@ class DeferredCloses:
 
     def _put(self, file: FileData) -> None:
         if file.ino not in self._waiting:
-            self._append(file.ino, _Closed(file), file.size_bytes, fills=bool(self._filling))
+            size_bytes = min(file.size_bytes, CLOSED_BYTES_MAX)
+            self._append(file.ino, _Closed(file), size_bytes, fills=bool(self._filling))
         self._work.set()
 
     def _append(self, ino: InodeId, closed: _Closed, size_bytes: int, *, fills: bool) -> None:
@@ -210,9 +218,14 @@ class DeferredCloses:
     def take_over(self, ino: InodeId) -> bool:
         """A handle on the file is released. True if the file waits here: then the handle counts as open until the
         commit."""
-        closed = self._find(ino)
+        closed = self.find(ino)
         if closed is None or self.ended:
             return False
+        is_first = ino in self._waiting and ino not in self._filling and not (closed.handles or closed.tries)
+        if is_first and isinstance(file := closed.content, FileData) and self._make_step(file):
+            del self._waiting[ino]
+            self._waiting_bytes = max(0, self._waiting_bytes - file.size_bytes)
+            return True
         closed.handles += 1
         if self._under_way and ino in self._waiting and ino not in self._filling and not self._failing:
             self._unstored[ino] = closed
@@ -223,7 +236,7 @@ class DeferredCloses:
     def failed(self, file: FileData) -> None:
         """The commit in close(2) has failed, and now the handle is released: it counts as open until a commit
         succeeds."""
-        closed = self._find(file.ino)
+        closed = self.find(file.ino)
         if closed is None:
             closed = self._waiting[file.ino] = _Closed(file)
         closed.handles += 1
@@ -237,14 +250,14 @@ class DeferredCloses:
             self._hurry.set()
 
     def __contains__(self, ino: InodeId) -> bool:
-        return self._find(ino) is not None
+        return self.find(ino) is not None
 
     def is_due(self, ino: InodeId) -> bool:
         """Whether the file is about to be committed for the first time."""
-        closed = self._find(ino)
+        closed = self.find(ino)
         return closed is not None and not closed.tries and not self.ended
 
-    def _find(self, ino: InodeId) -> _Closed | None:
+    def find(self, ino: InodeId) -> _Closed | None:
         return self._waiting.get(ino) or self._under_way.get(ino)
 
     async def settle(self, inos: Iterable[InodeId] | None = None) -> ShoalError | None:
@@ -254,11 +267,11 @@ class DeferredCloses:
             inos = (*self._under_way, *self._waiting)
         failure = None
         for ino in inos:
-            closed = self._find(ino)
+            closed = self.find(ino)
             if closed is None:
                 continue
             tries = closed.tries
-            while self._find(ino) is closed and closed.tries == tries and not self.ended:
+            while self.find(ino) is closed and closed.tries == tries and not self.ended:
                 self._hurry.set()
                 await self.landed.wait()
             failure = closed.error or failure
@@ -273,6 +286,8 @@ class DeferredCloses:
                 await self._commit_batches()
         finally:
             self.ended = True
+            for ino in tuple(self._steps.rewritten):
+                self._steps.let_pass(ino)
             self._plain.abandon(_by_kind(self._waiting.values())[1])
             self.landed.set()
 
@@ -376,12 +391,14 @@ class DeferredCloses:
 
     async def _commit_alone(self, file: FileData, failures: list[tuple[FileData, ShoalError]]) -> None:
         try:
-            if file.committed_inode.nlink:
+            # Bytes that are not kept are left to their calls, whose commits may wait for other clients.
+            if file.committed_inode.nlink and (file.kept or not file.kept.pauses or file.ino in self._steps.files):
                 await self._commit(file)
         except ShoalError as error:
             failures.append((file, error))
         except Exception as error:
             failures.append((file, PosixError(errno_of("committing a closed file", f"inode {file.ino}", error))))
+        self._steps.let_pass(file.ino)
 
     async def _commit_wholes(
         self, wholes: Mapping[FileData, WholeFile], plain: Sequence[PlainFile]

@@ -1,12 +1,14 @@
 """DirectoryLeases: requests and releases write leases on directories in which this mount creates many files.
 
-The mount requests the lease after several creates within a second, and from then on creates files there locally
-(`fs/pending/local_create.py`). It releases the lease when no file was created for a while, or when not all names of the
-directory are known any more. The leader recalls it when another client accesses the directory.
+Under the lease the mount creates files locally (`fs/pending/local_create.py`). It releases the lease when no file was
+created for a while, or when not all names of the directory are known any more. The leader recalls it when another
+client accesses the directory.
 
-Most directories of a tree are too small to pay for that start. So a mount that is busy creating files requests the
-lease of a directory that it has made itself before the first file there. A directory that a step makes
-(`fs/pending/local_names.py`) is born with its lease. Where steps are made, other changes of names count as creates do.
+An **eager** mount requests the lease of a small directory before its first file. Otherwise a mount requests it after
+several creates within a second, because other mounts have to drop the directory's names. Most directories of a tree are
+too small to pay for that start. So a mount that is busy creating files requests the lease of a directory that it has
+made itself before the first file there. A directory that a step makes (`fs/pending/local_names.py`) is born with its
+lease. Where steps are made, other changes of names count as creates do.
 """
 
 import logging
@@ -33,6 +35,7 @@ log = logging.getLogger("shoal.fs.directory_leases")
 
 _MADE: Final = 8  # files created within _WITHIN_S before the lease is requested
 _WITHIN_S: Final = 1.0
+_SMALL_ENTRIES_MAX: Final = 128  # listing so many again costs another mount about as much as one recall
 _SHORTEST_S: Final = 1e-6  # a clock may not have moved
 _NEW_MAX: Final = 65_536  # directories remembered as created locally: rsync makes many before it fills them
 _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was too large
@@ -55,7 +58,11 @@ class _Candidate:
 class DirectoryLeases:
     """:meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
 
-    def __init__(self, core: Core, steps: StepList, native: NativeCreates, commits: Commits, on_page: OnPage) -> None:
+    def __init__(
+        self, core: Core, steps: StepList, native: NativeCreates, commits: Commits, on_page: OnPage, *, is_eager: bool
+    ) -> None:
+        self.is_eager = is_eager
+        self._records = core.records
         self._on_page = on_page
         self._cache = core.cache
         self._metadata = core.metadata
@@ -82,6 +89,21 @@ class DirectoryLeases:
         self._new[directory] = None
         if len(self._new) > _NEW_MAX:
             self._new.popitem(last=False)
+
+    async def ask_first(self, directory: InodeId) -> bool:
+        """A file is about to be created in the directory: an eager mount gets its lease first, if it is small. Returns
+        whether the mount wants that of a large one. Raises ShoalError."""
+        if not self.is_eager or directory in self._cache.writes or directory in self._cache.shared:
+            return False
+        if (candidate := self._candidates.get(directory)) is not None and trio.current_time() < candidate.not_before:
+            return False
+        if await self._entries(directory) > _SMALL_ENTRIES_MAX:
+            return True
+        if directory in self._own and directory not in self._asking and directory not in self._cache.writes:
+            self._give_back(directory)  # it was recalled
+        self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
+        await self._ask_now(directory)
+        return False
 
     async def before_create(self, directory: InodeId) -> None:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
@@ -162,6 +184,7 @@ class DirectoryLeases:
         """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
         self._own[directory] = trio.current_time()
+        self._records.leasing((directory,))
         self._cache.filled.add(directory)
         if self._is_idle:
             self._work.set()
@@ -185,11 +208,7 @@ class DirectoryLeases:
             return  # :meth:`run` checks these regularly
         candidate = self._candidates.get(directory)
         if candidate is None or now - candidate.since > _WITHIN_S:
-            not_before = 0.0 if candidate is None else candidate.not_before
-            candidate = self._candidates[directory] = _Candidate(0, now, not_before, is_new)
-            self._candidates.move_to_end(directory)
-            if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
-                self._candidates.popitem(last=False)
+            candidate = self._count_again(directory, 0.0 if candidate is None else candidate.not_before, is_new=is_new)
         candidate.made += count
         # Programs that begin together: once one has its lease, its batches delay each close of the others too much.
         is_earned = candidate.made >= _MADE or (candidate.is_new and candidate.made > 1 and self.changes_per_s())
@@ -197,6 +216,13 @@ class DirectoryLeases:
             candidate.made = 0
             self._wanted[directory] = None
             self._work.set()
+
+    def _count_again(self, directory: InodeId, not_before: float, *, is_new: bool = False) -> _Candidate:
+        candidate = self._candidates[directory] = _Candidate(0, trio.current_time(), not_before, is_new)
+        self._candidates.move_to_end(directory)
+        if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
+            self._candidates.popitem(last=False)
+        return candidate
 
     async def run(self) -> None:
         """Request leases and release unused ones, until cancelled."""
@@ -228,6 +254,8 @@ class DirectoryLeases:
                 return
             await self._commits.prepare()
             await self._releases.settle(directory)
+            self._records.leasing((directory,))
+            self._records.commit()
             await self._metadata.request_write_lease(directory)
             if not self._metadata.has_write_lease(directory):
                 self._not_soon(directory)
@@ -249,6 +277,10 @@ class DirectoryLeases:
         """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
         number of known names. Raises ShoalError."""
         cache = self._cache
+        if self.is_eager and (known := self._metadata.known(directory)) is not None and not known.size_bytes:
+            with cache.asking() as asking:
+                cache.learn_all(asking, directory)
+            return
         async for page in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, LEASED_ENTRIES_MAX):
             self._on_page(directory, page.entries)
         for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
@@ -259,9 +291,8 @@ class DirectoryLeases:
         return (await self._metadata.getattr(directory)).size_bytes
 
     def _not_soon(self, directory: InodeId) -> None:
-        candidate = self._candidates.get(directory)
-        if candidate is not None:
-            candidate.not_before = trio.current_time() + _AGAIN_S
+        candidate = self._candidates.get(directory) or self._count_again(directory, 0.0)
+        candidate.not_before = trio.current_time() + _AGAIN_S
 
     def _look_at(self, directory: InodeId, used: float) -> None:
         is_of_use = trio.current_time() - used <= _IDLE_S and self._cache.is_complete(directory)

@@ -2,9 +2,9 @@
 
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
 or attributes requests the write leases that one call needs, together with those of as many other entries of the
-directory as it is likely to use. It gets those that no other mount caches: nothing is recalled. While `rm -r` runs,
-those of the directories that are listed ahead of it are requested in the background. Each lease is released _HELD_S
-later, or as soon as it is out of use then.
+directory as it is likely to use. It gets those that no other mount caches; an eager mount first has the small files
+among them recalled, all at once. While `rm -r` runs, those of the directories that are listed ahead of it are requested
+in the background. Each lease is released _HELD_S later, or as soon as it is out of use then.
 """
 
 import logging
@@ -40,12 +40,13 @@ class EntryLeases:
         self._metadata = core.metadata
         self._handles = core.handles
         self._releases = core.releases
+        self._records = core.records
         self._steps = steps
         self._directories = directories
         # When to release each inode that was requested, the earliest first. Until then it is not requested again, also
         # if the lease was refused or recalled.
         self._until_s: OrderedDict[InodeId, float] = OrderedDict()
-        self._closed: set[InodeId] = set()  # of those: a close has ended the lease, so it may be requested again
+        self._closed: set[InodeId] = set()  # those of them that may be requested again, as after a close
         self._work = trio.Event()
         self._trees = RemovedTrees()
         self._has_ahead = trio.Event()
@@ -57,8 +58,9 @@ class EntryLeases:
         return len(self._until_s) + m.LEASED_TOGETHER_MAX <= ENTRIES_LEASED_MAX
 
     def born(self, *inos: InodeId) -> None:
-        """Steps have made the inodes, with their write leases."""
+        """Steps have made the inodes, with their write leases, or the previous process has left these."""
         self._keep(inos)
+        self._records.leasing(inos)
 
     def closed(self, ino: InodeId) -> None:
         """The last handle on the file is closed."""
@@ -85,7 +87,13 @@ class EntryLeases:
             return
         self._keep(needed)
         likely = chain(self._cache.names(directory).values(), self._entries_ahead())
-        await self._request(needed, self._worth(likely, count))
+        is_alone = self._directories.is_eager and directory in self._cache.writes
+        await self._request(needed, self._worth(likely, count), recalls=is_alone)
+
+    async def ask_free(self, directory: InodeId) -> None:
+        """Request the write lease of a directory, if that takes no recall. Its names are then looked up one by one."""
+        if self.has_room and directory not in self._until_s and not self._in_use((directory,)):
+            await self._request((directory,), ())
 
     async def ask_beside(self, directory: InodeId) -> None:
         """As :meth:`ask`, only for the other entries."""
@@ -104,7 +112,9 @@ class EntryLeases:
         busy = self._in_use(some)
         return tuple([ino for ino in some if ino not in busy])
 
-    async def _request(self, needed: Collection[InodeId], wanted: tuple[InodeId, ...]) -> None:
+    async def _request(
+        self, needed: Collection[InodeId], wanted: tuple[InodeId, ...], *, recalls: bool = False
+    ) -> None:
         cache = self._cache
         self._keep(inos := (*needed, *wanted))
         self._closed.difference_update(inos)
@@ -112,15 +122,20 @@ class EntryLeases:
             await self._releases.settle(ino)
         if self._releases.among(inos):
             return  # the release would arrive after the request
+        self._records.leasing(inos)
+        self._records.commit()
+        request = m.LeaseFree(self._metadata.session, (*needed,), wanted, recalls)
         with cache.asking() as asking:
             try:
-                reply = await self._metadata.read(m.LEASE_FREE, m.LeaseFree(self._metadata.session, (*needed,), wanted))
+                reply = await self._metadata.read(m.LEASE_FREE, request)
             except ShoalError as error:
                 log.debug("%d inodes are not leased for writing: %s", len(needed) + len(wanted), error)
                 return
             cache.has_quotas = reply.body.has_quotas
             self._keep([ino for ino in reply.body.granted if ino not in self._until_s])
             cache.learn_write(asking, *reply.body.granted)
+            if self._directories.is_eager and needed and not reply.body.granted:
+                self._closed.update(self._until_s.keys() & wanted)  # the leader has not considered them
 
     def _in_use(self, inos: Collection[InodeId]) -> set[InodeId]:
         """Those on whose leases another part of the mount relies, or which it releases."""

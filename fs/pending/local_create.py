@@ -12,6 +12,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.new_file import empty_file, with_attributes
@@ -28,6 +29,7 @@ class LocalCreates:
         native: NativeCreates,
         commits: Commits,
         directories: DirectoryLeases,
+        entries: EntryLeases,
     ) -> None:
         self._cache = core.cache
         self._files = core.files
@@ -36,12 +38,17 @@ class LocalCreates:
         self._native = native
         self._commits = commits
         self._directories = directories
-        # The mtime of files with uncommitted bytes, if it must not change with the commit. Bounded by the open files.
-        self._kept_times_ns: dict[InodeId, int] = {}
+        self._entries = entries
+        self._records = core.records
+        # Of files with uncommitted bytes, the mtime and ctime that must not change with the commit. Bounded by the open
+        # files.
+        self._kept_times_ns: dict[InodeId, tuple[int, int | None]] = {}
 
     async def make(self, request: m.Create) -> m.Inode | None:
         """Create a file locally, if no other client can observe the difference. None: the leader has to create it.
         Raises ShoalError."""
+        if await self._directories.ask_first(request.parent):
+            await self._entries.ask_free(request.parent)
         await self._directories.before_create(request.parent)
         if not self._view.may_make(request):
             return None
@@ -70,6 +77,7 @@ class LocalCreates:
         asked = file.set_attributes(request, now_ns)
         if asked is None:
             return None
+        file.record(self._records)
         changed = with_attributes(inode, asked, now_ns)
         self._relearn(changed)
         return changed
@@ -83,13 +91,22 @@ class LocalCreates:
         return True
 
     def keep_times(self, inode: m.Inode) -> None:
-        """Keep these times of a file that is empty or has uncommitted bytes: it still has them after its commit. If the
-        leader knows the file already, only the mtime is kept, because the leader sets the ctime."""
-        if not self._sends_times(inode) and inode.size_bytes:
-            self._kept_times_ns.setdefault(inode.ino, inode.mtime_ns)
+        """Keep these times of a file that is empty or has uncommitted bytes: it still has them after its commit. The
+        leader sets the ctime if this machine's clock has not moved it."""
+        if self._sends_times(inode) or not inode.size_bytes:
+            return
+        committed, kept = self._cache.inode(inode.ino), self._kept_times_ns.get(inode.ino)
+        has_moved = committed is not None and inode.ctime_ns > committed.ctime_ns
+        self._kept_times_ns[inode.ino] = (
+            inode.mtime_ns if kept is None else kept[0],
+            inode.ctime_ns if has_moved else None,
+        )
 
     def _sends_times(self, inode: m.Inode) -> bool:
-        return (file := self._steps.files.get(inode.ino)) is not None and file.settle_times(inode)
+        if (file := self._steps.files.get(inode.ino)) is None or not file.settle_times(inode):
+            return False
+        file.record(self._records)
+        return True
 
     def _relearn(self, changed: m.Inode) -> None:
         if self._cache.inode(changed.ino) is not None:
@@ -101,6 +118,7 @@ class LocalCreates:
         """A program writes to the file or changes its size: an mtime that was set before is no longer valid."""
         if (file := self._steps.files.get(ino)) is not None:
             file.written()
+            file.record(self._records)
         self._kept_times_ns.pop(ino, None)
 
     def rename(self, request: m.Rename) -> InodeId | None:
@@ -124,12 +142,15 @@ class LocalCreates:
         self._native.changed(request.parent)
         self._native.may_exist(*new)
         self._directories.made(request.parent)
+        moved = self._cache.inode(InodeId(ino)) or empty_file(directory, self._steps.files[InodeId(ino)].request, 0)
+        self._records.applied(m.Op.RENAME, m.Renamed(moved, None))
         return InodeId(ino)
 
     def with_kept_time(self, request: m.CommitInline | m.CommitExtents) -> m.CommitInline | m.CommitExtents:
-        """Add the mtime that the file has to keep to its commit."""
-        written_ns = self._kept_times_ns.get(request.ino)
-        return request if written_ns is None else msgspec.structs.replace(request, written_ns=written_ns)
+        """Add the times that the file has to keep to its commit."""
+        if (kept := self._kept_times_ns.get(request.ino)) is None:
+            return request
+        return msgspec.structs.replace(request, written_ns=kept[0], changed_ns=kept[1])
 
     def forget(self, ino: InodeId) -> None:
         """The last handle is closed, and all bytes of the file are committed."""
@@ -139,7 +160,7 @@ class LocalCreates:
         """The leader has the file without its content. An mtime that a program has set is kept for that commit."""
         given = request.attributes
         if given is not None and given.mtime_ns is not None and self._files.is_dirty(request.ino):
-            self._kept_times_ns[request.ino] = given.mtime_ns
+            self._kept_times_ns[request.ino] = given.mtime_ns, given.ctime_ns
 
     def session_lost(self) -> None:
         self._kept_times_ns.clear()

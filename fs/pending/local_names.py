@@ -359,8 +359,10 @@ class LocalNames:
             return
         losses = self._losses.count
         if isinstance(request, CHANGES_ATTRIBUTES):
-            if request.ino in self._steps.files:
+            if self._commits.is_closing(request.ino):
                 await self._commits.settle(request)  # the caller may have the lock that its close would wait for
+                if self._steps.rewritten and isinstance(request, m.SetAttr):
+                    return  # likewise: the commits of these are done together with its own
         elif type(request) not in CHANGES_NAMES:
             return
         await self._commits.commit_steps()

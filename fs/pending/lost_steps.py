@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.step_records import StepRecords
 
 _UNREPORTED_MAX: Final = 65_536  # inodes; beyond, the oldest are forgotten
 
@@ -23,20 +24,24 @@ class Handle(Protocol):
 
 
 class LostSteps:
-    def __init__(self) -> None:
+    def __init__(self, records: StepRecords) -> None:
+        self._records = records
         self.count = 0  # how often steps were lost
         self._unreported: OrderedDict[InodeId, None] = OrderedDict()
 
     def add(self, inodes: Iterable[InodeId]) -> None:
         """Steps that had changed these inodes are lost."""
         self.count += 1
-        self.note(inodes)
+        self.note((*inodes, *self._records.note_loss_of_all()))
 
     def note(self, inodes: Iterable[InodeId]) -> None:
         """Something of these inodes is lost that concerns no other, and that no open handle will report."""
-        self._unreported.update(dict.fromkeys(inodes))
+        for ino in inodes:
+            self._unreported[ino] = None
+            self._records.note_loss(ino, is_unreported=True)
         while len(self._unreported) > _UNREPORTED_MAX:
-            self._unreported.popitem(last=False)
+            self._records.note_loss(self._unreported.popitem(last=False)[0], is_unreported=False)
+        self._records.commit()
 
     def check_since(self, count: int) -> None:
         """Raises PosixError(EIO) if steps were lost since :attr:`count` had this value."""
@@ -48,6 +53,7 @@ class LostSteps:
         seen, handle.losses_seen = handle.losses_seen, self.count
         if ino in self._unreported:
             del self._unreported[ino]
+            self._records.note_loss(ino, is_unreported=False)
             raise _error()
         self.check_since(seen)
 

@@ -19,6 +19,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.meta.step_records import RecordedFile, StepRecords
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import acl_after_chmod, rights_in
 
@@ -60,6 +61,10 @@ class NewFile:
     def can_fill(self) -> bool:
         """Whether an attempt with content may begin."""
         return self.attempt is None and not self.content_sent
+
+    def record(self, records: StepRecords) -> None:
+        """Must follow each change of its request, its number and its place."""
+        records.put(self.number, RecordedFile(self.request, self.directory_ns, self.has_place))
 
     def begin_attempt(self, held: Held = NOTHING) -> Attempt:
         has_content = held != NOTHING

@@ -9,6 +9,8 @@ The list is sent from its beginning, one batch at a time, STEPS_MS after the one
 or a task waits.
 
 * No step overtakes anything, and nothing overtakes a step. Only new files may overtake each other.
+* An older file whose close has not waited is **rewritten**. It has a place, too, which nothing overtakes until the
+  attempt to commit it has ended. That commit waits for no place, so these cannot wait for each other.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
 * While the list has only a few pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
@@ -54,6 +56,7 @@ from shoalfs.base.method import Message
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.step_records import Inherited, RecordedStep, StepRecords
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.fs.pending.new_file import Attempt, NewFile, is_final
 from shoalfs.mds import messages as m
@@ -86,6 +89,12 @@ class _Step(msgspec.Struct, eq=False, gc=False):
     has_place: ClassVar[bool] = True
 
 
+class _Rewrite(msgspec.Struct, eq=False, gc=False):
+    ino: InodeId
+    number: int = 0
+    has_place: ClassVar[bool] = True
+
+
 _Entry = _Step | NewFile
 
 
@@ -108,11 +117,12 @@ class StepList:
 
     def __init__(self, core: Core, hooks: Hooks, *, is_ordered: bool) -> None:
         self.is_ordered = is_ordered
-        self.losses = LostSteps()
+        self._records = core.records
+        self.losses = LostSteps(core.records)
         self._sender = Sender(core, self, self.losses, hooks)
         self._keep_date = core.files.keep_date
         self._is_coming = hooks.is_coming
-        self._entries: OrderedDict[int, _Entry] = OrderedDict()  # by numbers that rise
+        self._entries: OrderedDict[int, _Entry | _Rewrite] = OrderedDict()  # by numbers that rise
         self._last = self._last_step = 0  # of these numbers; the second is not that of a file
         # The pending files among them, by directory (none is empty), and the newest that is created with each name.
         self.files: dict[InodeId, NewFile] = {}
@@ -122,6 +132,7 @@ class StepList:
         self.claimed: dict[InodeId, int] = {}  # how many of them are there under claims; no zero entries
         self._dated_ns: dict[InodeId, int] = {}  # when they last changed such a directory, unless a step has since
         self.places = 0  # how many of them have their places
+        self.rewritten: dict[InodeId, _Rewrite] = {}
         self.steps = 0  # how many of the entries are complete steps
         self._files = self._files_bytes = 0  # of those, the ones that create a file
         # The inodes that steps change: by how many, and as the last one has left them. Invariant: the same keys.
@@ -173,6 +184,7 @@ class StepList:
     def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
         """Append a step, with all inodes that it changes as they are afterwards."""
         self._append(_Step(step, tuple([inode.ino for inode in changed])))
+        self._records.put(self._last, RecordedStep(step, tuple(changed)))
         if step.op == _CREATE:
             self._files += 1
             self._files_bytes += len(step.body)
@@ -188,7 +200,8 @@ class StepList:
             self._hurry.set()
 
     def add_unlinks(self, steps: Sequence[m.Step], files: Iterable[m.Inode], directory: m.Inode) -> None:
-        """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the list last."""
+        """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the list last. Not
+        for a mount that keeps records."""
         *others, (last_step, last_file) = zip(steps, files, strict=True)
         entries, changed, shown = self._entries, self._changed, self._shown
         for number, (step, file) in enumerate(others, self._last + 1):
@@ -200,15 +213,20 @@ class StepList:
         self.steps += len(others)
         self.add(last_step, (last_file, directory))
 
-    def _append(self, entry: _Entry) -> None:
+    def _append(self, entry: _Entry | _Rewrite) -> None:
         """Put the entry at the end, wherever it was."""
-        self._entries.pop(entry.number, None)
+        if self._entries.pop(entry.number, None) is not None:
+            self._records.remove(entry.number)
         entry.number = self._last = self._last + 1
         self._entries[entry.number] = entry
         self._work.set()
 
-    def _remove(self, entry: _Entry) -> None:
+    def remove(self, entry: _Entry | _Rewrite) -> None:
         del self._entries[entry.number]
+        if isinstance(entry, _Rewrite):
+            del self.rewritten[entry.ino]
+            return
+        self._records.remove(entry.number)
         if isinstance(entry, NewFile):
             request = entry.request
             self.places -= entry.has_place
@@ -261,6 +279,7 @@ class StepList:
             self.claimed[request.parent] = self.claimed.get(request.parent, 0) + 1
         self._append(file)
         self._name(file, directory_ns)
+        self._records.leasing((request.ino,))
 
     def rename_file(self, ino: InodeId, name: bytes, directory_ns: int | None) -> bool:
         """Give a pending file a free name in its directory. False: the leader may know it by its old name, or a step
@@ -278,6 +297,7 @@ class StepList:
         self._in.setdefault(directory, {})[file.request.ino] = file
         self.named[directory, file.request.name] = file.request.ino
         file.directory_ns = at_ns
+        file.record(self._records)
         if at_ns is None:
             return
         self._dated_ns[directory] = max(at_ns, self._dated_ns.get(directory, at_ns))
@@ -288,16 +308,30 @@ class StepList:
         """Whether steps that may not overtake it came after the place of the file."""
         return file.has_place and file.number < self._last_step
 
-    def place(self, ino: InodeId) -> None:
-        """A program has closed the file. If it is pending, no later step is applied before it exists."""
-        if self.is_ordered and (file := self.files.get(ino)) is not None and not file.has_place:
+    def place(self, ino: InodeId, *, is_rewritten: bool = False) -> None:
+        """A program has closed the file. If it is pending, no later step is applied before it exists. If it
+        ``is_rewritten``, none is before :meth:`let_pass`."""
+        if is_rewritten and ino not in self.rewritten:
+            self._append(self.rewritten.setdefault(ino, _Rewrite(ino)))
+            self._last_step = self._last
+        elif self.is_ordered and (file := self.files.get(ino)) is not None and not file.has_place:
             self._append(file)
             file.has_place, file.due_s = True, trio.current_time() + _HELD_UP_S
+            file.record(self._records)
             self.places += 1
+
+    def let_pass(self, ino: InodeId) -> None:
+        """What the file had at its close is committed, or that has failed."""
+        if (entry := self.rewritten.get(ino)) is not None:
+            self.remove(entry)
+            if self.steps or self.places:
+                self._hurry.set()
+            self._wake()
 
     def _offer(self, file: NewFile, held: Held = NOTHING) -> Attempt:
         if not file.has_place:
             self._append(file)  # its name and attributes may be newer than steps behind it
+            file.record(self._records)
         if held == NOTHING:  # or the leader would date it now, and an mtime never goes back
             self._keep_date(file.request.ino)
         return file.begin_attempt(held)
@@ -385,11 +419,14 @@ class StepList:
         """What may be sent now, in its order. Begins the attempts of files that are overdue."""
         is_held_up, now_s = False, trio.current_time()
         for entry in list(self._entries.values()):
+            if isinstance(entry, _Rewrite):
+                return
             if isinstance(entry, _Step):
                 if is_held_up and entry.step.op != _CREATE:
                     return
             elif entry.attempt is None:
-                if entry.due_s <= now_s and self._goes_empty(entry):
+                is_in_the_way = entry.has_place and entry.number <= max(self._last_step, self._awaited)
+                if entry.due_s <= now_s and (is_in_the_way or not self._is_coming(entry.request.ino)):
                     self._offer(entry)
                     self._hurry.set()
                 is_held_up |= entry.has_place
@@ -399,10 +436,6 @@ class StepList:
                 return
             count_max -= 1
             yield entry
-
-    def _goes_empty(self, file: NewFile) -> bool:
-        is_in_the_way = file.has_place and file.number <= max(self._last_step, self._awaited)
-        return is_in_the_way or not self._is_coming(file.request.ino)
 
     async def _send_files(self) -> None:
         if batch := list(self._ready(CHANGES_TOGETHER_MAX)):
@@ -416,6 +449,7 @@ class StepList:
         tried: list[_Entry] = []
         self._batch = tried
         self.batches += 1
+        self._records.sending((entry.number for entry in entries) for entries, _ in commands)
         while self._batch is tried:
             try:
                 answers = await self._sender.send_steps(self.batches, [steps for _, steps in commands])
@@ -450,7 +484,8 @@ class StepList:
             elif isinstance(result, ShoalError):
                 self._lose_steps(entry.number, result)
             else:
-                self._remove(entry)
+                self.remove(entry)
+        self._records.commit()
         self._wake()
 
     def _take_in_file(self, file: NewFile, result: m.Created | ShoalError) -> int | None:
@@ -462,12 +497,12 @@ class StepList:
             if request.ino in self._shown:
                 inode = self._shown[request.ino] = self.shown(result.inode)
                 attempt.result = result = m.Created(inode, created=True)
-            self._remove(file)
+            self.remove(file)
             if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
                 self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)
             self._sender.created(request, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
         elif is_final(result) or (file.is_recalled and not attempt.has_content and isinstance(result, PosixError)):
-            self._remove(file)
+            self.remove(file)
             if file.has_place:
                 self._lose_steps(file.number, result)
             self._sender.refused(request, result)
@@ -486,7 +521,7 @@ class StepList:
         """Drop the complete steps from this number on."""
         lost = [entry for number, entry in self._entries.items() if number >= first and isinstance(entry, _Step)]
         for entry in lost:
-            self._remove(entry)
+            self.remove(entry)
         if lost:
             self._sender.lost({ino for entry in lost for ino in entry.inodes}, len(lost), error)
 
@@ -500,7 +535,8 @@ class StepList:
         for entry in list(self._entries.values()):
             if isinstance(entry, NewFile) and entry.attempt is not None:
                 entry.attempt.result = error
-            self._remove(entry)
+            self.remove(entry)
+        self._records.commit()
         self._wake()
 
 
@@ -592,6 +628,21 @@ class Sender:
         self._metadata.recalls.drop_answers()
         self._losses.note((request.parent,))
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
+
+
+def inherit(steps: StepList, records: StepRecords, left: Inherited) -> None:
+    """Fill a new list. The leader may know any of the files already, so their content follows separately."""
+    steps.batches = left.batches
+    for entry in left.entries:
+        if isinstance(entry, RecordedStep):
+            steps.add(*entry)
+            continue
+        steps.add_file(entry.request, entry.directory_ns, age_s=0)
+        file = steps.files[entry.request.ino]
+        file.has_place, file.was_sent, file.content_sent, file.due_s = entry.has_place, True, True, -math.inf
+        file.record(records)
+        steps.places += file.has_place
+    steps.losses.note(left.lost)
 
 
 def _commands(ready: Iterable[_Entry], on_full: Callable[[], None]) -> list[tuple[list[_Entry], list[m.Step]]]:

@@ -152,6 +152,7 @@ class WriteRecalls:
                 await file.flush(durable=False, is_last_try=True)
             if file.is_lost:
                 self._kernel.forget_pages(ino)
+        self._steps.let_pass(ino)
         while not await self._commits.commit_all_in(ino):
             for pending in self._steps.files.values():  # one that the leader refuses holds up the steps behind it
                 pending.is_recalled |= pending.has_place

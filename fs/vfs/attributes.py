@@ -1,5 +1,6 @@
 """The attributes of files as programs on this mount see them: committed ones, with uncommitted writes applied."""
 
+import errno
 import logging
 from collections.abc import Sequence
 from typing import Final, Never
@@ -7,7 +8,7 @@ from typing import Final, Never
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
@@ -43,6 +44,16 @@ class Attributes:
         if file is not None and (closed := await self._pending.closed_attributes(file)) is not None:
             return closed
         return self.seen(await self._metadata.getattr(ino))
+
+    async def by_handle(self, ino: InodeId) -> m.Inode:
+        """As :meth:`getattr`, for a number from a file handle. Another mount may have just created that file."""
+        try:
+            return await self.getattr(ino)
+        except PosixError as error:
+            if error.errno != errno.ESTALE:
+                raise
+        await self._metadata.read_in_session(m.GETATTR, m.GetAttr(ino, self._metadata.session, is_by_handle=True))
+        return await self.getattr(ino)
 
     async def stat(self, ino: InodeId, *, is_for_read: bool = False, thread: int = 0) -> m.Inode:
         """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`. ``thread``: that of its

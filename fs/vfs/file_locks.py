@@ -1,8 +1,9 @@
 """FileLocks: the file locks of programs, with the commits and invalidations that they need.
 
-The holder of a lock must see what the previous holder wrote. So this mount commits what it has written to a file before
-it releases or weakens a lock on it. After it has got a lock it requests the attributes again; if other clients have
-changed the file, the kernel's pages are invalidated before the program continues. NFS does the same.
+The holder of a lock must see what the previous holder wrote. So this mount commits what it has written to a file, and
+to closed files that the lock may protect, before it releases or weakens a lock. After it has got a lock it requests the
+attributes again; if other clients have changed the file, the kernel's pages are invalidated before the program
+continues. NFS does the same.
 
 fcntl(2) locks end when their owner closes *any* descriptor of the file. flock(2) locks end with the last close of the
 open file. So do F_OFD_SETLK locks, but the kernel does not report that: therefore locks that were set through only one
@@ -113,6 +114,7 @@ class FileLocks:
 
     async def _unlock(self, ino: InodeId, owner: int, *, flock: bool) -> None:
         if self._locks.holds(ino, owner, flock=flock):
+            await self._files.commit_closed()
             lock = Lock(ino, flock, owner, 0, LOCK_END, LockKind.UNLOCK, 0)
             try:
                 await self._locks.set(lock)
@@ -123,6 +125,7 @@ class FileLocks:
     async def _commit(self, ino: InodeId) -> None:
         """Commit what was written under the lock before another owner gets it. If that fails the lock is still
         released: close(2) and fsync(2) try again, and return the error."""
+        await self._files.commit_closed()
         try:
             await self._files.commit(ino)
         except ShoalError as error:

@@ -48,7 +48,8 @@ class FileWrites:
             count, landed = await self._write_at(handle, offset_bytes, data), offset_bytes
         if (given := self._given.get(ino)) is not None:
             given.outdate(min(landed, before_bytes), landed + count)
-        if landed != offset_bytes or self._handles.holders(ino) > 1:
+        closed = self._pending.closing(ino)  # its released handles still count as holders
+        if landed != offset_bytes or self._handles.holders(ino) - (closed.handles if closed else 0) > 1:
             await self._changing.bypassed(ino, before_bytes)
         elif handle.is_direct:
             self._kernel.forget_pages(ino)  # handles that are closed by now may have read some

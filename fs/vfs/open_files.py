@@ -93,8 +93,10 @@ class OpenFiles:
         self._opening[ino] += 1
         try:
             self.native.missed(ino)
-            inode, inline = self._open_here(ino), None
-            if inode is None and (coming := self._scans.coming(ino)) is not None:
+            # The leader takes no steps from a client whose ids it maps. Only it knows then who may write.
+            may_know = self._session.takes_steps or flags & os.O_ACCMODE == os.O_RDONLY
+            inode, inline = self._open_here(ino) if may_know else None, None
+            if inode is None and may_know and (coming := self._scans.coming(ino)) is not None:
                 await coming.wait()
                 inode = self._open_here(ino)
             if inode is None:
@@ -374,6 +376,10 @@ class OpenFiles:
         file = self._file_table.find(ino)
         if file is not None:
             await self._pending.commit(file, durable=False)
+
+    async def commit_closed(self) -> None:
+        """Wait for the commits that the closes of older files have not waited for. These report their own errors."""
+        await self._pending.wait_closed(None)
 
     async def revalidate(self, ino: InodeId) -> None:
         """Bring the kernel's pages up to date, also those that are mapped."""

@@ -29,8 +29,9 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
+from shoalfs.fs.meta.step_records import StepRecords
 from shoalfs.fs.native.interface import Active
-from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.pending.changes import Modes, PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.cache_check import SWITCH, CacheCheck
@@ -54,6 +55,7 @@ class PartOptions:
     replication: Replication = "fanout"
     durable_close: bool = False
     ordered_names: bool = False  # changes of names may return before they are on disk, unless closes may not
+    ordered_close: bool = False  # with these, so may the close of any small change
     creates_locally: bool = True  # False: the leader creates all files
     notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
     has_page_cache: bool = True  # the kernel caches what programs read
@@ -67,6 +69,7 @@ class Handover:
     (`fs/handover/succession.py`)."""
 
     last_directory_handle = 0
+    steps = StepRecords()
 
     def make_file(self, core: Core, services: Services, inode: Inode) -> FileData:
         return FileData(services, inode)
@@ -104,10 +107,15 @@ class Parts:
             core,
             lambda ino, file: self._files.unhold(ino, file),
             lambda directory, entries: self.vfs.offer_listed(directory, entries),
-            native if options.reports_opens else None,
-            creates_locally=options.creates_locally,
-            is_ordered=options.ordered_names,
-            durable_close=options.durable_close,
+            # A successor would know neither the files of the native extension, nor claims and ranges.
+            native if options.reports_opens and handover is None else None,
+            Modes(
+                creates_locally=options.creates_locally,
+                shares=options.creates_locally and handover is None,
+                ordered_names=options.ordered_names,
+                ordered_close=options.ordered_close,
+                durable_close=options.durable_close,
+            ),
         )
         notes = options.notes_reads
         self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
@@ -187,7 +195,9 @@ class Parts:
         without_opens = PageVersions(kernel.forget_pages, handles.invalidator.contents)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
         fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
-        return Core(session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing)
+        return Core(
+            session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing, self._handover.steps
+        )
 
     def _release_sent(self, ino: InodeId) -> None:
         self._opens.released(ino)

@@ -63,14 +63,18 @@ def shoal(
 
 def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
     """Return when ``condition`` holds; fail with ``what`` was expected if it does not in time."""
-    give_up = time.monotonic() + timeout_s
+    began_s = asked_s = time.monotonic()
     while not condition():
-        assert time.monotonic() < give_up, f"not after {timeout_s:g} s: {what}"
-        time.sleep(0.02)
+        now_s = time.monotonic()
+        assert now_s < began_s + timeout_s, f"not after {timeout_s:g} s: {what}"
+        # A condition that runs a command would take a processor from what it waits for.
+        time.sleep(max(0.02, min(3 * (now_s - asked_s), (now_s - began_s) / 5, 1.0)))
+        asked_s = time.monotonic()
 
 
 class Cluster:
-    """One metadata node, two chunkservers and a mount, unless ``options`` of `shoal up` say otherwise."""
+    """One metadata node, two chunkservers and a mount, unless ``options`` of `shoal up` say otherwise. Its mounts have
+    `close=commit`, so that a test can look into the servers, or kill them, as soon as it has closed a file."""
 
     def __init__(self, *options: str) -> None:
         # Short, because the paths of Unix sockets are limited; open for others to pass, because tests change user.
@@ -104,7 +108,8 @@ class Cluster:
 
     def up(self) -> None:
         """Start whatever does not run, the mount included; returns when it answers."""
-        self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *self._options)
+        close = ("--close", "commit") if StateDir(str(self.state)).cluster is None else ()
+        self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *close, *self._options)
 
     def mount(
         self, name: str, options: str = "", program: Sequence[object] = ("-m", "shoalfs"), *, own_pids: bool = False

@@ -34,9 +34,10 @@ def switch(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def held(cluster: Cluster, mnt: Path, switch: Path) -> Iterator[Held]:
-    """Its root is ``mnt``, which another mount shows."""
-    with Held(cluster, options=f"subdir=/{mnt.name}", program=(DYING, switch)) as mount:
+def held(cluster: Cluster, mnt: Path, switch: Path, request: pytest.FixtureRequest) -> Iterator[Held]:
+    """Its root is ``mnt``, which another mount shows. A parameter is its setting of `close`."""
+    close = getattr(request, "param", "commit")
+    with Held(cluster, options=f"subdir=/{mnt.name},close={close}", program=(DYING, switch)) as mount:
         yield mount
 
 
@@ -81,17 +82,19 @@ def opens_of(held: Held) -> int:
 
 
 def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path):
-    with Held(cluster) as held:
+    with Held(cluster, options="close=ordered") as held:
         kill_during_work(held, held.point / mnt.name, tmp_path, kills=50)
         assert held.status.takeovers == 50
 
 
-@pytest.mark.parametrize("moment", ["reply", "command"])
+@pytest.mark.parametrize(
+    ("held", "moment"), [("commit", "reply"), ("commit", "command"), ("ordered", "reply")], indirect=["held"]
+)
 def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switch: Path, moment: str):
-    here = held.point
+    here, sync = held.point, os.O_DSYNC * (moment == "command")  # or the appends would send none
     switch.write_text(moment)
     os.mkdir(here / "d")
-    fd = os.open(here / "d/a", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND)
+    fd = os.open(here / "d/a", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | sync)
     for part in (b"one", bytes(100_000), b"two"):  # inline, leaving the inode, with extents
         os.write(fd, part)
     os.close(fd)

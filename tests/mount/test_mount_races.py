@@ -11,7 +11,7 @@ from harness.workloads import races
 
 SURROUNDINGS = {
     "starved threads": ("", False, ["starved"]),
-    "eight receivers": ("receivers=8", False, []),
+    "eight receivers": ("receivers=8,close=ordered", False, []),
     "PID namespace": ("receivers=8", True, ["starved"]),
     "no cached names": ("receivers=8,entry_timeout_ms=0", False, []),
     "expiring names": ("receivers=8,entry_timeout_ms=250", False, ["starved"]),

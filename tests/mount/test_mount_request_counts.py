@@ -3,19 +3,22 @@
 import hashlib
 import os
 import subprocess
+import time
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from harness.cluster import Cluster, wait_until
 from harness.users import run_as
+from shoalfs.fs.pending.step_list import STEPS_MS
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 
 FILES = 200
 TEAM = 77
-BATCHED = 0.4  # log entries for each file; how many share one depends on the machine's speed
+BATCHED = 0.4  # log entries for each file
 
 
 def create(directories: list[Path], numbers: range, *, renames: bool = False, name=str) -> None:
@@ -36,13 +39,22 @@ def hashed(number: int) -> str:
     return hashlib.sha256(b"%d" % number).hexdigest()
 
 
-def cost(cluster: Cluster, directories: list[Path], **how) -> tuple[float, float]:
-    """Requests that read, and log entries, for each file."""
-    before = cluster.counters()
+class Cost(NamedTuple):
+    """For each file: requests that read, and log entries. ``timed``: so many of either may be sent because their time
+    is over, however few files they have. So a slow machine has more."""
+
+    reads: float
+    entries: float
+    timed: float
+
+
+def cost(cluster: Cluster, directories: list[Path], **how) -> Cost:
+    before, began_s = cluster.counters(), time.monotonic()
     create(directories, range(2 * FILES), **how)
-    after = cluster.counters()
+    after, took_s = cluster.counters(), time.monotonic() - began_s
     assert (directories[0] / how.get("name", str)(FILES)).read_bytes() == b"%d" % FILES * 500
-    return tuple((after[what] - before[what]) / (2 * FILES) for what in ("reads", "entries"))
+    reads, entries = (after[what] - before[what] for what in ("reads", "entries"))
+    return Cost(*(count / (2 * FILES) for count in (reads, entries, len(directories) * took_s * 1000 / STEPS_MS)))
 
 
 def for_the_team(mnt: Path) -> Path:
@@ -66,28 +78,28 @@ def test_one_mount_creates_in_batches(cluster: Cluster, mnt: Path, condition: st
             stack.callback(cluster.run, "quota", "remove", directory, "--state", cluster.state)
         elif condition != "plain":
             cluster.run("scratch", "set", directory, *["--evict-above", "1TiB"] * (condition == "cache"))
-        reads, entries = cost(cluster, [directory])
-    assert max(reads, entries) < BATCHED
+        reads, entries, timed = cost(cluster, [directory])
+    assert max(reads, entries) < BATCHED + timed
 
 
-@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder", 2)])
-def test_mounts_that_promise_more_commit_each_file(cluster: Cluster, mnt: Path, options: str, entries_max: int):
+@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder", 2), ("holder,close=ordered", 0)])
+def test_mounts_that_promise_more(cluster: Cluster, mnt: Path, options: str, entries_max: int):
     for_the_team(mnt)
     try:
-        reads, entries = cost(cluster, [cluster.mount("counted", options) / mnt.name / "team"])
+        reads, entries, timed = cost(cluster, [cluster.mount("counted", options) / mnt.name / "team"])
     finally:
         cluster.umount("counted")
-    assert reads < 3, "as many as a create needs with nothing cached"
-    assert 1 <= entries < entries_max + BATCHED
+    assert reads < (3 if entries_max else BATCHED) + timed, "as many as a create needs with nothing cached"
+    assert min(entries_max, 1) <= entries < entries_max + BATCHED + timed
 
 
 @pytest.mark.parametrize(("renames", "claims"), [(False, 1), (True, 2)])
 def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, mnt: Path, there: Path, renames: bool, claims: int):
     """Without the caller's system call it would be four."""
     for_the_team(mnt).chmod(0o2775)
-    reads, entries = cost(cluster, [mnt / "team", there / "team"], renames=renames, name=hashed)
-    assert reads < 2.5 * claims
-    assert entries < 2 * BATCHED * claims
+    reads, entries, timed = cost(cluster, [mnt / "team", there / "team"], renames=renames, name=hashed)
+    assert reads < 2.5 * claims + timed
+    assert entries < 2 * BATCHED * claims + timed
     assert (there / "team").stat().st_size == len(os.listdir(mnt / "team")) == 2 * FILES
     assert {path.stat().st_gid for path in (there / "team").iterdir()} == {TEAM}
 

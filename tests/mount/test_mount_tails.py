@@ -74,7 +74,8 @@ def test_under_a_holder_each_lands_once(single: Cluster, tmp_path: Path, moment:
     switch = tmp_path / "switch"
     switch.touch()
     with single.unhung(), Held(single, program=(DYING, switch)) as held:
-        with open(held.point / "log", "ab", buffering=0) as file:
+        sync = os.O_DSYNC * (moment == "command")  # or the appends would send none
+        with open(os.open(held.point / "log", os.O_WRONLY | os.O_APPEND | sync), "ab", buffering=0) as file:
             for line in LINES[:3]:
                 switch.write_text("")
                 file.write(line)

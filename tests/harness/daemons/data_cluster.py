@@ -185,10 +185,15 @@ class DataCluster:
 
 @contextlib.contextmanager
 def data_cluster(
-    count: int, disk_mib: int = 512, *, mds: dict[str, object] | None = None, mount: dict[str, object] | None = None
+    count: int,
+    disk_mib: int = 512,
+    *,
+    spare: int = 0,
+    mds: dict[str, object] | None = None,
+    mount: dict[str, object] | None = None,
 ) -> Iterator[DataCluster]:
-    """A cluster that serves, mounted."""
-    hosts = Hosts(count, disk_mib)
+    """A cluster that serves, mounted. ``spare``: further hosts, without a chunkserver."""
+    hosts = Hosts(count + spare, disk_mib)
     try:
         cluster = DataCluster(hosts, mds or {}, mount or {})
     except BaseException:
@@ -196,7 +201,7 @@ def data_cluster(
         raise
     try:
         cluster.start_mds()
-        cluster.start()
+        cluster.start(*hosts.hosts[:count])
         wait_until(
             lambda: cluster.status()["health"] == "healthy" and len(cluster.targets()) == count, "it serves", READY_S
         )

@@ -52,8 +52,8 @@ def answering_or_dying(self, unique):
         first_time.add(unique)
     with answering(self, unique):
         yield
-        if unique in first_time:
-            die_at("reply")
+    if unique in first_time:
+        die_at("reply")
 
 
 async def carry_out_or_die(self, *arguments):

@@ -159,13 +159,19 @@ class World:
         *,
         durable_close: bool = False,
         ordered_names: bool = False,
+        ordered_close: bool = False,
         notes_reads: bool | None = None,
         is_active: bool = True,
     ) -> AsyncIterator[Client]:
         """``is_active`` False: the extension neither creates nor loads files."""
         compiled = CompiledPart()
         handles = OpenHandles(native=compiled)
-        options = PartOptions(durable_close=durable_close, ordered_names=ordered_names, notes_reads=notes_reads)
+        options = PartOptions(
+            durable_close=durable_close,
+            ordered_names=ordered_names or ordered_close,
+            ordered_close=ordered_close,
+            notes_reads=notes_reads,
+        )
 
         def make_parts(session: MdsClient, chunks: Chunks) -> Parts:
             return Parts(session, chunks, handles, Kernel(), options, compiled if is_active else None)

@@ -53,7 +53,9 @@ class FileMount(Hindered, Inside):
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
         self.started: list[Running] = []
-        options = PartOptions(ordered_names=self.world.ordered_names, clock=trio.current_time)
+        options = PartOptions(
+            ordered_names=self.world.ordered_names, ordered_close=self.world.ordered_close, clock=trio.current_time
+        )
         calls = Dispatcher(self.handles, NoLedger())
 
         def make(session: MdsClient) -> Parts:
@@ -144,7 +146,7 @@ class Program(Running):
                 await self._committed_after(name, self.mount.linux.fsync(self._opened[name]))
         elif draw < 0.30 and self._opened:
             name = self.chance.choice(sorted(self._opened))
-            await self._committed_after(name, self.mount.linux.close(self._opened.pop(name)))
+            await self._close(name, self._opened.pop(name))
         elif draw < 0.40 and (names := sorted(self._opened.keys() & PLACES)):
             await self._reopen(self.chance.choice(names))
         else:
@@ -157,7 +159,7 @@ class Program(Running):
 
         async def close() -> None:
             await trio.sleep(0.0005)
-            await self._committed_after(name, self.mount.linux.close(old))
+            await self._close(name, old)
 
         for result in await settle_all([close, partial(self._use, name, 0, is_write=True)]):
             if isinstance(result, ShoalError):
@@ -185,6 +187,11 @@ class Program(Running):
         await closing
         self.world.check_committed(self.mount, name, began)
 
+    async def _close(self, name: str, number: int) -> None:
+        began = trio.current_time()
+        await self.mount.linux.close(number)
+        await self.world.closed(self.mount, partial(self.world.check_committed, self.mount, name, began))
+
     async def _append(self) -> None:
         """A few records through one handle, with time between them for others to come."""
         world, mount = self.world, self.mount
@@ -201,8 +208,13 @@ class Program(Running):
                 await trio.sleep(self.chance.choice((0.0, 0.1)))
         finally:
             await mount.linux.close(number)
-        if lost := [call for call in calls if call.committed == math.inf]:
-            raise Broken(f"the log was closed without an error, and lacks {lost}")
+
+        def check() -> None:
+            lost = [call for call in calls if call.committed == math.inf]
+            if lost and not (world.ordered_close and all(call.excused for call in lost)):
+                raise Broken(f"the log was closed without an error, and lacks {lost}")
+
+        await world.closed(mount, check)
 
     async def _read_log(self) -> None:
         call = LogCall(self.mount.number, trio.current_time(), False, b"")

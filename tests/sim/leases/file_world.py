@@ -34,6 +34,7 @@ from shoalfs.mds.cluster.map_store import load_map
 from shoalfs.mds.model import extents, inline
 from shoalfs.mds.model.store_format import Layout
 from shoalfs.mds.ops.log_entry import encode_entry
+from shoalfs.mds.ops.write_set import child_of
 from shoalfs.mds.query import reads, scans
 from sim.broken import Broken
 from sim.kernel.inodes import Machine
@@ -51,7 +52,7 @@ CAUSES = ("reset", "cut", "stop", "kill", "evict", "leader", "crash")
 
 
 class FileWorld:
-    ordered_names = False  # of its mounts
+    ordered_names = ordered_close = False  # of its mounts
     mount_count = MOUNTS
 
     def __init__(self, seed: int, calm_s: float) -> None:
@@ -111,6 +112,10 @@ class FileWorld:
 
     def heard_of_loss(self, session: SessionId) -> None:
         """A mount was told that its session is fenced, or has ended."""
+
+    async def closed(self, mount: FileMount, check: Callable[[], None]) -> None:
+        """A close has succeeded. ``check`` raises Broken unless what was written before it is committed."""
+        check()
 
     def check_committed(self, mount: FileMount, name: str, began: float) -> None:
         """A close or fsync that began then has succeeded."""
@@ -244,6 +249,8 @@ class FileWorld:
             for offset in PLACES.get(name, ()):
                 await mount.linux.write(number, offset, FIRST)
             await mount.linux.close(number)
+        if self.ordered_close:  # programs open them by their numbers, without a lookup
+            await mount.pending.commit_closed()
         self.files.update(made)
 
     async def _keep_targets_up(self) -> None:
@@ -340,12 +347,37 @@ class FileWorld:
             await self._start_node(nursery, node)
 
 
-def simulate_files(seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float = 3.0) -> FileWorld:
+class OrderedFileWorld(FileWorld):
+    """A close does not wait. What was written before it is committed before a name that the program makes next."""
+
+    ordered_names = ordered_close = True
+
+    def __init__(self, seed: int, calm_s: float) -> None:
+        self._checks: dict[bytes, Callable[[], None]] = {}
+        super().__init__(seed, calm_s)
+
+    async def closed(self, mount: FileMount, check: Callable[[], None]) -> None:
+        self.counts["closed early"] += bool(mount.steps.rewritten)
+        if self.chance.random() < 0.5:
+            self._checks[name := self.new_value(mount)] = check
+            await mount.programs.mkdir(ROOT_INODE, name)
+
+    def _note_truth(self) -> None:
+        super()._note_truth()
+        with self.group.store.read() as txn:
+            made = [name for name in self._checks if child_of(txn, ROOT_INODE, name)]
+        for name in made:
+            self._checks.pop(name)()
+
+
+def simulate_files(
+    seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float = 3.0, kind=FileWorld
+) -> FileWorld:
     """Run one history. Raises Broken."""
     made: list[FileWorld] = []
 
     async def main() -> None:
-        made.append(FileWorld(seed, calm_s))
+        made.append(kind(seed, calm_s))
         await made[0].run(seconds, kinds)
 
     run_history(seed, main)

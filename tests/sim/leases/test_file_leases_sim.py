@@ -3,10 +3,11 @@ docs/internals/leases.md promises; and the checkers that say so find planted mis
 
 import pytest
 
+from shoalfs.fs.pending.step_list import StepList
 from sim.broken import Broken
 from sim.hunt import hunt
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
-from sim.leases.file_world import CAUSES, simulate_files
+from sim.leases.file_world import CAUSES, OrderedFileWorld, simulate_files
 from sim.leases.planted_leases import MISTAKES
 from sim.seeds import seeds
 
@@ -36,6 +37,19 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
     assert excused < counts["writes"] / 2, counts
 
 
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
+def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
+    counts = simulate_files(seed, SECONDS, CAUSES, kind=OrderedFileWorld).counts
+    assert counts["closed early"], counts
+
+
+@pytest.mark.long
+@pytest.mark.release
+def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(StepList, "place", lambda self, ino, is_rewritten=False: None)
+    hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS)
+
+
 @pytest.mark.long
 def test_without_faults_nothing_fails_and_nothing_is_excused():
     world = simulate_files(1, SECONDS, ())
@@ -45,6 +59,7 @@ def test_without_faults_nothing_fails_and_nothing_is_excused():
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     plant, causes = MISTAKES[name]

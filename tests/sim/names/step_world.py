@@ -114,6 +114,10 @@ class StepWorld(FileWorld):
             raise Broken(f"fsck: {findings}")
 
 
+class EagerStepWorld(StepWorld):
+    ordered_close = True
+
+
 class Looker(Running):
     """It walks down trees, and looks again at what it has found, as through an open handle."""
 
@@ -314,12 +318,12 @@ class Changer(Looker):
         await self._call(self.mount.programs.chmod(node.ino, mode))
 
 
-def simulate_steps(seed: int, seconds: float, kinds: Any, *, calm_s: float = 3.0) -> StepWorld:
+def simulate_steps(seed: int, seconds: float, kinds: Any, *, calm_s: float = 3.0, kind=StepWorld) -> StepWorld:
     """Run one history. Raises Broken."""
     made: list[StepWorld] = []
 
     async def main() -> None:
-        made.append(StepWorld(seed, calm_s))
+        made.append(kind(seed, calm_s))
         await made[0].run(seconds, kinds)
 
     run_history(seed, main)

@@ -13,7 +13,7 @@ from sim.names.directed_steps import DIRECTED, PAUSE_S
 from sim.names.name_world import LARGE
 from sim.names.planted_steps import MISTAKES
 from sim.names.step_trees import Node, Tree
-from sim.names.step_world import Changer, StepWorld, simulate_steps
+from sim.names.step_world import Changer, EagerStepWorld, StepWorld, simulate_steps
 from sim.seeds import seeds
 
 SECONDS = 10.0
@@ -26,7 +26,7 @@ def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", seeds(3, quick=2))
 def test_trees_are_those_of_their_calls_whatever_breaks(seed: int):
-    counts = simulate_steps(seed, SECONDS, CAUSES, calm_s=2.0).counts
+    counts = simulate_steps(seed, SECONDS, CAUSES, calm_s=2.0, kind=EagerStepWorld if seed % 2 else StepWorld).counts
     assert counts["calls"] > 10, counts
 
 
@@ -59,6 +59,7 @@ def test_a_directed_history_passes(name: str, seed: int, no_timer: None):
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name: str, no_timer: None, monkeypatch: pytest.MonkeyPatch):
     plant, script = MISTAKES[name]

@@ -117,7 +117,7 @@ def test_a_wrong_key_is_answered_with_the_nearest(tables, line):
     [
         ({"mount": {"attr_timeout_ms": "1s"}}, "mount.attr_timeout_ms: expected int, got str"),
         ({"mount": {"attr_timeout_ms": -1}}, "mount.attr_timeout_ms: expected int >= 0"),
-        ({"mount": {"close": "never"}}, "mount.close: expected one of commit, durable, got 'never'"),
+        ({"mount": {"close": "never"}}, "mount.close: expected one of commit, durable, ordered, got 'never'"),
         ({"net": {"transport": 5}}, "net.transport: expected one of auto, rdma, tcp, got 5"),
         ({"cluster": {"id": "xyz"}}, "cluster: id: expected 32 hex digits, got 'xyz'"),
         ({"mount": 3}, "mount: expected a table, got int"),

@@ -1,5 +1,6 @@
 """What programs cannot see of a takeover (fs/handover/succession.py); tests/mount/test_mount_holder.py has the rest."""
 
+import itertools
 import os
 import socket
 from contextlib import asynccontextmanager, nullcontext
@@ -8,16 +9,22 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from harness.in_process.vfs_world import MDS, Kernel, world
+from harness.in_process.vfs_world import MDS, Inside, Kernel, world
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
+from shoalfs.fs.pending import deferred_close, step_list
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import leased
+
+COMMIT, ORDERED = PartOptions(creates_locally=False), PartOptions(ordered_names=True, ordered_close=True)
 
 
 @pytest.fixture
@@ -27,12 +34,12 @@ async def process(tmp_path, monkeypatch):
     monkeypatch.setattr(MdsClient, "close", AsyncMock())
 
     @asynccontextmanager
-    async def start():
+    async def start(options=COMMIT):
         held = Succession(Inheritance(memory, None, theirs, 0, NoPreviousSession(), len(started)), CompiledPart())
         started.append(held)
 
         def make_parts(session, chunks):
-            return Parts(session, chunks, held.handles, Kernel(), PartOptions(creates_locally=False), handover=held)
+            return Parts(session, chunks, held.handles, Kernel(), options, handover=held)
 
         where = Cluster((MDS,), b"", cluster.carriers)
         async with (
@@ -41,6 +48,8 @@ async def process(tmp_path, monkeypatch):
         ):
             nursery.start_soon(to.parts.run)
             held.restore(to.parts, nursery)
+            await held.commit_steps()
+            await leased(Inside(to.parts))
             yield held, to.parts.vfs, to.parts.core.files
             nursery.cancel_scope.cancel()
         held._records.close()
@@ -76,6 +85,118 @@ async def test_an_outcome_outlasts_its_slot_and_several_successors(process):
         for unique, outcome in ((10 | 1 << 63, nullcontext()), (14, pytest.raises(PosixError))):
             with held.requests.answering(unique), outcome:
                 assert (await vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino == made.ino
+
+
+@pytest.fixture
+def no_timer(monkeypatch):
+    for module in (deferred_close, step_list):
+        monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
+
+
+class Program:
+    """Its calls have the numbers of the kernel's requests."""
+
+    uniques = itertools.count(2, 2)
+
+    def __init__(self, started) -> None:
+        self.held, self.vfs, _ = started
+        self.inside = Inside(self.held._parts)
+
+    async def call(self, function, *arguments, unique=0):
+        with self.held.requests.answering(unique or next(self.uniques)):
+            return await function(*arguments)
+
+    async def write(self, parent, name, flags, data, **attributes):
+        inode = await self.vfs.lookup_or_none(ROOT, parent, name)
+        if inode is None:
+            inode, number, _ = await self.call(self.vfs.create, ROOT, parent, name, 0o644, flags)
+        else:
+            number, _ = await self.call(self.vfs.files.open, ROOT, inode.ino, flags)
+        await self.call(self.vfs.files.write, number, 0, data)
+        if attributes:
+            await self.call(self.vfs.attributes.setattr, m.SetAttr(ROOT, inode.ino, **attributes))
+        await self.vfs.files.flush(number)
+        await self.vfs.files.release(number)
+        self.held.handles.released(number)
+
+    async def stored(self, parent=ROOT_INODE):
+        """What the leader has, once the bytes are committed."""
+        assert not await self.inside.parts.commit_all()
+        session, found = self.inside.session, {}
+        for entry in (await session.read(m.READDIR, m.ReadDir(ROOT, parent, 0, 100))).body.entries:
+            if entry.inode.is_dir:
+                found[entry.name] = await self.stored(entry.inode.ino)
+            else:
+                found[entry.name] = bytes(
+                    (await session.read(m.GET_EXTENTS, m.GetExtents(entry.inode.ino, 0, 99))).payload
+                )
+        return found
+
+
+@pytest.mark.parametrize("successor", [ORDERED, COMMIT], ids=["ordered", "commit"])
+@pytest.mark.parametrize("batch", ["not sent", "lost on its way", "applied"])
+async def test_a_successor_commits_each_change_once(process, no_timer, batch, successor):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        vfs, session, call = program.vfs, program.inside.session, program.call
+        for name in (b"log", b"replaced"):
+            await program.write(ROOT_INODE, name, os.O_WRONLY, b"old content")
+        await program.inside.pending.commit_closed()
+        take_steps, sent = session.take_steps, trio.Event()
+
+        async def never_answered(*_):
+            sent.set()
+            await trio.sleep_forever()
+
+        async def last_batch(*arguments):
+            if batch != "applied":
+                session._leader.call = never_answered
+            await take_steps(*arguments)
+            await never_answered()
+
+        session.take_steps = last_batch
+        directory = (await call(vfs.mkdir, ROOT, ROOT_INODE, b"d", 0o755)).ino
+        await program.write(directory, b"a", os.O_WRONLY, b"new", mode=0o600, mtime_ns=5)
+        await call(vfs.rename, ROOT, directory, b"a", ROOT_INODE, b"moved", 0)
+        await call(vfs.mkdir, ROOT, directory, b"a", 0o755)
+        await program.write(ROOT_INODE, b"log", os.O_WRONLY | os.O_APPEND, b" and more")
+        await program.write(ROOT_INODE, b"replaced", os.O_WRONLY | os.O_TRUNC, b"short")
+        opened, number, _ = await call(vfs.create, ROOT, directory, b"open", 0o644, os.O_WRONLY)
+        await call(vfs.files.write, number, 0, b"pending")
+        await call(vfs.attributes.setattr, m.SetAttr(ROOT, opened.ino, mtime_ns=7))
+        if batch != "not sent":
+            program.inside.closes.hurry()
+            program.inside.steps._hurry.set()
+            await sent.wait()
+    for _ in range(2):
+        async with process(successor) as started:
+            program = Program(started)
+            assert await program.stored() == {
+                b"log": b"old content and more",
+                b"replaced": b"short",
+                b"moved": b"new",
+                b"d": {b"a": {}, b"open": b"pending"},
+            }
+            moved = await program.vfs.lookup(ROOT, ROOT_INODE, b"moved")
+            assert (moved.mode & 0o777, moved.mtime_ns) == (0o600, 5)
+            assert (await program.vfs.attributes.getattr(opened.ino)).mtime_ns == 7
+            assert not program.inside.pending.losses
+
+
+async def test_a_successor_reports_lost_steps(process, no_timer):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        await program.write(ROOT_INODE, b"f", os.O_WRONLY, b"lost")
+        session = program.inside.session
+        await session.mutate(m.Op.END_SESSION, m.EndSession(session.session), Nothing)
+    async with process(ORDERED):
+        pass
+    async with process(ORDERED) as (_, vfs, _):
+        assert await vfs.lookup_or_none(ROOT, ROOT_INODE, b"f") is None
+        number = vfs.opendir(ROOT, ROOT_INODE)
+        with pytest.raises(PosixError):
+            await vfs.fsyncdir(number)
+        await vfs.fsyncdir(number)
 
 
 @pytest.mark.parametrize(

@@ -306,7 +306,7 @@ async def test_a_close_that_waits_for_room_does_not_wait_for_its_own_commit(clus
 
 async def test_with_durable_closes_each_waits(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
-        one.pending._durable_close = True
+        one.pending._modes = one.pending._modes._replace(durable_close=True)
         ino = await one.write_file(b"f", b"data", directory)
         assert ino not in one.new_files
 
@@ -491,7 +491,7 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
     async with alone(cluster) as (one, directory):
         ended, number = trio.CancelScope(), 0
         closing = one.pending._closes = type(one.closes)(
-            one.steps, one.data_path, one.closes._commit, one.closes._released
+            one.steps, one.data_path, one.closes._commit, one.closes._released, one.closes._make_step
         )
         one.commits._closes = closing
 

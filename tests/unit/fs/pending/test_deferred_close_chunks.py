@@ -300,7 +300,7 @@ async def test_a_file_closed_during_a_commit_is_stored_meanwhile(cluster, mount,
     one.closes.hurry()
     await is_sending.wait()
     file = one.data_path.find(await one.write_file(b"f1", LARGE, directory))
-    await wait_until(lambda: any(unit.stored for unit in file._backlog.units))
+    await wait_until(lambda: any(unit.stored for unit in file.backlog.units))
     seen = await one.vfs.attributes.getattr(file.ino)
     if more:
         number, _ = await one.vfs.files.open(ROOT, file.ino, os.O_WRONLY)

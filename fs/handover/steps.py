@@ -1,0 +1,88 @@
+"""KeptSteps: the mount's list of uncommitted changes (`fs/pending/step_list.py`), recorded for a successor.
+
+A step is recorded together with the outcome of its call, before the reply. Before a batch leaves, the numbers of its
+entries are recorded with its sequence number. A successor first learns the outcome of that batch, as of any command
+(`fs/handover/requests.py`), and so takes over exactly the entries that the leader has not applied.
+
+A pending file that was sent by itself may be created twice, which changes nothing while its directory is leased. So its
+record is removed before a recall can be answered.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
+from shoalfs.fs.handover.handles import KeptHandles
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.handover.requests import Requests
+from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep, StepRecords
+from shoalfs.mds.client.slots import STEPS_SLOTS
+from shoalfs.mds.messages import Stepped
+
+_Entry = tuple[RecordedStep | None, RecordedFile | None]
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class KeptSteps(StepRecords):
+    """``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a
+    removed file until then."""
+
+    def __init__(self, records: Records, requests: Requests, handles: KeptHandles) -> None:
+        self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
+        self._entries = Table[int, _Entry](records, "step", int, _Entry)
+        self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
+        self._lost = Table[InodeId, bool](records, "lost", InodeId, bool)
+        self._requests = requests
+        self._handles = handles
+
+    def take(self, written: Iterable[InodeId]) -> Inherited:
+        """Removes the entries. The caller puts them again, under its own numbers, before the next commit."""
+        entries = self._entries.read()
+        for number in entries:
+            self._entries.remove(number)
+        for slot, numbers in self._batch.read().items():
+            self._batch.remove(slot)
+            if (body := self._requests.stepped.get(slot)) is not None:
+                for number, outcome in zip(numbers, msgspec.msgpack.decode(body, type=Stepped).outcomes, strict=False):
+                    if not outcome.code:
+                        entries.pop(number, None)
+        left = [entry for number in sorted(entries) for entry in entries[number] if entry is not None]
+        batches = max(map(self._requests.last_sequence, STEPS_SLOTS))
+        return Inherited(left, batches, written, self.unreleased.read(), self._lost.read())
+
+    def put(self, number: int, entry: RecordedStep | RecordedFile) -> None:
+        self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
+
+    def remove(self, number: int) -> None:
+        self._entries.remove(number)
+
+    def sending(self, commands: Iterable[Iterable[int]]) -> None:
+        for slot, numbers in zip(STEPS_SLOTS, commands, strict=False):
+            self._batch.put(slot, list(numbers))
+
+    def leasing(self, inos: Iterable[InodeId]) -> None:
+        for ino in inos:
+            self.unreleased.put(ino, True)
+
+    def note_loss(self, ino: InodeId, *, is_unreported: bool) -> None:
+        if is_unreported:
+            self._lost.put(ino, True)
+        else:
+            self._lost.remove(ino)
+
+    def note_loss_of_all(self) -> Iterable[InodeId]:
+        """A successor does not know since when a handle is open."""
+        return {*self._handles.open_inodes(), *(one.ino for one in self._handles.directories.read().values())}
+
+    def applied(self, op: int, reply: Message) -> None:
+        self._requests.applied(op, _encode(reply))
+
+    def was_applied(self, op: int) -> bool:
+        return self._requests.was_applied(op)
+
+    def commit(self) -> None:
+        self._entries.commit()

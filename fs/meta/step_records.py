@@ -1,0 +1,67 @@
+"""StepRecords: what a mount notes of its uncommitted changes, so that another process can commit them.
+
+This class notes nothing. A mount with a holder has `fs/handover/steps.py` in its place.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
+from shoalfs.mds import messages as m
+
+
+class RecordedStep(NamedTuple):
+    step: m.Step
+    changed: tuple[m.Inode, ...]  # as the step leaves them
+
+
+class RecordedFile(NamedTuple):
+    """A pending file, without its content."""
+
+    request: m.Create
+    directory_ns: int | None
+    has_place: bool
+
+
+class Inherited(NamedTuple):
+    """What the previous process has left."""
+
+    entries: Sequence[RecordedStep | RecordedFile]  # that the leader has not applied, in their order
+    batches: int  # the number of the last batch
+    written: Iterable[InodeId]  # files with uncommitted bytes
+    leased: Iterable[InodeId]  # that the leader may count as open
+    lost: Iterable[InodeId]  # whose next fsync has to fail
+
+
+class StepRecords:
+    """Notes take effect together: at :meth:`commit`, before a command leaves, and before the kernel gets a reply."""
+
+    def put(self, number: int, entry: RecordedStep | RecordedFile) -> None:
+        """The list has this entry now."""
+
+    def remove(self, number: int) -> None:
+        """It does not have it any more."""
+
+    def sending(self, commands: Iterable[Iterable[int]]) -> None:
+        """The next batch has the entries with these numbers."""
+
+    def leasing(self, inos: Iterable[InodeId]) -> None:
+        """The leader will count these as open, until their release."""
+
+    def note_loss(self, ino: InodeId, *, is_unreported: bool) -> None:
+        """Whether the next fsync of the inode has to fail."""
+
+    def note_loss_of_all(self) -> Iterable[InodeId]:
+        """The next fsync of each open handle has to fail. Returns the inodes for which that has to be noted."""
+        return ()
+
+    def applied(self, op: int, reply: Message) -> None:
+        """The current request of the kernel was carried out locally, as if the leader had sent this reply."""
+
+    def was_applied(self, op: int) -> bool:
+        """Whether the previous process has carried out the current request."""
+        return False
+
+    def commit(self) -> None:
+        """Let the notes so far take effect."""

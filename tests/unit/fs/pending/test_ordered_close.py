@@ -1,0 +1,241 @@
+"""With `close = "ordered"` no small change waits for its commit, and no client can notice."""
+
+import errno
+import os
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from harness.in_process.vfs_world import world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.pending import deferred_close, directory_leases, step_list
+from shoalfs.fs.vfs.file_locks import FileLocks
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases import bulk_recalls
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.pending.test_write_leases import counted
+
+LARGE = b"large" * 10_000
+OVERWRITE, APPEND = os.O_WRONLY | os.O_TRUNC, os.O_WRONLY | os.O_APPEND
+
+
+@pytest.fixture
+def mounts(tmp_path, monkeypatch):
+    """Two mounts. The first commits nothing unless something waits for it."""
+    for module in (deferred_close, step_list):
+        monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
+
+    @asynccontextmanager
+    async def start():
+        async with (
+            world(tmp_path, chunkservers=1, replicas=1) as cluster,
+            cluster.client(ordered_close=True) as one,
+            cluster.client() as two,
+        ):
+            await leased(one, two)
+            yield one, two
+
+    return start
+
+
+def changes(sent):
+    reservations = (m.Op.RESERVE_CHUNKS, m.Op.RESERVE_INODES)
+    return [what for what in sent if isinstance(what, int) and what not in reservations]
+
+
+async def write(client, name, flags, data):
+    number, _ = await client.open(name, flags)
+    await client.vfs.files.write(number, 0, data)
+    await client.close(number)
+
+
+async def fill(client, monkeypatch, count):
+    """Files that the leader creates, and that ``client`` has cached."""
+    with monkeypatch.context() as patch:
+        patch.setattr(directory_leases, "_WITHIN_S", -1.0)
+        for number in range(count):
+            await client.write_file(b"%d" % number, b"old")
+    await client.releases.send_all()
+
+
+@pytest.mark.parametrize("directory", ["small and cached elsewhere", "large"])
+async def test_the_first_file_in_a_directory_takes_one_command(mounts, monkeypatch, directory):
+    async with mounts() as (one, two):
+        monkeypatch.setattr(directory_leases, "_SMALL_ENTRIES_MAX", 2)
+        if directory == "large":
+            for name in (b"a", b"b", b"c"):
+                await one.vfs.mknod(ROOT, ROOT_INODE, name, 0o100644, 0)
+        else:
+            assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f") is None
+        before, sent = (await one.vfs.attributes.getattr(ROOT_INODE)).size_bytes, counted(one)
+        assert await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f") is None
+        await one.write_file(b"f", b"new")
+        assert not changes(sent)
+        assert (await one.vfs.attributes.getattr(ROOT_INODE)).size_bytes == before + 1
+        assert await two.read_file(b"f") == b"new"
+        assert changes(sent) == [m.Op.STEPS]
+        assert m.READDIR.name not in sent
+
+
+async def test_a_handle_of_a_new_file_is_valid_on_other_mounts_at_once(mounts):
+    async with mounts() as (one, two):
+        ino = await one.write_file(b"f", b"new")
+        assert (await two.vfs.attributes.by_handle(ino)).size_bytes == 3
+        with pytest.raises(PosixError, check=lambda error: error.errno == errno.ESTALE):
+            await two.vfs.attributes.by_handle(ino + 1)
+
+
+async def test_one_file_does_not_take_the_names_of_a_large_directory_from_its_readers(mounts, monkeypatch):
+    async with mounts() as (one, two):
+        monkeypatch.setattr(directory_leases, "_SMALL_ENTRIES_MAX", 2)
+        await fill(two, monkeypatch, 3)
+        known = await two.vfs.lookup(ROOT, ROOT_INODE, b"0")
+        await one.write_file(b"f", b"new")
+        assert two.cache.name(ROOT_INODE, b"0") == known.ino
+        assert await two.read_file(b"f") == b"new"
+
+
+@pytest.mark.parametrize(
+    ("old", "flags", "new"),
+    [(b"old", OVERWRITE, b"x"), (b"old", APPEND, b"oldx"), (LARGE, APPEND, LARGE + b"x")],
+    ids=["overwrite", "append", "append to chunks"],
+)
+async def test_a_close_does_not_wait_and_the_commit_keeps_the_times(mounts, old, flags, new):
+    async with mounts() as (one, two):
+        ino = await two.write_file(b"f", old)
+        sent = counted(one)
+        await write(one, b"f", flags, b"x")
+        shown = one.vfs.attributes.view(await one.vfs.attributes.getattr(ino))
+        assert not changes(sent)
+        assert await two.read_file(b"f") == new
+        stored = await two.vfs.attributes.getattr(ino)
+        assert (stored.size_bytes, stored.mtime_ns, stored.ctime_ns) == (len(new), shown.mtime_ns, shown.ctime_ns)
+        assert len(changes(sent)) == 1
+
+
+async def test_each_overwrite_replaces_the_whole_content_with_one_command(mounts):
+    async with mounts() as (one, two):
+        await one.write_file(b"f", b"first")
+        sent = counted(one)
+        for data in (b"second", b"third"):
+            await write(one, b"f", OVERWRITE, data)
+        assert await two.read_file(b"f") == b"third"
+        assert changes(sent) == [m.Op.STEPS, m.Op.COMMIT_INLINE, m.Op.COMMIT_INLINE]
+
+
+async def test_a_small_file_replaces_another_without_a_request(mounts):
+    async with mounts() as (one, two):
+        await one.write_file(b"f", b"old")
+        sent = counted(one)
+        ino = await one.write_file(b"new", b"new")
+        shown = await one.vfs.attributes.getattr(ino)
+        await one.vfs.rename(ROOT, ROOT_INODE, b"new", ROOT_INODE, b"f", 0)
+        assert await one.read_file(b"f") == b"new"
+        assert (await one.vfs.attributes.getattr(ROOT_INODE)).size_bytes == 1
+        assert not sent
+        assert await two.read_file(b"f") == b"new"
+        assert (await two.vfs.attributes.getattr(ino)).mtime_ns == shown.mtime_ns
+        assert changes(sent) == [m.Op.STEPS]
+
+
+@pytest.mark.parametrize("why", ["its loss would leave the file empty", "the cluster is not upgraded"])
+async def test_a_close_waits_if(mounts, why):
+    async with mounts() as (one, two):
+        await two.write_file(b"f", LARGE if "empty" in why else b"old")
+        number, _ = await one.open(b"f", OVERWRITE)
+        await one.vfs.files.write(number, 0, b"new")
+        one.session.takes_commit_times = "empty" in why
+        await one.close(number)
+        assert not one.data_path.dirty_bytes
+
+
+@pytest.mark.parametrize("later", ["new file", "step", "rename of an earlier file", "call to the leader", "unlock"])
+async def test_a_closed_file_is_committed_before_what_follows(mounts, later):
+    async with mounts() as (one, two):
+        ino = await two.write_file(b"f", b"old")
+        await one.write_file(b"earlier", b"")
+        locks, lock = (
+            FileLocks(one.session.locks, one.vfs.files),
+            m.Lock(ROOT_INODE, True, 1, 0, 1, m.LockKind.WRITE, 0),
+        )
+        await one.session.locks.set(lock)
+        await write(one, b"f", OVERWRITE, b"new")
+        mutate, seen = one.session._leader.call, []
+
+        async def slowly(method, request, *rest):
+            ops = [command.op for command in request.commands] if method is m.MUTATE else []
+            if m.Op.COMMIT_INLINE in ops:
+                await trio.sleep(0.05)
+            elif method is m.SET_LOCK or any(b"later" in bytes(each.body) for each in getattr(request, "commands", ())):
+                seen.append(one.data_path.is_dirty(ino))
+            return await mutate(method, request, *rest)
+
+        one.session._leader.call = slowly
+        if later == "new file":
+            await one.write_file(b"later", b"")
+        elif later == "step":
+            await one.vfs.mkdir(ROOT, ROOT_INODE, b"later", 0o755)
+        elif later == "rename of an earlier file":
+            await one.vfs.rename(ROOT, ROOT_INODE, b"earlier", ROOT_INODE, b"later", 0)
+        elif later == "call to the leader":
+            await one.vfs.mknod(ROOT, ROOT_INODE, b"later", 0o10644, 0)
+        else:
+            await locks.released(ROOT_INODE, 0, 1)
+        await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"later")
+        assert seen == [False]
+
+
+@pytest.mark.parametrize("change", [{"size_bytes": 1}, {"mode": 0o600}, {"mtime_ns": 5}])
+async def test_a_change_of_a_closed_file_does_not_wait_for_itself(mounts, change):
+    async with mounts() as (one, two):
+        ino = await two.write_file(b"f", b"old")
+        await write(one, b"f", OVERWRITE, b"new")
+        with trio.fail_after(60):
+            await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, **change))
+        stored = await two.vfs.attributes.getattr(ino)
+        assert all(getattr(stored, name) & 0o7777 == value for name, value in change.items())
+        assert await two.read_file(b"f") == b"new"[: stored.size_bytes]
+
+
+async def test_a_lost_overwrite_leaves_the_old_content_and_fails_the_next_fsync(mounts):
+    async with mounts() as (one, two):
+        ino = await two.write_file(b"f", b"old")
+        await write(one, b"f", OVERWRITE, b"new")
+        await one.session.close()
+        await one.pending.wait_closed(ino)
+        assert await two.read_file(b"f") == b"old"
+        number, _ = await one.open(b"f", os.O_WRONLY)
+        with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
+            await one.vfs.files.fsync(number)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_files_that_another_mount_has_cached_are_recalled_together(mounts, monkeypatch, is_silent):
+    """A mount that does not acknowledge a neighbour delays no call for long."""
+    async with mounts() as (one, two):
+        await fill(two, monkeypatch, 20)
+        last = await two.vfs.lookup(ROOT, ROOT_INODE, b"19")
+        await one.write_file(b"f", b"")
+        monkeypatch.setattr(one.directories, "changes_per_s", lambda: 100.0)
+        monkeypatch.setattr(bulk_recalls, "_WAIT_S", 0.01 if is_silent else 60.0)
+        recall, answers = two.metadata.recalls.recall, trio.Event()
+
+        async def recall_late(request):
+            if is_silent and last.ino in request.inodes:
+                await answers.wait()
+            return await recall(request)
+
+        two.metadata.recalls.recall = recall_late
+        sent = counted(one)
+        if is_silent:
+            await one.entries.ask({(await one.vfs.lookup(ROOT, ROOT_INODE, b"0")).ino}, ROOT_INODE)
+            assert last.ino not in one.cache.writes
+            answers.set()
+        for number in range(20):
+            await one.vfs.unlink(ROOT, ROOT_INODE, b"%d" % number)
+        assert is_silent or (sent.count(m.LEASE_FREE.name), changes(sent)) == (1, [])
+        assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"19") is None
+        assert not (await two.vfs.attributes.getattr(ROOT_INODE)).size_bytes - 1
