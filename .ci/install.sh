@@ -94,7 +94,10 @@ install_python() {
         fail "venv: cannot be made: read $log"
     # Compiling all of PyTorch and TensorFlow takes minutes, and the tests import a small part.
     [[ $extras == *clients* ]] || compile=--compile
-    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$compile" \
+    # If only the extras are new, the native extensions in the checkout are current.
+    local without=${SHOAL_WITHOUT_NATIVE:-}
+    if [ -x "$VENV/bin/shoal" ] && grep -qxF "$wanted " "$stamp" 2>/dev/null; then without=1; fi
+    SHOAL_WITHOUT_NATIVE=$without "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$compile" \
         -e "$ROOT$extras" >"$log" 2>&1 </dev/null || fail "pip: failed: read $log"
     grep -qxF "$wanted " "$stamp" 2>/dev/null || printf '%s \n' "$wanted" >"$stamp"
     [ -z "$extras" ] || printf '%s %s\n' "$wanted" "$extras" "$wanted" "[dev]" >>"$stamp"

@@ -116,13 +116,14 @@ def test_clocks_that_jump():
             first.env = {
                 "LD_PRELOAD": library,
                 "FAKETIME_TIMESTAMP_FILE": str(stamp),
-                "FAKETIME_NO_CACHE": "1",
+                "FAKETIME_CACHE_DURATION": "1",
                 "DONT_FAKE_MONOTONIC": "1",
             }
             first.start(host)
         load = Load(first)
         for offset in ("+5h", "-9h"):
             set_clock(stamps[first.leader()], offset)
+            time.sleep(2)
             load.wait_progress(100)
             Nemesis(first, load, seed=2).kill_leader()
         told = json.loads(first.command("status", "-o", "json").stdout)
@@ -131,7 +132,7 @@ def test_clocks_that_jump():
 
 
 def set_clock(stamp: Path, offset: str) -> None:
-    """In one step: libfaketime reads the file whenever the time is asked for."""
+    """In one step: libfaketime reads the file once a second. Doing so at each call would starve the node."""
     stamp.with_suffix(".new").write_text(f"{offset}\n")
     stamp.with_suffix(".new").replace(stamp)
 

@@ -102,6 +102,8 @@ def _why_no_mounts() -> str:
 
 
 def _may_start(step: Step, running: list[Run]) -> bool:
+    if step.needs_fuse and step.command is None and any(run.step.is_urgent for run in running):
+        return False
     beside = sum(run.step.workers for run in running if run.step.yields == step.yields)
     return not beside or beside + step.workers <= (WORKERS_MAX // 2 if step.yields else WORKERS_MAX)
 

@@ -1,7 +1,7 @@
 """The steps of ./check: what each runs in the quick checks and in the rest, and what it needs of the machine."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 BIN = Path(sys.executable).parent
@@ -16,7 +16,7 @@ WITH_MOUNTS = ("mount", "access", "chaos")
 class Step:
     """``command`` None: pytest, on the tier of this name and the tests that ``markers`` choose. ``workers``: processes
     that work at once. ``yields``: it has no real time limits, so it runs at a low priority beside the others.
-    ``is_urgent``: it misses its time limits unless it has a core to itself."""
+    ``is_urgent``: it misses its time limits unless it has a core to itself, and so would tests of mounts beside it."""
 
     name: str
     command: tuple[str, ...] | None = None
@@ -41,39 +41,41 @@ ONLY_IN_ALL = {
     "rdma": Step("rdma", ("tests/rdma/run",), is_urgent=True),
     "package": Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
     "clients": Step("clients", workers=2, needs_fuse=True),
-    "system": Step("system", workers=2, needs_fuse=True),
+    "system": Step("system", markers="not release", workers=2, needs_fuse=True),
 }
 RELEASE = Step("release", ("tests/package/release", sys.executable), needs_fuse=True)
-"""Not part of `all`."""
+"""Not part of `all`. Nor are the tests that are marked `release`."""
+WITH_RELEASE = ("system", "sim")
+"""The tiers that have such tests."""
 
 
 def tier(name: str, part: str) -> Step:
     """``part``: "quick", "rest" or "all"."""
     quick = "essential" if name in WITH_MOUNTS else "not long"
-    markers = {"quick": quick, "rest": f"not ({quick})", "all": ""}[part]
+    markers = {"quick": quick, "rest": f"not ({quick}) and not release", "all": "not release"}[part]
     if name in WITH_MOUNTS:
         return Step(name, markers=markers, workers=1 if part == "quick" else 3, needs_fuse=True)
-    workers = {"unit": 3, "sim": 2}.get(name, 1)
+    workers = {"unit": 3 if part == "quick" else 2, "sim": 2}.get(name, 1)
     niceness = Step.niceness if part == "quick" else 19  # long simulations run beside tests with time limits
     return Step(name, markers=markers, workers=workers, yields=name == "sim", niceness=niceness)
 
 
 def steps_of(part: str) -> list[Step]:
-    """In the order in which they are started: what fails soonest first, then the long ones before the short ones."""
+    """In the order in which they are started: what fails soonest first, then the urgent step and its company."""
     tiers = {name: tier(name, part) for name in (*IN_PROCESS, *WITH_MOUNTS)}
     if part == "quick":
         return [*STATIC, *tiers.values()]
     order = [
         "rdma",
-        "mount",
+        "unit",
         "package",
+        "property",
+        "conformance",
+        "mount",
         "chaos",
         "system",
         "clients",
         "access",
-        "unit",
-        "property",
-        "conformance",
         "sim",
     ]
     return [*(STATIC if part == "all" else ()), *((tiers | ONLY_IN_ALL)[name] for name in order)]
@@ -83,5 +85,5 @@ def chosen(words: list[str]) -> list[Step]:
     """The steps that the arguments of ./check name. Raises KeyError with the first word that names none."""
     if not words or words in (["all"], ["rest"]):
         return steps_of(words[0] if words else "quick")
-    known = {step.name: step for step in (*steps_of("all"), RELEASE)}
-    return [known[word] for word in dict.fromkeys(words)]
+    known = {step.name: replace(step, markers="") for step in (*steps_of("all"), RELEASE)}
+    return [known[word] for word in dict.fromkeys([*words, *WITH_RELEASE * (RELEASE.name in words)])]

@@ -1,5 +1,6 @@
 """The simulated disks of a test."""
 
+import gc
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +10,15 @@ import pytest
 
 from sim.raft.bounds import small_bounds
 from sim.seeds import simulated_disk
+
+
+@pytest.fixture(autouse=True)
+def seldom_collections() -> Iterator[None]:
+    """A history makes millions of objects that live for a moment."""
+    before = gc.get_threshold()
+    gc.set_threshold(100_000, 5, 5)
+    yield
+    gc.set_threshold(*before)
 
 
 @pytest.fixture

@@ -23,6 +23,8 @@ from harness.kubernetes import sidecars
 from harness.kubernetes.kubernetes import IMAGE, WAIT_S, Kubernetes, running
 from harness.kubernetes.node import ADDRESS, NAME
 
+pytestmark = pytest.mark.release
+
 EXAMPLES = Path(__file__).parents[2] / "docs/kubernetes"
 PAGE = (EXAMPLES.parent / "operations/kubernetes.md").read_text()
 STATE = "/var/lib/csi.shoalfs/state"

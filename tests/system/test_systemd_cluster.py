@@ -15,6 +15,8 @@ from harness.machine.machines import KEYS, Machine, eventually, wait_healthy
 from harness.machine.systemd import SystemdMachine, booted
 from shoalfs.transport.carriers.signing import new_key
 
+pytestmark = pytest.mark.release
+
 PAGES = Path(__file__).parents[2] / "docs/operations"
 MANUAL = "".join((PAGES / name).read_text() for name in ("cluster.md", "backup.md"))
 (FSTAB,) = re.findall(r"^    train1# (echo .*/etc/fstab)$", MANUAL, re.MULTILINE)

@@ -15,6 +15,7 @@ def test_the_map_settles(seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("owner", "name", "planted", "finding"),
     [

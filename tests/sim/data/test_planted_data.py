@@ -59,6 +59,7 @@ def found(name: str) -> tuple[int, str]:
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
     count, what = found(name)

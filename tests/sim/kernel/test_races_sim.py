@@ -21,6 +21,7 @@ def test_racing_calls_are_linearizable(race: str, seed: int):
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_race_is_found(name: str):
     plant, race, symptom, first_seed = MISTAKES[name]

@@ -91,6 +91,7 @@ MISTAKES = {
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("plant", MISTAKES)
 def test_a_planted_mistake_is_found(plant: Any, monkeypatch: Patch):
     plant(monkeypatch)

@@ -122,6 +122,7 @@ def an_old_admission_is_good_under_the_next_leader(patch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     "plant",
     [

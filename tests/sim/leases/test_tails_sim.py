@@ -83,6 +83,7 @@ def an_append_goes_where_its_mount_saw_the_end(patch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("plant", [a_merge_joins_the_pieces_backwards, an_append_goes_where_its_mount_saw_the_end])
 def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)

@@ -66,6 +66,7 @@ def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, m
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", [name for name in MISTAKES if name not in DIRECTED])
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     MISTAKES[name](monkeypatch)

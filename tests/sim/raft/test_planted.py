@@ -67,6 +67,7 @@ def seeds_until_found(name: str, directory: Path) -> tuple[int, str]:
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name: str, directory: Path, record_property: Callable[[str, object], None]) -> None:
     count, found = seeds_until_found(name, directory)

@@ -36,6 +36,7 @@ def test_file_outgrows_its_inode_while_others_overwrite_it():
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name, monkeypatch):
     plant, history, words = MISTAKES[name]
