@@ -23,7 +23,7 @@ RECORD_BYTES = 24  # so records cross pages
 CHANGES_MIN = 3
 HANG_S = 60
 # Linux marks attributes as valid before it stores them, and stat(2) takes no lock (docs/internals/leases.md, "Limits").
-# Pollers hit that about once in 25,000 changes. A reply that was installed late stays, and exceeds this at once.
+# Pollers hit that about once in 25,000 changes. The next stat is right, whereas a reply that was installed late stays.
 TORN_STATS_MAX = 2
 
 
@@ -302,8 +302,7 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
             found = race.observe(here if race.is_local else there, low, reader)
             if found < low and torn_left:
                 torn_left -= 1
-                time.sleep(0.001)
-                continue
+                found = race.observe(here if race.is_local else there, low, reader)
             assert low <= found <= announced.value, f"reader {reader} found state {found} after {low} was confirmed"
             step()
 
