@@ -65,7 +65,7 @@ class Modes(NamedTuple):
     """Which calls return before their commit."""
 
     creates_locally: bool  # False: the leader creates all files
-    shares: bool  # the mount takes claims and byte ranges
+    shares: bool  # the mount takes claims and byte ranges, and decides locks on its pending files
     ordered_names: bool  # other changes of names do, too
     ordered_close: bool  # with these: so does the close of any small change, however seldom programs make one
     durable_close: bool  # none does: a close is an fsync of the file
@@ -115,6 +115,8 @@ class PendingChanges:
             revoke_native=self.end_native_creates,
         )
         self._steps = steps = StepList(core, hooks, is_ordered=is_ordered)
+        if modes.shares:  # a successor would not know which locks the leader lacks
+            core.session.locks.is_private = steps.is_private
         self.stepped = steps.inodes  # those that steps have changed
         self._closes: DeferredCloses = DeferredCloses(
             steps,
@@ -227,6 +229,11 @@ class PendingChanges:
             await self._closes.settle((request.ino,))  # before the caller takes the lock that this commit needs
         return await self._names.set_attributes(request)
 
+    async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
+        if self._records.was_applied(m.Op.SETXATTR):
+            return None
+        return await self._names.set_xattr(request)
+
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For a pending file, which is committed with them."""
         file = self._core.files.find(request.ino)
@@ -274,6 +281,8 @@ class PendingChanges:
         """close(2) of a writer: commit what was written. If no other client can see the file before that, the commit
         follows in a batch (`fs/pending/deferred_close.py`)."""
         new, writes = self._steps.files.get(file.ino), self._core.cache.writes
+        if new is not None and not file.committed_inode.nlink and not (self._modes.durable_close or file.is_lost):
+            return  # no client will ever open it
         is_hidden = new is not None and (new.request.parent in writes or new.is_claimed) and file.ino in writes
         is_rewritten = new is None and file.ino in writes and _rewrites_later(self._core, self._directories)
         try:

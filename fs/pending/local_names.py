@@ -4,7 +4,7 @@ A call becomes a step (`fs/pending/step_list.py`) if this mount holds all that d
 can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its
 names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after
 the steps before them. So it does for a file that is open here, or has uncommitted bytes; but a pending file that is
-closed gets and loses names by steps behind its place, as long as it keeps one and replaces nothing.
+closed gets and loses names by steps behind its place, as long as it replaces nothing, and an open one can be removed.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the list it
 does not wait.
@@ -186,12 +186,13 @@ class LocalNames:
         return self._remove(request, name) if self._takes(request.who) and self._has_leases(name) else None
 
     def _remove(self, request: m.Unlink | m.Rmdir, name: Name) -> m.Inode | None:
+        is_new = self._place_removed(name)
         parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
         if is_rmdir and (inode.size_bytes or inode.ino in self._steps.directories):
             return None
-        if inode.nlink == 1 and inode.ino in self._steps.files:
+        if inode.nlink == 1 and inode.ino in self._steps.files and not is_new:
             return None  # the leader has to know that it is open
         at_ns = _now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
@@ -199,7 +200,20 @@ class LocalNames:
         self._add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
         if is_rmdir:
             self._entries.removed_directory(inode.ino)
+        elif is_new:
+            self._steps.send_empty(inode.ino)
         return removed
+
+    def _place_removed(self, name: Name) -> bool:
+        """Whether the name is that of a pending file that is still open, and that a step may remove. It then has its
+        place. The leader counts it as open from its creation."""
+        ino = self._steps.named.get(name)
+        if ino is None or ino in self._steps or self._cache.has_quotas or not self._session.takes_commit_times:
+            return False
+        if self._steps.files[ino].has_place or not self._steps.is_private(ino):
+            return False
+        self._steps.place(ino)
+        return True
 
     async def rename(self, request: m.Rename, *, is_synced: bool) -> m.Renamed | None:
         """Only the leader moves a directory to another parent, because only it can find loops; and a file if there
@@ -263,12 +277,8 @@ class LocalNames:
         ino = request.ino
         if request.size_bytes is not None or not self._takes(request.who):
             return None
-        if ino not in self._cache.writes:
-            self._directories.changed_attributes()
-            if (known := self._cache.inode(ino)) is not None and self._is_at_rest(ino):
-                await self._entries.ask((ino,), known.parent)
-            if ino not in self._cache.writes:
-                return None
+        if not await self._lease_inode(ino):
+            return None
         self._native.revoke(ino)  # it decides by the old ones who may create files
         inode = self._held(ino)
         if inode is None or not all(file.has_place for file in self._steps.files_in(ino).values()):
@@ -281,6 +291,26 @@ class LocalNames:
             return None  # only the leader knows whether it fits
         self._add(step_of(m.Op.SETATTR, request, ino, at_ns), (changed,), {})
         return self._native.view(changed)
+
+    async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
+        """The file with the attribute. Until the step is applied, its ``xattr_bytes`` include any old value."""
+        if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
+            return None
+        inode = self._held(request.ino) if await self._lease_inode(request.ino) else None
+        if inode is None or not inode.is_file or inode.is_sealed or not request.fits_step(inode):
+            return None
+        at_ns = _now_ns(inode)
+        changed = effects.with_xattr(inode, request, at_ns)
+        self._add(step_of(m.Op.SETXATTR, request, inode.ino, at_ns), (changed,), {})
+        return changed
+
+    async def _lease_inode(self, ino: InodeId) -> bool:
+        """Request the write lease that a change of attributes needs. Returns whether this mount has it."""
+        if ino not in self._cache.writes:
+            self._directories.changed_attributes()
+            if (known := self._cache.inode(ino)) is not None and self._is_at_rest(ino):
+                await self._entries.ask((ino,), known.parent)
+        return ino in self._cache.writes
 
     # --- what all steps share ----------------------------------------------------------------------------------------
 
@@ -320,7 +350,7 @@ class LocalNames:
             if ino is not None:
                 self._native.may_exist(directory, name)
         for inode in changed:
-            if not inode.nlink:
+            if not inode.nlink and inode.ino not in self._steps.files:
                 self._cache.drop(inodes=(inode.ino,))  # which also invalidates it in the native extension
                 self._cache.drop_write(inode.ino)
             elif inode.is_dir:

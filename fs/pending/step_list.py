@@ -259,6 +259,10 @@ class StepList:
         """Its pending files."""
         return list(self.files_in(directory))
 
+    def is_private(self, ino: InodeId) -> bool:
+        """Whether the file is pending, and was never sent."""
+        return (file := self.files.get(ino)) is not None and not file.was_sent
+
     def can_fill(self, ino: InodeId) -> bool:
         """Whether the file is pending, and can be committed with its content at once."""
         return (file := self.files.get(ino)) is not None and file.can_fill
@@ -319,6 +323,10 @@ class StepList:
             file.has_place, file.due_s = True, trio.current_time() + _HELD_UP_S
             file.record(self._records)
             self.places += 1
+
+    def send_empty(self, ino: InodeId) -> None:
+        """A step has removed the pending file, so the list need not wait for its content."""
+        self._offer(self.files[ino])
 
     def let_pass(self, ino: InodeId) -> None:
         """What the file had at its close is committed, or that has failed."""
@@ -566,6 +574,7 @@ class Sender:
 
     async def send_steps(self, number: int, commands: Sequence[Sequence[m.Step]]) -> Sequence[m.Stepped | ShoalError]:
         """As :meth:`MdsClient.take_steps`."""
+        await self._session.locks.publish()
         with self._cache.asking() as asking:
             answers, is_granted, leased = await self._session.take_steps(number, commands)
         applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
@@ -599,7 +608,10 @@ class Sender:
     async def send_files(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
         """Send each as a command of its own."""
         try:
+            await self._session.locks.publish()
             return await self._mutate(m.Op.CREATE, requests, m.Created)
+        except ShoalError as error:
+            return [error] * len(requests)
         except Exception as fault:  # it would end the list, and the mount with it
             number = errno_of("committing new files", f"{len(requests)} inodes", fault)
             return [PosixError(number, "a bug in shoalfs: see the mount's log")] * len(requests)

@@ -101,19 +101,21 @@ class WriteRecalls:
         if request.look is not None:
             return await self._look(ino, request.look.name)
         if ino != m.ALL_WRITES:
-            self._end_leases(ino)
+            for one in (ino, *request.others):
+                self._end_leases(one)
         await self._running.wait()
         with trio.move_on_after(session.ttl_ms * WRITE_BACK_TTLS / 1000):
             work = self._work.get(key := (ino, request.serial))
             if work is not None and not request.serial:  # it may be that of an earlier lease
                 await work.ended.wait()
                 work = None
-            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_or_drop, ino)
+            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_or_drop, request)
             work = work or await self._start(key, commit)
             await work.ended.wait()
             if work.reply is not None:
-                self._owed.discard(ino)
-                self._ranges.committed(ino)
+                for one in (ino, *work.reply.released):
+                    self._owed.discard(one)
+                    self._ranges.committed(one)
                 return work.reply
         return m.WrittenBack(done=False, progress=self._files.progress() + self._steps.batches)
 
@@ -146,7 +148,8 @@ class WriteRecalls:
             self._nursery.start_soon(run)
         return work
 
-    async def _commit_or_drop(self, ino: InodeId) -> m.WrittenBack:
+    async def _commit_or_drop(self, request: m.WriteBack) -> m.WrittenBack:
+        ino = request.ino
         if (file := self._files.find(ino)) is not None and file.kept:
             with suppress(ShoalError):  # it is logged, and the file's programs get it
                 await file.flush(durable=False, is_last_try=True)
@@ -157,8 +160,14 @@ class WriteRecalls:
             for pending in self._steps.files.values():  # one that the leader refuses holds up the steps behind it
                 pending.is_recalled |= pending.has_place
             await trio.sleep(_AGAIN_S)
+        released = tuple([one for one in request.others if self._keeps_nothing(one)])
         await self._session.settle_doubtful()
-        return m.WrittenBack(done=True)
+        return m.WrittenBack(done=True, released=released)
+
+    def _keeps_nothing(self, ino: InodeId) -> bool:
+        steps = self._steps
+        is_listed = ino in steps or ino in steps.files or ino in steps.directories or ino in steps.rewritten
+        return not is_listed and not self._files.is_dirty(ino)
 
     async def _commit_everything(self) -> m.WrittenBack:
         """For a snapshot: commit what programs have changed before this call. The leases stay, and so do the changes
@@ -189,6 +198,8 @@ class WriteRecalls:
         if directory is None or not self._directories.is_busy(ino):
             return m.WrittenBack(done=False)
         shown, child = self._view.with_own_changes(directory), self._cache.name(ino, name) if name else UNKNOWN
+        if isinstance(child, int) and (child in self._steps or child in self._steps.files):
+            await self._commits.commit_all_in(ino)  # the leader would ask for that next
         if name is not None:
             return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0))
         return m.WrittenBack(await self._commits.commit_all_in(ino), shown)

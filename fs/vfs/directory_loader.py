@@ -8,10 +8,10 @@ fragments or times before 1970.
 
 Directories that are too small for this are loaded as a tree (`fs/vfs/tree_loader.py`).
 
-**Waste is bounded.** Each open that needs Python pays for _FILES_PER_MISS files of its directory, which cost a few
-times as much as that open. A directory that was loaded to its end is loaded again only after many more such opens, and
-less and less often if that adds little. When memory is short, directories that are in use stay: evicting the least
-recently used would leave a shuffled epoch with no hits at all.
+**Waste is bounded.** Each open that needs Python pays for _FILES_PER_MISS files of its directory, rounded up to a
+page, which cost a few times as much as that open. A directory that was loaded to its end is loaded again only after
+many more such opens, and less and less often if that adds little. When memory is short, directories that are in use
+stay: evicting the least recently used would leave a shuffled epoch with no hits at all.
 """
 
 import logging
@@ -25,7 +25,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FETCH_BATCH_MAX, READDIR_ENTRIES_MAX
+from shoalfs.base.limits import FETCH_BATCH_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
@@ -43,6 +43,7 @@ log = logging.getLogger("shoal.fs.directory_loader")
 
 _FIRST_MISSES: Final = 2
 _FILES_PER_MISS: Final = 256
+_PAGE_FILES: Final = 2 * _FILES_PER_MISS  # the same for all mounts, so that the leader builds a page once
 _AGAIN_SHARE: Final = 64  # one in this many files must miss before a directory is loaded again
 _IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
 _DIRECTORIES_MAX: Final = 65_536
@@ -172,10 +173,12 @@ class DirectoryLoader(FileScans):
 
     async def _load_page(self, number: InodeId, directory: _Directory) -> None:
         """As root: the kernel checks permissions before it looks a name up, and nothing else shows these names."""
-        metadata, count = self._core.metadata, min(directory.misses * _FILES_PER_MISS, READDIR_ENTRIES_MAX)
-        directory.misses -= -(-count // _FILES_PER_MISS)
+        metadata = self._core.metadata
+        directory.misses = max(0, directory.misses - _PAGE_FILES // _FILES_PER_MISS)
         with self._core.cache.asking() as asking:
-            request = m.ReadDir(m.ROOT_CREDENTIALS, number, directory.cookie, count, metadata.session, names_only=True)
+            request = m.ReadDir(
+                m.ROOT_CREDENTIALS, number, directory.cookie, _PAGE_FILES, metadata.session, names_only=True
+            )
             page, payload = await metadata.read(m.READDIR, request)
             names = bytes(packed_replies.names_of(page, payload))
             inos, listed, cookie = self._native.not_loaded(names, directory.lacks_data)

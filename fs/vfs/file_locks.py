@@ -127,7 +127,7 @@ class FileLocks:
         released: close(2) and fsync(2) try again, and return the error."""
         await self._files.commit_closed()
         try:
-            await self._files.commit(ino)
+            await self._files.commit_written(ino)
         except ShoalError as error:
             log.error("inode %d: unlocked with uncommitted writes: %s", ino, error)
 

@@ -377,6 +377,11 @@ class OpenFiles:
         if file is not None:
             await self._pending.commit(file, durable=False)
 
+    async def commit_written(self, ino: InodeId) -> None:
+        """As :meth:`commit`, but an empty pending file stays pending."""
+        if self._file_table.is_dirty(ino):
+            await self.commit(ino)
+
     async def commit_closed(self) -> None:
         """Wait for the commits that the closes of older files have not waited for. These report their own errors."""
         await self._pending.wait_closed(None)

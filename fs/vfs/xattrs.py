@@ -92,7 +92,8 @@ class Xattrs:
         if is_chmod and self._pending.set_file_attributes(m.SetAttr(who, ino, mode=permissions)):
             return
         request = m.SetXattr(who, ino, name, value, flags)
-        self._seen((await self._metadata.mutate(m.Op.SETXATTR, request, m.Entry)).inode)
+        changed = await self._pending.set_xattr(request)
+        self._seen(changed or (await self._metadata.mutate(m.Op.SETXATTR, request, m.Entry)).inode)
 
     async def remove(self, who: m.Credentials, ino: InodeId, name: bytes) -> None:
         """As removexattr(2)."""

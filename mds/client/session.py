@@ -182,6 +182,7 @@ class MdsClient:
         self.takes_whole_files = False
         self.takes_shared_writes = False
         self.takes_commit_times = False
+        self.takes_xattrs = False
         self.steps_max = 0  # as in Mutated
         self.voters = 0  # as in Renewed
         self._map = opened.map
@@ -440,6 +441,7 @@ class MdsClient:
             self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters
             self.takes_links, self.takes_whole_files = reply.takes_links, reply.takes_whole_files
             self.takes_shared_writes, self.takes_commit_times = reply.takes_shared_writes, reply.takes_commit_times
+            self.takes_xattrs = reply.takes_xattrs
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.map_update)

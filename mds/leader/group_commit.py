@@ -111,7 +111,7 @@ class GroupCommit:
     ) -> None:
         self._log = log
         self._now_ns = now_ns
-        self._is_full = is_full  # whether this node's store is; decides for all nodes while it leads
+        self.is_full = is_full  # whether this node's store is; decides for all nodes while it leads
         self._cluster_version = cluster_version
         self._is_quick = is_quick  # of a registration
         self._queue: deque[_Waiting] = deque()
@@ -216,7 +216,7 @@ class GroupCommit:
             if not batch:
                 return
         commands = [(w.session, w.command) for w in batch]
-        entry = encode_entry(self._now_ns(), commands, is_full=self._is_full(), cluster_version=self._cluster_version())
+        entry = encode_entry(self._now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
         try:
             index, outcomes = await self._log.propose(entry, alone=not self.queued)

@@ -26,12 +26,12 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.background_plan import Readable
+from shoalfs.mds.leader.bulk_reads import BulkReads
 from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.quota_leases import QuotaLeases
-from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.leader.tier_service import TierService
@@ -150,7 +150,7 @@ class MdsService:
         self._quotas = QuotaLeases(store.read, state, now_ms)
         self._writes = WriteLeases(store.read, state, self._quotas, self._lead, self.leads, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
-        self._read_ahead = ReadAhead()
+        self._bulk = BulkReads(now_ms)
         self._turns = Turns()
         self.counters: Counter[str] = Counter()
 
@@ -365,21 +365,17 @@ class MdsService:
         self.counters["questions"] += 1
         if not request.names_only:
             return self._coherence.listed(request, reads.readdir(txn, request)), b""
-        listing, names = reads.read_names(txn, request)
-        return self._coherence.listed(request, listing), names
+        return self._bulk.names(self._coherence, txn, request)
 
     def _readdir_many(self, txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
         self.counters["questions"] += 1
         items_max = self._turns.items_max(request.session, self._now_ms())
         return _readdir_many(self._coherence, txn, request, _READS_PER_STEP * items_max)
 
-    def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
+    def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany | msgspec.Raw, Payload]:
         self.counters["questions"] += 1
-        self._read_ahead.begin(txn, request.inos)
-        if items_max := self._turns.items_max(request.session, self._now_ms()):
-            request = msgspec.structs.replace(request, inos=request.inos[: _READS_PER_STEP * items_max])
-        answer, payload = reads.fetch_files(txn, request)
-        return self._coherence.fetched(request, answer), payload
+        items_max = self._turns.items_max(request.session, self._now_ms())
+        return self._bulk.files(self._coherence, txn, request, _READS_PER_STEP * items_max)
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
@@ -418,6 +414,7 @@ class MdsService:
             takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
             takes_shared_writes=self._state.setting(txn, takes_shared_writes),
             takes_commit_times=self._state.setting(txn, reads.takes_commit_times),
+            takes_xattrs=self._state.setting(txn, reads.takes_commit_times) and not self._batcher.is_full(),
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )

@@ -22,7 +22,7 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 import trio
@@ -35,6 +35,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.bulk_recalls import BulkRecalls
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.grace import Grace
+from shoalfs.mds.leases.kept_replies import Kept
 from shoalfs.mds.leases.layout_turns import LayoutTurns
 from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
@@ -61,6 +62,11 @@ class _Made(Message, frozen=True):
 _inode_prefix = msgspec.msgpack.Decoder(InodePrefix)
 _made = msgspec.msgpack.Decoder(_Made)
 _stepped = msgspec.msgpack.Decoder(m.Stepped)
+
+
+def _has_file(outcome: m.Outcome) -> bool:
+    """Whether it is that of a step which has created a file."""
+    return not outcome.code and len(outcome.body) > 1
 
 
 class Admission:
@@ -195,6 +201,14 @@ class Coherence:
             tuple(msgspec.structs.replace(item, leased=False) if ino in refused else item for ino, item in pairs)
         )
 
+    def lease_kept(self, session: SessionId, inos: Sequence[InodeId], kept: Kept) -> bool:
+        """Grant all leases that a kept reply to FETCH_FILES promises, or none."""
+        if not session or self._sessions.in_grace(session) or not self.table.are_at_rest(inos):
+            return False
+        is_granted = self.table.lease_blocks(session, kept.masks)
+        self._relieve(session)
+        return is_granted
+
     def lease_outcomes(
         self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], stepped: set[InodeId]
     ) -> tuple[bool, ...]:
@@ -227,6 +241,10 @@ class Coherence:
         knows the number yet. Returns whether all were granted."""
         for ino in reply.removed:
             self.table.drop_inode(session, ino)
+        if reply.removed:
+            made = {_made.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
+            for ino in made.intersection(reply.removed):  # a program may still have it open
+                self._sessions.hold(session, ino)
         granted = [
             self._sessions.hold(session, ino)
             and self.table.lease_write(session, ino)
@@ -244,6 +262,7 @@ class Coherence:
     def keep_within(self, total_max: int, sessions_max: int) -> bool:
         """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``.
         Returns whether there were any."""
+        self.table.replies.expire(self._now_ms())
         crowded = self.table.share_out(total_max)
         for session in crowded[:sessions_max]:
             self._relieve(session)
@@ -356,20 +375,30 @@ class Coherence:
     def recall_write(self, writer: SessionId, ino: InodeId) -> trio.Event:
         """Recall the write lease, unless that is under way; the event: it is done. The holder keeps nothing that is
         written after the recall, so later callers need no second one."""
-        pending = self._writing_back.get(ino)
-        if pending is not None:
-            return pending
-        event = self._writing_back[ino] = trio.Event()
+        if ino not in self._writing_back:
+            self.recalls.write_back(writer, ino, self._begin_recall(writer, ino))
+        return self._writing_back[ino]
+
+    def _recall_writes(self, writers: Mapping[InodeId, SessionId]) -> None:
+        """As :meth:`recall_write` for each."""
+        by_session: dict[SessionId, dict[InodeId, Callable[[], None]]] = {}
+        for ino, writer in writers.items():
+            if ino not in self._writing_back:
+                by_session.setdefault(writer, {})[ino] = self._begin_recall(writer, ino)
+        for writer, done in by_session.items():
+            self.recalls.write_back_many(writer, done)
+
+    def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:
+        """Returns what ends it."""
+        self._writing_back[ino] = trio.Event()
 
         def done() -> None:
             self.table.drop_write(writer, ino)
-            del self._writing_back[ino]
-            event.set()
+            self._writing_back.pop(ino).set()
 
         self.table.called_back(ino, self._now_ms())
         self.contention.recalled(ino)
-        self.recalls.write_back(writer, ino, done)
-        return event
+        return done
 
     # --- mutations ---------------------------------------------------------------------------------------------------
 
@@ -429,6 +458,8 @@ class Coherence:
 
     async def wait_settled(self, change: Change) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
+        if len(change.writers) > 1:
+            self._recall_writes(change.writers)
         pending = [(writer, ino, self.recall_write(writer, ino)) for ino, writer in change.writers.items()]
         if change.recalls:
             await self._wait_recalled(change)

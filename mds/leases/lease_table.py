@@ -33,9 +33,9 @@ inodes (`mds/leases/compact_leases.py`). When it comes near,
 more take no place (:meth:`LeaseTable.removed`).
 """
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import chain, repeat
 from operator import itemgetter
 from typing import Final, TypeVar
 
@@ -43,6 +43,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_list, is_shown
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.leases.compact_leases import CompactLeases
+from shoalfs.mds.leases.kept_replies import KeptReplies
 from shoalfs.mds.ops.write_set import Name, WriteSet
 
 T = TypeVar("T")
@@ -95,6 +96,8 @@ class LeaseTable:
         self._inode_holders: dict[InodeId, set[SessionId]] = {}
         self._names_holders: dict[InodeId, set[SessionId]] = {}
         self._compact = CompactLeases(per_session_max)
+        self.lease_blocks = self._compact.grant_all  # for inodes that :meth:`are_at_rest`
+        self.replies = KeptReplies()
         # Invariant: the session whose ``_Held.writes`` has the inode; and then neither ``_inode_holders`` nor
         # ``_names_holders`` has another.
         self._writers: dict[InodeId, SessionId] = {}
@@ -201,6 +204,14 @@ class LeaseTable:
         """Whether the inode is marked for a change that is not the session's."""
         return ino in self._changing_inodes and self._changing_inodes[ino] > self._changing_by.get((ino, session), 0)
 
+    def are_at_rest(self, inos: Sequence[InodeId]) -> bool:
+        """Whether none of the inodes is marked, or leased for writing."""
+        return self._changing_inodes.keys().isdisjoint(inos) and self._writers.keys().isdisjoint(inos)
+
+    def has_listers(self, directory: InodeId) -> bool:
+        """Whether several sessions may cache its names."""
+        return len(self._names_holders.get(directory, ())) > 1
+
     def holders(self, ino: InodeId) -> Set[SessionId]:
         """The sessions that may cache the inode."""
         holders, compact = self._inode_holders.get(ino, _UNHELD), self._compact.holders(ino)
@@ -249,6 +260,7 @@ class LeaseTable:
 
     def removed(self, ino: InodeId) -> None:
         """The inode does not exist any more. Nothing of it can change, so its leases end without a recall."""
+        self.replies.changing((ino,))
         for session in tuple(self.holders(ino)):
             self.drop_inode(session, ino)
         for session in self._names_holders.pop(ino, _UNHELD):
@@ -356,6 +368,7 @@ class LeaseTable:
                     _of(change, holder).names.add(name)
                     if self._count_recall(holder, name[0], now_ms) > CONTENDED_NAMES:
                         change.contended |= {name[0]}
+        self.replies.changing(chain(touched.inodes, touched.directories, map(itemgetter(0), touched.names)))
         self._mark(change)
         return change
 

@@ -13,7 +13,7 @@ commit its written bytes, and no acknowledgement may wait for that. It is repeat
 
 import logging
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -148,6 +148,20 @@ class Recalls:
         """Have the session commit its written bytes of ``ino``. ``done`` is called once it keeps none, or once it or
         the leadership has ended."""
         self._nursery.start_soon(self._write_back, session, ino, done)
+
+    def write_back_many(self, session: SessionId, done: Mapping[InodeId, Callable[[], None]]) -> None:
+        """As :meth:`write_back` for each. One message is enough for all of which the session keeps nothing."""
+        self._nursery.start_soon(self._write_back_many, session, done)
+
+    async def _write_back_many(self, session: SessionId, done: Mapping[InodeId, Callable[[], None]]) -> None:
+        first, *others = done
+        reply = await self._ask_write_back(WriteBack(session, first, others=tuple(others)))
+        ended = done.keys() if reply is None else {first, *reply.released} if reply.done else ()
+        for ino, call in done.items():
+            if ino in ended:
+                call()
+            else:
+                self.write_back(session, ino, call)
 
     async def _write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
         progress, since = None, trio.current_time()

@@ -2,11 +2,15 @@
 
 A reply counts only if it is from the leadership to which this client talks now. What an older one granted too late was
 not reclaimed from the new one: the session does not hold it, and requests it again.
+
+A file that the leader does not know yet is **private**: no other client can have it open. Locks on it need no request,
+until :meth:`LockClient.publish` sends them, before the file itself is sent.
 """
 
 import errno
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import count
 from typing import Final, Protocol, TypeVar
 
@@ -41,6 +45,7 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
 _ME = SessionId(0)  # the only session in the table of this client's own locks
+_LOCAL_MAX = 1_024  # locks of a session, beyond which the leader decides all, because it has a limit
 _GIVE_UP_S = 5.0  # how long an interrupted wait asks the leader for its outcome
 
 
@@ -71,6 +76,13 @@ class LockClient:
         # Owners that may hold a lock that this client does not know of: a wait was interrupted, and its outcome is
         # unknown.
         self._doubtful: set[tuple[InodeId, int, bool]] = set()
+        self.is_private: Callable[[InodeId], bool] = lambda ino: False
+        # Files with locks that the leader lacks. Those of the first set are decided here; no request for one of the
+        # second is sent before its locks are. Invariant: no file is in both.
+        self._local: set[InodeId] = set()
+        self._unpublished: set[InodeId] = set()
+        self._publishing = trio.Lock()
+        self._requests = 0  # to set a lock, without a reply yet
 
     # --- the calls ---------------------------------------------------------------------------------------------------
 
@@ -90,15 +102,22 @@ class LockClient:
 
     async def test(self, lock: Lock) -> Lock | None:
         """The lock that conflicts with this one. Raises ShoalError."""
+        if self._is_local(lock.ino):
+            return self._table.conflict(_ME, lock)
+        await self.publish()
         return (await self._ask(GET_LOCK, lambda: GetLock(self._client.session, self._term, lock))).conflict
 
     async def set(self, lock: Lock) -> Lock | None:
         """Take, change or release a lock. Returns one that conflicts. Raises ShoalError; PosixError(ENOLCK) if there
         are too many. Cancelled: the lock may have been granted, until its owner's next :meth:`set` or the end of the
         session."""
+        if self._is_local(lock.ino):
+            return self._set_locally(lock)
         if lock.kind == LockKind.UNLOCK:
             self._table.set(_ME, lock)  # first, so that it is not reclaimed from a new leader
-        answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
+        with self._requesting():
+            await self.publish()
+            answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
         if answer.outcome == LockOutcome.DONE:
             self._note(lock)
         else:
@@ -108,6 +127,16 @@ class LockClient:
     async def wait(self, lock: Lock) -> None:
         """Take the lock as soon as it is free. Raises ShoalError; PosixError(EDEADLK) if that would be never.
         Cancelled: the lock is not taken, or this returns with it."""
+        if self._is_local(lock.ino):
+            if self._set_locally(lock) is None:
+                return
+            self._local.discard(lock.ino)  # only the leader has queues
+            self._unpublished.add(lock.ino)
+        with self._requesting():
+            await self.publish()
+            await self._wait_at_leader(lock)
+
+    async def _wait_at_leader(self, lock: Lock) -> None:
         self._table.begin_conversion(_ME, lock)
         number = next(self._numbers)
         given_up = trio.Event()
@@ -191,6 +220,53 @@ class LockClient:
             elif answer.term == self._term:
                 return answer
 
+    # --- private files -----------------------------------------------------------------------------------------------
+
+    def _is_local(self, ino: InodeId) -> bool:
+        """Whether the leader has no lock on the file, and cannot get one without :meth:`publish`."""
+        if ino in self._local:
+            return True
+        is_unknown = self._requests or self._doubtful or self._reclaiming.locked() or ino in self._unpublished
+        has_room = self._table.count(_ME) < _LOCAL_MAX
+        return self.is_private(ino) and not is_unknown and has_room and not self._table.is_locked(ino)
+
+    def _set_locally(self, lock: Lock) -> Lock | None:
+        conflict = self._table.set(_ME, lock)
+        (self._local.add if self._table.is_locked(lock.ino) else self._local.discard)(lock.ino)
+        return conflict
+
+    @contextmanager
+    def _requesting(self) -> Iterator[None]:
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
+
+    async def publish(self) -> None:
+        """Send the locks on files that are no longer private. Raises ShoalError: then these files must not be sent."""
+        if not (self._local or self._unpublished):
+            return
+        due = {ino for ino in self._local if not self.is_private(ino)}
+        self._local -= due
+        self._unpublished |= due
+        async with self._publishing:
+            for ino in tuple(self._unpublished):
+                for lock in [lock for lock in self._table.locks_of(_ME) if lock.ino == ino]:
+                    if not await self._publish(lock):
+                        self._lose((ino,), "the metadata service has refused them")
+                        break
+                self._unpublished.discard(ino)
+
+    async def _publish(self, lock: Lock) -> bool:
+        """Returns whether the leader has taken the lock."""
+        session = self._client.session
+        try:
+            answer = await self._ask(SET_LOCK, lambda: SetLock(session, self._term, lock))
+        except PosixError:
+            return False
+        return answer.outcome == LockOutcome.DONE
+
     # --- leaders and sessions ----------------------------------------------------------------------------------------
 
     async def leader_is(self, term: int) -> None:
@@ -199,6 +275,8 @@ class LockClient:
             while term > self._reclaimed_term:
                 # From here on older replies do not count, so no lock is added to those that are reclaimed.
                 self._term = term
+                self._unpublished |= self._local  # this leader gets them, so it has to learn of their ends
+                self._local.clear()
                 locks = tuple(self._table.locks_of(_ME))
                 reply = (await self._client.read(RECLAIM_LOCKS, ReclaimLocks(self._client.session, term, locks))).body
                 if reply.term != term:
@@ -206,7 +284,7 @@ class LockClient:
                     continue
                 self._reclaimed_term = term
                 if reply.lost:
-                    self._lose(reply.lost)
+                    self._lose(reply.lost, "after a change of leader this mount reclaimed them too late")
                 for scope in self._parked:
                     scope.cancel()
 
@@ -215,13 +293,15 @@ class LockClient:
         lost = {lock.ino for lock in self._table.locks_of(_ME)}
         self._table = LockTable()
         self._doubtful.clear()
+        self._local.clear()
+        self._unpublished.clear()
         self._term = self._reclaimed_term = 0
         if lost:
             self._on_lost(lost)
 
-    def _lose(self, inos: Iterable[InodeId]) -> None:
+    def _lose(self, inos: Iterable[InodeId], reason: str) -> None:
         gone = set(inos)
-        log.error("locks on %d files are lost: after a change of leader this mount reclaimed them too late", len(gone))
+        log.error("locks on %d files are lost: %s", len(gone), reason)
         for lock in list(self._table.locks_of(_ME)):
             if lock.ino in gone:
                 self._table.set(_ME, msgspec.structs.replace(lock, kind=LockKind.UNLOCK))

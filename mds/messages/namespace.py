@@ -222,12 +222,25 @@ class XattrFlags(enum.IntFlag):
     KEEP_CTIME = 1 << 16  # not of Linux, and for layout attributes only: programs are to see no change
 
 
+_STEP_XATTR_BYTES_MAX: Final = 2_048  # of one inode, names included
+
+
 class SetXattr(Message, frozen=True):
     who: Credentials
     ino: InodeId
     name: bytes
     value: bytes
     flags: int = 0
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether its outcome depends on no attribute, and it affects nothing but the value."""
+        is_name = self.name.startswith(b"user.") and len(b"user.") < len(self.name) <= 255 and b"\0" not in self.name
+        return is_name and not self.flags
+
+    def fits_step(self, inode: Inode) -> bool:
+        """Whether the attributes of the inode stay small with it."""
+        return inode.xattr_bytes + len(self.name) + len(self.value) <= _STEP_XATTR_BYTES_MAX
 
 
 class RemoveXattr(Message, frozen=True):

@@ -141,7 +141,7 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.RENAME: Footprint(namespace.Rename, Effect.REMOVES_NAMES, (_NAME, _NEW_NAME), is_step=True),
     Op.PUT_FILE: Footprint(namespace.PutFile, Effect.REMOVES_NAMES, (_NAME,)),
     Op.SETATTR: Footprint(namespace.SetAttr, Effect.ATTRIBUTES, inodes=("ino",), is_step=True),
-    Op.SETXATTR: Footprint(namespace.SetXattr, Effect.ATTRIBUTES, inodes=("ino",)),
+    Op.SETXATTR: Footprint(namespace.SetXattr, Effect.ATTRIBUTES, inodes=("ino",), is_step=True),
     Op.REMOVEXATTR: Footprint(namespace.RemoveXattr, Effect.ATTRIBUTES, inodes=("ino",)),
     Op.TMPFILE: Footprint(namespace.Tmpfile, inodes=("parent",)),  # no effect: the file is in no directory
     Op.COMMIT_INLINE: Footprint(namespace.CommitInline, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),

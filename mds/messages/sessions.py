@@ -66,7 +66,8 @@ class Renewed(Message, frozen=True):
     pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
     takes_whole_files: bool = False  # the cluster knows PUT_FILE
     takes_shared_writes: bool = False  # the cluster knows CLAIM, byte ranges and ``CommitInline.replaces``
-    takes_commit_times: bool = False  # it knows ``CommitInline.changed_ns``
+    takes_commit_times: bool = False  # it knows ``CommitInline.changed_ns``; a step may remove an open new file
+    takes_xattrs: bool = False  # a step may be a SETXATTR; not while the metadata store is full
 
 
 LOCK_END: Final = (1 << 63) - 1
@@ -287,12 +288,14 @@ class WriteBack(Message, frozen=True):
     """The leader recalls a write lease: commit the written bytes of this inode, or the files that were created in it,
     and keep no more of them without a new lease or claim. With ``look`` a busy holder may keep the lease: it then
     reports what its programs see, and commits only for a listing. For ALL_WRITES, from cluster version 10 on: commit
-    all that was changed under any lease or claim before the first request with this ``serial``, and keep the leases."""
+    all that was changed under any lease or claim before the first request with this ``serial``, and keep the leases.
+    ``others``: these leases are recalled too, but the reply does not wait for their commits."""
 
     session: SessionId
     ino: InodeId
     look: Look | None = None
     serial: int = 0
+    others: tuple[InodeId, ...] = ()
 
 
 REFUSED_LISTED_MAX: Final = 1_024
@@ -304,13 +307,15 @@ class WrittenBack(Message, frozen=True):
 
     ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads to
     ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first
-    REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space."""
+    REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space. ``released``: those of
+    ``others`` that are done."""
 
     done: bool
     directory: Inode | None = None
     child: InodeId | None = None
     progress: int = 0
     refused: tuple[InodeId, ...] = ()
+    released: tuple[InodeId, ...] = ()
 
 
 class EvictSession(Message, frozen=True):

@@ -8,10 +8,10 @@ import msgspec
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
-from shoalfs.base.versions import LINK_STEPS, NEWEST_VERSION
+from shoalfs.base.versions import COMMIT_TIMES, LINK_STEPS, NEWEST_VERSION
 from shoalfs.mds import messages as m
 
-_LINK: Final = int(m.Op.LINK)
+_FEATURES: Final = {int(m.Op.LINK): LINK_STEPS, int(m.Op.SETXATTR): COMMIT_TIMES}
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }
@@ -43,7 +43,8 @@ def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
 def request_of(step: m.Step, cluster_version: int = NEWEST_VERSION) -> Any:
     """Raises BadMessage."""
     decoder = _DECODERS.get(step.op)
-    if decoder is None or step.ino <= 0 or (step.op == _LINK and not LINK_STEPS.is_in(cluster_version)):
+    is_too_new = step.op in _FEATURES and not _FEATURES[step.op].is_in(cluster_version)
+    if decoder is None or step.ino <= 0 or is_too_new:
         raise BadMessage("a step is of another operation, or names no inode")
     try:
         return decoder.decode(step.body)

@@ -17,7 +17,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 11     whole files in one command
 12     file types in the rows of listings
 13     snapshots of directories; a commit may replace the inline bytes; a create may date its directory
-14     a commit may have the file's ctime
+14     a commit may have the file's ctime; a step may set an extended attribute
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

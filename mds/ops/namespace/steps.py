@@ -19,7 +19,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import OUTCOME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
-from shoalfs.mds.model.inode import load
+from shoalfs.mds.model.inode import load, store_changed
 from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.file_run import FileRun
@@ -29,6 +29,7 @@ from shoalfs.mds.ops.namespace.mkdir import mkdir
 from shoalfs.mds.ops.namespace.rename import rename
 from shoalfs.mds.ops.namespace.rmdir import rmdir
 from shoalfs.mds.ops.namespace.setattr import setattr_
+from shoalfs.mds.ops.namespace.setxattr import setxattr
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.store.context import Context, Quotas
@@ -134,6 +135,8 @@ def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.In
         return (create(txn, context, request).inode,)
     if isinstance(request, m.SetAttr) and request.ino == step.ino and request.size_bytes is None:
         return (setattr_(txn, context, request).inode,)
+    if isinstance(request, m.SetXattr) and request.ino == step.ino and request.is_plain:
+        return (_set_xattr(txn, context, request),)
     raise BadMessage("a step exchanges names, truncates, or names two inodes for one")
 
 
@@ -143,6 +146,15 @@ def _link(txn: Txn, context: Context, request: m.Link) -> m.Inode:
     if context.is_full and is_reserved(txn, context, request.ino) and load(txn, request.ino).nlink == 1:
         context = msgspec.structs.replace(context, is_full=False)
     return link(txn, context, request).inode
+
+
+def _set_xattr(txn: Txn, context: Context, request: m.SetXattr) -> m.Inode:
+    """A mount learns of a full store only with its next renewal, so that takes a bounded amount for each inode. The
+    ctime moves also if the value is the same, because the mount does not know the value."""
+    if context.is_full and request.fits_step(load(txn, request.ino)):
+        context = msgspec.structs.replace(context, is_full=False)
+    inode = setxattr(txn, context, request).inode
+    return inode if inode.ctime_ns >= context.now_ns else store_changed(txn, inode, context.now_ns)
 
 
 def _expect(txn: ReadTxn, parent: InodeId, name: bytes, ino: InodeId | None) -> None:
