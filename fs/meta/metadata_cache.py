@@ -348,7 +348,7 @@ class MetadataCache:
         """A program has requested an attribute of the inode. If the inode has none, the native extension answers from
         now on."""
         known = self._cache.inode(ino)
-        if known is not None and known.is_bare:
+        if known is not None and self._listener.shown(known).is_bare:
             self._handles.offer_bare((ino,))
 
     def closed(self, ino: InodeId) -> None:

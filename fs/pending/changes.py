@@ -115,8 +115,6 @@ class PendingChanges:
             revoke_native=self.end_native_creates,
         )
         self._steps = steps = StepList(core, hooks, is_ordered=is_ordered)
-        if modes.shares:  # a successor would not know which locks the leader lacks
-            core.session.locks.is_private = steps.is_private
         self.stepped = steps.inodes  # those that steps have changed
         self._closes: DeferredCloses = DeferredCloses(
             steps,
@@ -150,7 +148,7 @@ class PendingChanges:
         self._closed_steps: ClosedSteps = ClosedSteps(core, steps, self._names, released)
         self.closing = self._closes.find
         self.begin_unlinks = self._names.begin_unlinks
-        self.remove_now = self._names.remove_now
+        self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.shares)
         self._recalls = WriteRecalls(*below, self._directories, self.ranges)
@@ -159,6 +157,9 @@ class PendingChanges:
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
+        if self._modes.shares:  # a successor would not know which locks the leader lacks
+            files = self._steps.files
+            self._core.session.locks.is_private = lambda ino: ino in files and not files[ino].was_sent
         async with trio.open_nursery() as nursery:
             for part in (self._steps, self._closes, self._native, self._directories, self._entries, self._recalls):
                 nursery.start_soon(part.run)
@@ -228,11 +229,6 @@ class PendingChanges:
         if request.ino in self._steps.rewritten:
             await self._closes.settle((request.ino,))  # before the caller takes the lock that this commit needs
         return await self._names.set_attributes(request)
-
-    async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
-        if self._records.was_applied(m.Op.SETXATTR):
-            return None
-        return await self._names.set_xattr(request)
 
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For a pending file, which is committed with them."""

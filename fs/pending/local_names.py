@@ -201,7 +201,7 @@ class LocalNames:
         if is_rmdir:
             self._entries.removed_directory(inode.ino)
         elif is_new:
-            self._steps.send_empty(inode.ino)
+            self._steps.offer(self._steps.files[inode.ino])  # the list need not wait for its content
         return removed
 
     def _place_removed(self, name: Name) -> bool:
@@ -210,7 +210,7 @@ class LocalNames:
         ino = self._steps.named.get(name)
         if ino is None or ino in self._steps or self._cache.has_quotas or not self._session.takes_commit_times:
             return False
-        if self._steps.files[ino].has_place or not self._steps.is_private(ino):
+        if (file := self._steps.files[ino]).has_place or file.was_sent:
             return False
         self._steps.place(ino)
         return True
@@ -295,6 +295,8 @@ class LocalNames:
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
         """The file with the attribute. Until the step is applied, its ``xattr_bytes`` include any old value."""
         if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
+            return None
+        if self._core.records.was_applied(m.Op.SETXATTR):
             return None
         inode = self._held(request.ino) if await self._lease_inode(request.ino) else None
         if inode is None or not inode.is_file or inode.is_sealed or not request.fits_step(inode):

@@ -259,10 +259,6 @@ class StepList:
         """Its pending files."""
         return list(self.files_in(directory))
 
-    def is_private(self, ino: InodeId) -> bool:
-        """Whether the file is pending, and was never sent."""
-        return (file := self.files.get(ino)) is not None and not file.was_sent
-
     def can_fill(self, ino: InodeId) -> bool:
         """Whether the file is pending, and can be committed with its content at once."""
         return (file := self.files.get(ino)) is not None and file.can_fill
@@ -324,10 +320,6 @@ class StepList:
             file.record(self._records)
             self.places += 1
 
-    def send_empty(self, ino: InodeId) -> None:
-        """A step has removed the pending file, so the list need not wait for its content."""
-        self._offer(self.files[ino])
-
     def let_pass(self, ino: InodeId) -> None:
         """What the file had at its close is committed, or that has failed."""
         if (entry := self.rewritten.get(ino)) is not None:
@@ -336,7 +328,8 @@ class StepList:
                 self._hurry.set()
             self._wake()
 
-    def _offer(self, file: NewFile, held: Held = NOTHING) -> Attempt:
+    def offer(self, file: NewFile, held: Held = NOTHING) -> Attempt:
+        """Let the file be sent with this content, in a batch that is due anyway."""
         if not file.has_place:
             self._append(file)  # its name and attributes may be newer than steps behind it
             file.record(self._records)
@@ -355,7 +348,7 @@ class StepList:
             await self._until(lambda: all(self.files[ino].attempt is None for ino in contents if ino in self.files))
             for ino, held in contents.items():
                 if (file := self.files.get(ino)) is not None and (held == NOTHING or file.can_fill):
-                    attempts[ino] = self._offer(file, held)
+                    attempts[ino] = self.offer(file, held)
                     attempts[ino].is_awaited = True
             await self._until(lambda: all(attempt.result is not None for attempt in attempts.values()))
         except ShoalError as error:
@@ -435,7 +428,7 @@ class StepList:
             elif entry.attempt is None:
                 is_in_the_way = entry.has_place and entry.number <= max(self._last_step, self._awaited)
                 if entry.due_s <= now_s and (is_in_the_way or not self._is_coming(entry.request.ino)):
-                    self._offer(entry)
+                    self.offer(entry)
                     self._hurry.set()
                 is_held_up |= entry.has_place
                 continue

@@ -37,7 +37,8 @@ class BulkReads:
             return coherence.listed(request, kept.body), kept.payload
         listing, names = reads.read_names(txn, request)
         reply = coherence.listed(request, listing)
-        if reply.leased and table.has_listers(ino) and not is_shown(ino) and table.are_at_rest((ino,)):
+        is_wanted = bool(table.holders(ino) - {request.session}) and not is_shown(ino)
+        if is_wanted and reply.leased and table.are_at_rest((ino,)):
             size_bytes = len(names) + len(listing.kinds)
             table.replies.put(key, Kept(listing, names, masks_of((ino,)), size_bytes, self._now_ms()))
         return reply, names
@@ -61,5 +62,6 @@ class BulkReads:
             return reply, payload
         body, data = msgspec.Raw(_encode(reply)), b"".join(payload)
         size_bytes = len(body) + len(data) + _KEY_BYTES * len(inos)
-        table.replies.put(inos, Kept(body, data, masks_of(answered), size_bytes, self._now_ms()))
+        masks = masks_of(ino for ino, item in zip(answered, built.items, strict=True) if item.leased)
+        table.replies.put(inos, Kept(body, data, masks, size_bytes, self._now_ms()))
         return body, data

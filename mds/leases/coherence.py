@@ -22,7 +22,7 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 import trio
@@ -67,6 +67,11 @@ _stepped = msgspec.msgpack.Decoder(m.Stepped)
 def _has_file(outcome: m.Outcome) -> bool:
     """Whether it is that of a step which has created a file."""
     return not outcome.code and len(outcome.body) > 1
+
+
+def _touched(view: View, commands: Sequence[m.Command]) -> WriteSet:
+    with view() as txn:
+        return touched_by(txn, commands)
 
 
 class Admission:
@@ -379,15 +384,6 @@ class Coherence:
             self.recalls.write_back(writer, ino, self._begin_recall(writer, ino))
         return self._writing_back[ino]
 
-    def _recall_writes(self, writers: Mapping[InodeId, SessionId]) -> None:
-        """As :meth:`recall_write` for each."""
-        by_session: dict[SessionId, dict[InodeId, Callable[[], None]]] = {}
-        for ino, writer in writers.items():
-            if ino not in self._writing_back:
-                by_session.setdefault(writer, {})[ino] = self._begin_recall(writer, ino)
-        for writer, done in by_session.items():
-            self.recalls.write_back_many(writer, done)
-
     def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:
         """Returns what ends it."""
         self._writing_back[ino] = trio.Event()
@@ -404,7 +400,7 @@ class Coherence:
 
     def admit_now(self, session: SessionId, commands: Sequence[m.Command], view: View) -> Admission | None:
         """As :meth:`admit`; None if that would have to wait."""
-        touched = self._touched(view, commands)
+        touched = _touched(view, commands)
         if not touched:
             return Admission(self, None, commands)
         if self._sessions.in_grace(session) or self.table.blocked(touched) or self.turns.holds_back(session, touched):
@@ -422,7 +418,7 @@ class Coherence:
         Cancelled: nothing is left behind."""
         change = None
         while True:
-            touched = self._touched(view, commands)
+            touched = _touched(view, commands)
             if not touched:
                 return Admission(self, None, commands)
             if self._sessions.in_grace(session):
@@ -459,7 +455,8 @@ class Coherence:
     async def wait_settled(self, change: Change) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
         if len(change.writers) > 1:
-            self._recall_writes(change.writers)
+            new = [(writer, ino) for ino, writer in change.writers.items() if ino not in self._writing_back]
+            self.recalls.write_back_many([(*one, self._begin_recall(*one)) for one in new])
         pending = [(writer, ino, self.recall_write(writer, ino)) for ino, writer in change.writers.items()]
         if change.recalls:
             await self._wait_recalled(change)
@@ -487,10 +484,6 @@ class Coherence:
                     then(change)
 
             self.recalls.push(session, what, acknowledged)
-
-    def _touched(self, view: View, commands: Sequence[m.Command]) -> WriteSet:
-        with view() as txn:
-            return touched_by(txn, commands)
 
     def _check_current(self) -> None:
         if self.is_over:

@@ -208,10 +208,6 @@ class LeaseTable:
         """Whether none of the inodes is marked, or leased for writing."""
         return self._changing_inodes.keys().isdisjoint(inos) and self._writers.keys().isdisjoint(inos)
 
-    def has_listers(self, directory: InodeId) -> bool:
-        """Whether several sessions may cache its names."""
-        return len(self._names_holders.get(directory, ())) > 1
-
     def holders(self, ino: InodeId) -> Set[SessionId]:
         """The sessions that may cache the inode."""
         holders, compact = self._inode_holders.get(ino, _UNHELD), self._compact.holders(ino)
@@ -366,7 +362,7 @@ class LeaseTable:
             for holder in self._names_holders.get(name[0], ()):
                 if holder != session:
                     _of(change, holder).names.add(name)
-                    if self._count_recall(holder, name[0], now_ms) > CONTENDED_NAMES:
+                    if _count_recall(self._held[holder], name[0], now_ms) > CONTENDED_NAMES:
                         change.contended |= {name[0]}
         self.replies.changing(chain(touched.inodes, touched.directories, map(itemgetter(0), touched.names)))
         self._mark(change)
@@ -416,14 +412,6 @@ class LeaseTable:
             return 0
         return len(held.inodes) + len(held.names) + len(held.writes) + self._compact.blocks(session)
 
-    def _count_recall(self, holder: SessionId, directory: InodeId, now_ms: int) -> int:
-        """Returns how many names there the holder has had to drop within CONTENDED_MS."""
-        changes, since_ms = self._held[holder].names[directory]
-        if now_ms - since_ms > CONTENDED_MS:
-            changes, since_ms = 0, now_ms
-        self._held[holder].names[directory] = (changes + 1, since_ms)
-        return changes + 1
-
     def _mark(self, change: Change) -> None:
         """Set its marks or, once it has ended, remove them."""
         touched, count = change.touched, _take if change.ended else _put
@@ -434,6 +422,15 @@ class LeaseTable:
             count(self._names_changing_in, map(itemgetter(0), touched.names))
         if touched.directories:
             count(self._changing_directories, touched.directories)
+
+
+def _count_recall(held: _Held, directory: InodeId, now_ms: int) -> int:
+    """Returns how many names there the holder has had to drop within CONTENDED_MS."""
+    changes, since_ms = held.names[directory]
+    if now_ms - since_ms > CONTENDED_MS:
+        changes, since_ms = 0, now_ms
+    held.names[directory] = (changes + 1, since_ms)
+    return changes + 1
 
 
 def _of(change: Change, session: SessionId) -> WriteSet:

@@ -13,7 +13,7 @@ commit its written bytes, and no acknowledgement may wait for that. It is repeat
 
 import logging
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -149,9 +149,13 @@ class Recalls:
         the leadership has ended."""
         self._nursery.start_soon(self._write_back, session, ino, done)
 
-    def write_back_many(self, session: SessionId, done: Mapping[InodeId, Callable[[], None]]) -> None:
-        """As :meth:`write_back` for each. One message is enough for all of which the session keeps nothing."""
-        self._nursery.start_soon(self._write_back_many, session, done)
+    def write_back_many(self, recalls: Iterable[tuple[SessionId, InodeId, Callable[[], None]]]) -> None:
+        """As :meth:`write_back` for each. One message is enough for all inodes of which a session keeps nothing."""
+        by_session: dict[SessionId, dict[InodeId, Callable[[], None]]] = {}
+        for session, ino, done in recalls:
+            by_session.setdefault(session, {})[ino] = done
+        for session, of_session in by_session.items():
+            self._nursery.start_soon(self._write_back_many, session, of_session)
 
     async def _write_back_many(self, session: SessionId, done: Mapping[InodeId, Callable[[], None]]) -> None:
         first, *others = done

@@ -127,3 +127,14 @@ async def test_write_leases_are_recalled_together_and_none_with_its_bytes(mounts
         assert set(reply.body.granted) == set(inos)
         assert len(asked) == (1 if asked[0].ino == inos[dirty] else 2)
         assert (await two.vfs.attributes.getattr(inos[dirty])).size_bytes == 4
+
+
+async def test_the_extension_does_not_deny_an_attribute_that_a_step_has_set(mounts):  # noqa: F811
+    async with mounts() as (one, _):
+        ino, offered = await one.write_file(b"f", b"new"), []
+        await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"value")
+        one.handles.offer_bare = offered.extend
+        with pytest.raises(PosixError):
+            await one.vfs.xattrs.get(ROOT, ino, m.ACL_ACCESS)
+        assert one.steps.steps
+        assert offered == []
