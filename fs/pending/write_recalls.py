@@ -97,11 +97,11 @@ class WriteRecalls:
         session = self._session
         if request.session != session.session:
             return m.WrittenBack(done=True)
-        ino = request.ino
+        ino, others = request.ino, request.others
         if request.look is not None:
             return await self._look(ino, request.look.name)
         if ino != m.ALL_WRITES:
-            for one in (ino, *request.others):
+            for one in (ino, *others):
                 self._end_leases(one)
         await self._running.wait()
         with trio.move_on_after(session.ttl_ms * WRITE_BACK_TTLS / 1000):
@@ -109,7 +109,7 @@ class WriteRecalls:
             if work is not None and not request.serial:  # it may be that of an earlier lease
                 await work.ended.wait()
                 work = None
-            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_or_drop, request)
+            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_or_drop, ino, others)
             work = work or await self._start(key, commit)
             await work.ended.wait()
             if work.reply is not None:
@@ -148,8 +148,7 @@ class WriteRecalls:
             self._nursery.start_soon(run)
         return work
 
-    async def _commit_or_drop(self, request: m.WriteBack) -> m.WrittenBack:
-        ino = request.ino
+    async def _commit_or_drop(self, ino: InodeId, others: tuple[InodeId, ...] = ()) -> m.WrittenBack:
         if (file := self._files.find(ino)) is not None and file.kept:
             with suppress(ShoalError):  # it is logged, and the file's programs get it
                 await file.flush(durable=False, is_last_try=True)
@@ -160,7 +159,7 @@ class WriteRecalls:
             for pending in self._steps.files.values():  # one that the leader refuses holds up the steps behind it
                 pending.is_recalled |= pending.has_place
             await trio.sleep(_AGAIN_S)
-        released = tuple([one for one in request.others if self._keeps_nothing(one)])
+        released = tuple([one for one in others if self._keeps_nothing(one)])
         await self._session.settle_doubtful()
         return m.WrittenBack(done=True, released=released)
 

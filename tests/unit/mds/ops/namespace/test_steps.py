@@ -162,7 +162,10 @@ def test_what_is_no_step_is_refused(md):
         step(m.SetAttr(ROOT, file, mode=0), other),
         step(m.Rename(ROOT, TOP, b"f", TOP, b"g", m.RenameFlags.EXCHANGE), file, other),
         step(m.Link(ROOT, file, TOP, b"h"), other),
-        step(m.SetXattr(ROOT, file, b"user.a", b""), file),
+        step(m.SetXattr(ROOT, file, b"trusted.a", b""), file),
+        step(m.SetXattr(ROOT, file, b"user.a", b"", flags=1), file),
+        step(m.SetXattr(ROOT, file, b"user.a", b""), other),
+        step(m.RemoveXattr(ROOT, file, b"user.a"), file),
         step(m.Steps(()), file),
         m.Step(m.Op.MKDIR, msgspec.Raw(b"\xc0"), md.first),
     ):
