@@ -4,7 +4,8 @@ A call becomes a step (`fs/pending/step_list.py`) if this mount holds all that d
 can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its
 names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after
 the steps before them. So it does for a file that is open here, or has uncommitted bytes; but a pending file that is
-closed gets and loses names by steps behind its place, as long as it replaces nothing, and an open one can be removed.
+closed gets and loses names by steps behind its place, as long as it keeps one and replaces nothing. An open one can
+be removed.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the list it
 does not wait.
@@ -293,13 +294,16 @@ class LocalNames:
         return self._native.view(changed)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
-        """The file with the attribute. Until the step is applied, its ``xattr_bytes`` include any old value."""
+        """The file with its first attribute. For a later one only the leader knows whether the value, and so the ctime,
+        changes."""
         if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
             return None
         if self._core.records.was_applied(m.Op.SETXATTR):
             return None
+        if (known := self._cache.inode(request.ino)) is not None and known.xattr_bytes:
+            return None
         inode = self._held(request.ino) if await self._lease_inode(request.ino) else None
-        if inode is None or not inode.is_file or inode.is_sealed or not request.fits_step(inode):
+        if inode is None or not inode.is_file or inode.is_sealed or inode.xattr_bytes or not request.fits_step(inode):
             return None
         at_ns = _now_ns(inode)
         changed = effects.with_xattr(inode, request, at_ns)

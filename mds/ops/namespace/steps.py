@@ -19,7 +19,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import OUTCOME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
-from shoalfs.mds.model.inode import load, store_changed
+from shoalfs.mds.model.inode import load
 from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.file_run import FileRun
@@ -149,12 +149,10 @@ def _link(txn: Txn, context: Context, request: m.Link) -> m.Inode:
 
 
 def _set_xattr(txn: Txn, context: Context, request: m.SetXattr) -> m.Inode:
-    """A mount learns of a full store only with its next renewal, so that takes a bounded amount for each inode. The
-    ctime moves also if the value is the same, because the mount does not know the value."""
+    """A mount learns of a full store only with its next renewal, so that takes a bounded amount for each inode."""
     if context.is_full and request.fits_step(load(txn, request.ino)):
         context = msgspec.structs.replace(context, is_full=False)
-    inode = setxattr(txn, context, request).inode
-    return inode if inode.ctime_ns >= context.now_ns else store_changed(txn, inode, context.now_ns)
+    return setxattr(txn, context, request).inode
 
 
 def _expect(txn: ReadTxn, parent: InodeId, name: bytes, ino: InodeId | None) -> None:

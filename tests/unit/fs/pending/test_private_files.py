@@ -82,14 +82,14 @@ async def test_a_new_file_that_is_removed_stays_open(mounts, size):  # noqa: F81
         await one.close(number)
 
 
-async def test_extended_attributes_are_steps(mounts, monkeypatch):  # noqa: F811
+async def test_a_first_attribute_is_a_step_and_its_repetition_changes_no_time(mounts):  # noqa: F811
     async with mounts() as (one, two):
         await one.write_file(b"f", b"new")
         ino, sent = (await one.vfs.lookup(ROOT, ROOT_INODE, b"f")).ino, counted(one)
-        for value in (b"old", b"same", b"same"):
-            await one.vfs.xattrs.set(ROOT, ino, b"user.tag", value)
+        await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"same")
         shown = await one.vfs.attributes.getattr(ino)
         assert changes(sent) == []
+        await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"same")
         await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
         assert await two.vfs.xattrs.get(ROOT, ino, b"user.tag") == b"same"
         assert (await two.vfs.attributes.getattr(ino)).ctime_ns == shown.ctime_ns
