@@ -4,16 +4,15 @@ from collections.abc import Callable
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache
-from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds import messages as m
 
 
 class ListedEntries:
-    """``may_keep``: whether a leased inode may be cached."""
+    """``may_keep``: whether a leased inode may be cached. ``offer_bare``: as :meth:`MetadataCache.offer_bare`."""
 
-    def __init__(self, cache: LeaseCache, handles: OpenHandles, may_keep: Callable[[m.Inode], bool]) -> None:
+    def __init__(self, cache: LeaseCache, may_keep: Callable[[m.Inode], bool], offer_bare: Callable[..., None]) -> None:
         self._cache = cache
-        self._handles = handles
+        self._offer_bare = offer_bare
         self._may_keep = may_keep
 
     def learn(self, asking: Asking, directory: InodeId, page: m.Listing, *, is_first: bool) -> None:
@@ -27,4 +26,4 @@ class ListedEntries:
         inodes = [entry.inode for entry in readable if entry.inode.ino not in unleased]
         cache.learn_inodes(asking, [one for one in inodes if cached(one.ino) != one and self._may_keep(one)])
         # A program that lists a directory, such as ls(1), requests extended attributes of each entry next.
-        self._handles.offer_bare([one.ino for one in inodes if (known := cached(one.ino)) and known.is_bare])
+        self._offer_bare(*[one.ino for one in inodes])

@@ -107,7 +107,7 @@ class MetadataCache:
         self.replies = changing.replies
         self.recalls = Recalls(cache, handles, changing.kernel, self.replies, changing.recalled)
         self.cached_name = cache.name
-        self._entries = ListedEntries(cache, handles, self._may_keep)
+        self._entries = ListedEntries(cache, self._may_keep, self.offer_bare)
         self._session = session
         self._cache = cache
         self._handles = handles
@@ -344,12 +344,11 @@ class MetadataCache:
             return True
         return bool(self._handles.holders(inode.ino) and inode.ino in self._handles.registered)
 
-    def offer_bare(self, ino: InodeId) -> None:
-        """A program has requested an attribute of the inode. If the inode has none, the native extension answers from
-        now on."""
-        known = self._cache.inode(ino)
-        if known is not None and self._listener.shown(known).is_bare:
-            self._handles.offer_bare((ino,))
+    def offer_bare(self, *inos: InodeId) -> None:
+        """Programs request extended attributes of these inodes. For those that have none, not even from a step, the
+        native extension answers from now on."""
+        cached, shown = self._cache.inode, self._listener.shown
+        self._handles.offer_bare([ino for ino in inos if (known := cached(ino)) and shown(known).is_bare])
 
     def closed(self, ino: InodeId) -> None:
         """The last handle on the inode is closed. Steps that have changed it stay covered by its write lease: its

@@ -159,7 +159,7 @@ class PendingChanges:
         """Commit in the background until cancelled."""
         if self._modes.shares:  # a successor would not know which locks the leader lacks
             files = self._steps.files
-            self._core.session.locks.is_private = lambda ino: ino in files and not files[ino].was_sent
+            self._core.session.locks.is_private = lambda ino: ino in files and files[ino].is_private
         async with trio.open_nursery() as nursery:
             for part in (self._steps, self._closes, self._native, self._directories, self._entries, self._recalls):
                 nursery.start_soon(part.run)

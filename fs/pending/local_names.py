@@ -28,6 +28,7 @@ from shoalfs.fs.pending import step_effects as effects
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
+from shoalfs.fs.pending.known_xattrs import KnownXattrs
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.native_creates import NativeCreates
@@ -67,6 +68,7 @@ class LocalNames:
         self._commits = commits
         self._directories = directories
         self._entries = entries
+        self._xattrs = KnownXattrs()
         self._at_leader: Counter[InodeId] = Counter()  # that requests of this mount are changing; no zero entries
 
     def _takes(self, who: m.Credentials) -> bool:
@@ -294,19 +296,19 @@ class LocalNames:
         return self._native.view(changed)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
-        """The file with its first attribute. For a later one only the leader knows whether the value, and so the ctime,
-        changes."""
+        """The file with the attribute."""
         if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
             return None
         if self._core.records.was_applied(m.Op.SETXATTR):
             return None
-        if (known := self._cache.inode(request.ino)) is not None and known.xattr_bytes:
-            return None
+        known = self._cache.inode(request.ino)
+        if known is not None and not self._xattrs.can_predict(self._steps.shown(known), request):
+            return None  # its lease would be of no use
         inode = self._held(request.ino) if await self._lease_inode(request.ino) else None
-        if inode is None or not inode.is_file or inode.is_sealed or inode.xattr_bytes or not request.fits_step(inode):
+        if inode is None or not self._xattrs.can_predict(inode, request):
             return None
         at_ns = _now_ns(inode)
-        changed = effects.with_xattr(inode, request, at_ns)
+        changed = self._xattrs.set(inode, request, at_ns)
         self._add(step_of(m.Op.SETXATTR, request, inode.ino, at_ns), (changed,), {})
         return changed
 

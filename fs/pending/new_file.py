@@ -58,6 +58,12 @@ class NewFile:
         return self.has_claim and not self.was_sent and not self.is_recalled
 
     @property
+    def is_private(self) -> bool:
+        """Whether this mount may decide its locks. Not in a shared directory: there the leader makes the mounts take
+        turns with a lock file (`mds/locks/turns.py`)."""
+        return not (self.was_sent or self.has_claim)
+
+    @property
     def can_fill(self) -> bool:
         """Whether an attempt with content may begin."""
         return self.attempt is None and not self.content_sent

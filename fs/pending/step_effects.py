@@ -109,10 +109,6 @@ def renamed(source: m.Inode, target: m.Inode, moved: m.Inode, replaced: m.Inode 
     return [*changed, with_entries(source, at_ns, -1), with_entries(target, at_ns, more)]
 
 
-def with_xattr(inode: m.Inode, request: m.SetXattr, at_ns: int) -> m.Inode:
-    return replace(inode, xattr_bytes=inode.xattr_bytes + len(request.name) + len(request.value), ctime_ns=at_ns)
-
-
 def with_attributes(inode: m.Inode, request: m.SetAttr, at_ns: int) -> m.Inode | None:
     """None: the request does more than set them. It truncates, or concerns capabilities or the set-id bits of a file;
     or it is invalid."""

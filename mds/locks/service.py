@@ -128,7 +128,7 @@ class LeaderLocks:
         if not self._turns or not self._table.is_free(lock):
             return 0
         inode = find(lock.ino)
-        return 0 if inode is None else self._turns.pause_ms(session, inode.btime_ns, now_ms)
+        return self._turns.pause_ms(session, None if inode is None else inode.btime_ns, now_ms)
 
     async def let_others_first(self, lock: m.Lock, pause_ms: int) -> None:
         """Return after that time, or once another session has the lock: then there is a queue to join."""

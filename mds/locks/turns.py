@@ -38,11 +38,12 @@ class Turns:
         if all(turn.ino != ino for turn in self._turns):
             self._turns.append(_Turn(now_ms, session, ino, made_ns, waiting))
 
-    def pause_ms(self, session: SessionId, made_ns: int, now_ms: int) -> int:
-        """For how long the session leaves the lock to others, for a file that was created at ``made_ns``."""
+    def pause_ms(self, session: SessionId, made_ns: int | None, now_ms: int) -> int:
+        """For how long the session leaves the lock to others, for a file that was created at ``made_ns``. None: so
+        recently that it is not committed yet."""
         self._forget(now_ms)
         mine = [turn for turn in self._turns if turn.session == session]
-        if not mine or made_ns <= mine[-1].made_ns:
+        if not mine or (made_ns is not None and made_ns <= mine[-1].made_ns):
             return 0  # the file existed before: its queue is in order
         others = frozenset[SessionId]().union(*(turn.waiting for turn in mine))
         had = Counter(turn.session for turn in self._turns)

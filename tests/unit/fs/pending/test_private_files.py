@@ -82,17 +82,23 @@ async def test_a_new_file_that_is_removed_stays_open(mounts, size):  # noqa: F81
         await one.close(number)
 
 
-async def test_a_first_attribute_is_a_step_and_its_repetition_changes_no_time(mounts):  # noqa: F811
+async def test_an_attribute_is_a_step_and_its_repetition_changes_no_time(mounts):  # noqa: F811
     async with mounts() as (one, two):
         await one.write_file(b"f", b"new")
         ino, sent = (await one.vfs.lookup(ROOT, ROOT_INODE, b"f")).ino, counted(one)
-        await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"same")
+        for name, value in (b"user.tag", b"longer at first"), (b"user.other", b""), (b"user.tag", b"same"):
+            await one.vfs.xattrs.set(ROOT, ino, name, value)
         shown = await one.vfs.attributes.getattr(ino)
         assert changes(sent) == []
         await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"same")
         await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
         assert await two.vfs.xattrs.get(ROOT, ino, b"user.tag") == b"same"
-        assert (await two.vfs.attributes.getattr(ino)).ctime_ns == shown.ctime_ns
+        stored = await two.vfs.attributes.getattr(ino)
+        assert (stored.ctime_ns, stored.xattr_bytes) == (shown.ctime_ns, shown.xattr_bytes)
+        await two.vfs.xattrs.set(ROOT, ino, b"user.tag", b"else")
+        changed = await two.vfs.attributes.getattr(ino)
+        await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"else")
+        assert (await one.vfs.attributes.getattr(ino)).ctime_ns == changed.ctime_ns
 
 
 @pytest.mark.parametrize(
@@ -132,9 +138,11 @@ async def test_write_leases_are_recalled_together_and_none_with_its_bytes(mounts
 async def test_the_extension_does_not_deny_an_attribute_that_a_step_has_set(mounts):  # noqa: F811
     async with mounts() as (one, _):
         ino, offered = await one.write_file(b"f", b"new"), []
+        await one.pending.commit_closed()
         await one.vfs.xattrs.set(ROOT, ino, b"user.tag", b"value")
         one.handles.offer_bare = offered.extend
         with pytest.raises(PosixError):
             await one.vfs.xattrs.get(ROOT, ino, m.ACL_ACCESS)
+        await one.metadata.readdir(m.ReadDir(ROOT, ROOT_INODE, 0, 10))
         assert one.steps.steps
         assert offered == []

@@ -35,6 +35,12 @@ def test_files_that_were_there_before_are_not_concerned():
     assert turns.pause_ms(A, 99, 1) == turns.pause_ms(A, 100, 1) == 0
 
 
+def test_a_file_that_is_not_committed_yet_is_new():
+    turns = Turns()
+    turns.had(A, 1, 100, both({B}), 0)
+    assert turns.pause_ms(A, None, 1) == LOCK_TURN_PAUSE_MS
+
+
 def test_turns_are_forgotten_and_a_pause_is_short():
     turns = Turns()
     for n in range(1000):
