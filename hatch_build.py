@@ -1,8 +1,7 @@
 """Builds the native extensions when the package is installed (editable too).
 
-Where one cannot be built the installation ends and says what is missing: pyfuse3 is compiled with the same tools, and
-without them a mount's locks hold on its own machine only. ``SHOAL_WITHOUT_NATIVE=1`` in the environment leaves them
-out.
+Where one cannot be built the installation ends and says what is missing. ``SHOAL_WITHOUT_NATIVE=1`` in the environment
+skips them, for a caller that compiles them itself (`release/product.py`): shoalfs does not run without them.
 """
 
 from __future__ import annotations  # an older Python must get as far as the message for it
@@ -44,9 +43,7 @@ class ShimHook(BuildHookInterface[Any]):
             errors = str(getattr(error, "stderr", "") or error)
             command = packages["install_command"](packages["lacking"](errors), packages["this_system"]())
             self.app.abort(
-                f"{errors}\n"
-                f"shoalfs: the native extensions cannot be built: {command}; then install shoalfs again\n"
-                f"shoalfs: with {WITHOUT}=1 they are left out: then locks hold on one machine only"
+                f"{errors}\nshoalfs: the native extensions cannot be built: {command}; then install shoalfs again"
             )
         build_data["pure_python"] = False
         build_data["infer_tag"] = True

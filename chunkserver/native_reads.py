@@ -159,14 +159,11 @@ class NativeReads:
 
 @asynccontextmanager
 async def serving_natively(service: Service, targets: TargetSet, gate: Gate | None) -> AsyncIterator[None]:
-    """Native threads serve reads inside the ``with`` block, if there is the extension. Listen only inside it."""
-    if (native := extension()) is None:
-        yield
-        return
+    """Native threads serve reads inside the ``with`` block. Listen only inside it."""
     reads = None
     try:
         async with trio.open_nursery() as nursery:
-            service.adopter = reads = NativeReads(native, service, targets, gate, nursery)
+            service.adopter = reads = NativeReads(extension(), service, targets, gate, nursery)
             if gate is not None:
                 gate.on_change = reads.apply_rules
             nursery.start_soon(reads.follow_targets)

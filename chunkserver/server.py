@@ -25,6 +25,7 @@ from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, report_absent_targets
+from shoalfs.chunkserver.native.interface import extension
 from shoalfs.chunkserver.native_reads import serving_natively
 from shoalfs.chunkserver.service import ChunkService
 from shoalfs.chunkserver.store.disk import RealDisk
@@ -84,6 +85,7 @@ async def run(
 
     Raises UserError.
     """
+    extension()  # without it every target would seem to have failed
     disk = RealDisk()
     added = None if options.added_path is None else AddedTargets(disk, options.added_path)
     _check(options, has_added=added is not None and bool(added.entries))

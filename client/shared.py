@@ -19,7 +19,7 @@ from shoalfs.client.no_kernel import NoKernel
 from shoalfs.client.paths import Walker
 from shoalfs.client.session_watch import SessionWatch
 from shoalfs.fs.base import memory
-from shoalfs.fs.chunks.read_engine import make_engine
+from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.fetched_files import FetchedFiles
@@ -90,8 +90,8 @@ async def share(
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
         options = PartOptions(limits, notes_reads=True, has_page_cache=False)
-        engine = make_engine(session, chunks, limits, has_page_cache=False)
-        uploads = UploadChunks(chunks, None if engine is None else engine.cache) if syncs_early else None
+        engine = ReadEngine(session, chunks, limits, has_page_cache=False)
+        uploads = UploadChunks(chunks, engine.cache) if syncs_early else None
         return Parts(session, uploads or chunks, handles, NoKernel(), options, engine=engine)
 
     with own_file(places) if places else nullcontext() as place:

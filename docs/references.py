@@ -144,7 +144,7 @@ and directories that are created in it afterwards.
 | `SHOAL_LOG_LEVEL`, `SHOAL_LOG_FORMAT`, `SHOAL_DEBUG` | as `--log-level`, `--log-format` and `--debug` |
 | `CSI_ENDPOINT` | as `--endpoint` of `shoal csi serve` |
 | `SHOAL_CHECK_CACHES` | 1, for tests: the mount compares its caches after each recall, and ends if they differ |
-| `SHOAL_WITHOUT_NATIVE` | 1: the mount runs without its native extension |
+| `SHOAL_WITHOUT_NATIVE` | 1: pip does not compile the native extensions, for packagers who do; ignored otherwise |
 | `NO_COLOR` | tables without colours |
 """
 

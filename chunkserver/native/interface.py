@@ -1,6 +1,5 @@
 """The functions of the extension (module.c), and :func:`extension`, which loads it."""
 
-import logging
 from collections.abc import Callable
 from functools import cache
 from typing import Final, NamedTuple, NewType, Protocol, cast
@@ -13,8 +12,6 @@ ConnectionHandle = NewType("ConnectionHandle", object)
 ServerHandle = NewType("ServerHandle", object)
 
 COUNTERS: Final = ("requests", "requests_expired", "native_requests_declined", "requests_refused")
-
-_log: Final = logging.getLogger("shoal.chunkserver.native")
 
 
 class Report(NamedTuple):
@@ -78,12 +75,9 @@ class Extension(Protocol):
 
 
 @cache
-def extension() -> Extension | None:
-    """None if it cannot be loaded. Raises UserError if it is of another version."""
-    module, why_missing = loading.load("shoalfs.chunkserver.native._chunk_reads", Extension)
-    if module is None:
-        _log.warning("no native extension (%s): Python serves all reads, on one core", why_missing)
-    return cast("Extension | None", module)
+def extension() -> Extension:
+    """Raises UserError."""
+    return cast("Extension", loading.load("shoalfs.chunkserver.native._chunk_reads", Extension))
 
 
 def add_timing(timing: Timing, packed: bytes) -> None:

@@ -66,7 +66,7 @@ def _read_rows(index: Index, keys: bytes, neighbours: int) -> bytes | None:
 def open_native(directory: TargetDirectory, index: Index, cluster_id: bytes, watch: Watch) -> NativeDisk | None:
     """None: Python serves all reads of this store."""
     try:
-        return None if (native := extension()) is None else NativeDisk(native, directory, index, cluster_id, watch)
+        return NativeDisk(extension(), directory, index, cluster_id, watch)
     except OSError as error:
         _log.warning("%s: Python serves its reads, on one core, until the next start: %s", directory.path, error)
         return None

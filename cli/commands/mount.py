@@ -89,7 +89,6 @@ def mount(
         mountpoint.make_ready(point, create=mkdir)
     arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
     if background:
-        warn_if_no_extension()
         mount_in_background(arguments, point, StateDir(state), wait_s)
     else:
         _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
@@ -98,14 +97,6 @@ def mount(
 def _for_snapshot(table: MountTable) -> dict[str, object]:
     shown = path_of(table.snapshot, table.subdir)
     return {"mount.snapshot": "", "mount.subdir": shown, "mount.read_only": True, "mount.no_atime": True}
-
-
-def warn_if_no_extension() -> None:
-    """Must be called before a mount is started in the background, because its own messages are only in its log."""
-    from shoalfs.fs.native import loader
-
-    if lost := loader.what_is_lost():
-        say(f"no native extension: {lost}: {loader.how_to_get_it()}")
 
 
 def umount(

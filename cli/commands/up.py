@@ -22,7 +22,6 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import s3
 from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
-from shoalfs.cli.commands.mount import warn_if_no_extension
 from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.reports.host_checks import cannot_mount
@@ -124,7 +123,6 @@ def up(
             _own_root(directory)
             if point and not _is_mounted(directory, point):
                 _make_ready(point, mkdir)
-                warn_if_no_extension()
                 _start_mount(directory, cluster, point)
             _start_s3(directory, s3_listen or (s3.LISTEN if with_s3 else None))
             _start_tiers(directory, is_wanted=with_tiers)

@@ -5,15 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from shoalfs.fs.native.packages import READY_MADE
-from shoalfs.transport.native import loading
-
 _FIRST_PID_NAMESPACE: Final = 0xEFFFFFFC  # PROC_PID_INIT_INO of Linux
-_ENGINES: Final = {
-    "shoalfs.fs.engine._read_engine": "mounts and clients read in Python",
-    "shoalfs.chunkserver.native._chunk_reads": "chunkservers serve reads in Python",
-    "shoalfs.transport.carriers._payloads": "large writes are sent in Python",
-}
 
 
 class Fallback(NamedTuple):
@@ -23,10 +15,6 @@ class Fallback(NamedTuple):
 
 
 def fallbacks() -> Iterator[Fallback]:
-    for name, instead in _ENGINES.items():
-        if why := loading.load(name, object)[1]:
-            remedy = f"unset {loading.WITHOUT}" if os.environ.get(loading.WITHOUT) else READY_MADE
-            yield Fallback("native threads", f"{why}: {instead}, on one core", remedy)
     if os.stat("/proc/self/ns/pid").st_ino != _FIRST_PID_NAMESPACE:
         cost = "programs outside of this one cost a mount more requests: for each file, and before Linux 6.16 each name"
         yield Fallback("PID namespace", cost, "mount on the host, or start the container with --pid=host")

@@ -73,8 +73,8 @@ class Machine(Protocol):
     def fuse_binding(self) -> str:
         """Whether pyfuse3 can be loaded."""
 
-    def native_extension(self) -> tuple[str, str]:
-        """What a mount cannot do without the native extension, and how to get it; two empty texts if it is there."""
+    def native_extension(self) -> str:
+        """Whether the native extensions can be loaded."""
 
     def mount_helper(self) -> str:
         """What makes mount(8) find shoalfs; empty if it does already."""
@@ -226,11 +226,13 @@ def _mounting(machine: Machine) -> Iterator[Line]:
         yield Line(Mark.OK, "fusermount3", "installed")
     else:
         yield Line(Mark.WRONG, "fusermount3", "not on PATH", machine.install(FUSE))
-    trouble = machine.fuse_binding()
-    if trouble:
-        yield Line(Mark.WRONG, "pyfuse3", trouble, f"{READY_MADE}; or: {machine.install(compiler())}; {AGAIN}")
-    lost, remedy = machine.native_extension()
-    yield Line(Mark.NOTE, "native extension", lost, remedy) if lost else Line(Mark.OK, "native extension", "loaded")
+    install = f"{READY_MADE}; or: {machine.install(compiler())}; {AGAIN}"
+    if trouble := machine.native_extension():
+        yield Line(Mark.WRONG, "native extension", trouble, install)
+    else:
+        yield Line(Mark.OK, "native extension", "loaded")
+        if trouble := machine.fuse_binding():
+            yield Line(Mark.WRONG, "pyfuse3", trouble, install)
     remedy = machine.mount_helper()
     if remedy:
         yield Line(Mark.NOTE, "mount helper", "missing: `mount -t shoal` and /etc/fstab do not work", remedy)

@@ -22,6 +22,7 @@ from shoalfs.host.connection import Reach, call, carriers_of
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.carriers.tls import own_certificate_ends
+from shoalfs.transport.native import loading
 from shoalfs.transport.rdma import sysfs
 from shoalfs.transport.rdma.port_table import DevicePort, Fabric, Port
 from shoalfs.transport.wire.link import LinkInfo
@@ -70,11 +71,14 @@ class ThisMachine:
             return f"cannot be loaded: {error.__cause__ or error}"
         return ""
 
-    def native_extension(self) -> tuple[str, str]:
-        from shoalfs.fs.native import loader
-
-        lost = loader.what_is_lost()
-        return (lost, loader.how_to_get_it()) if lost else ("", "")
+    def native_extension(self) -> str:
+        try:
+            for name in ("transport.carriers._payloads", "fs.engine._read_engine", "chunkserver.native._chunk_reads"):
+                loading.load(f"shoalfs.{name}", object)
+            from shoalfs.fs.native import loader  # noqa: F401
+        except UserError as error:
+            return str(error.__cause__)
+        return ""
 
     def mount_helper(self) -> str:
         if os.path.exists(mount_helper_link.PLACE):

@@ -16,7 +16,7 @@ _THREADS: Final = 16  # that read files which the mount has not fetched
 
 def fetch_in_mount(paths: Sequence[Path]) -> bool:
     """Have the mount fetch the small ones of these files, together. False: it did not, for instance because they are
-    on another filesystem, or the mount lacks the native extension."""
+    on another filesystem."""
     if not paths:
         return True
     whole = [b"/" + os.fsencode(os.path.abspath(path)).lstrip(b"/") for path in paths]

@@ -94,7 +94,7 @@ class Reads(msgspec.Struct, frozen=True):
 
 
 class Origin(NamedTuple):
-    """Who sent a request, and the offset of a READ. The defaults: unknown, as without the native extension."""
+    """Who sent a request, and the offset of a READ. The defaults: unknown."""
 
     uid: int = -1
     thread: int = 0

@@ -1,26 +1,14 @@
-"""BlockCache: an LRU cache for verified bytes of chunks, bounded in size, for clients without the read engine. Pure.
+"""The cache for verified bytes of chunks, as Python uses it. The read engine has it (fs/engine/cache.c). Pure."""
 
-Chunks never change, so no entry is ever stale. An entry is what one GET returned: a run of whole blocks in one buffer.
-Runs are evicted whole, so the bound counts exactly the memory that is held.
-
-A large run is *spent* when as many bytes were read of it as it has. On a mount the kernel has them then, so only a few
-spent runs are kept: a stream goes through the same few buffers, and pushes nothing else out.
-
-A run may also be what the mount has just *written*. These have a quarter of the cache at most, and beyond that replace
-one another: however much is written, the rest keeps what was fetched. One that is spent is dropped at once.
-"""
-
-from collections import OrderedDict
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import BLOCK_BYTES, MIB
+from shoalfs.base.limits import BLOCK_BYTES
 
 PieceId: TypeAlias = ChunkId | tuple[ChunkId, int]
 """A whole chunk, or the fragment of a chunk at a place."""
 
-_LARGE_BYTES: Final = MIB
-WRITTEN_SHARE: Final = 4
+WRITTEN_SHARE: Final = 4  # what the mount has written takes at most this part of the cache
 
 
 class Run(NamedTuple):
@@ -41,7 +29,7 @@ class Run(NamedTuple):
 
 
 class Cache(Protocol):
-    """See :class:`BlockCache`."""
+    """Bounded in size. Chunks never change, so no entry is ever stale."""
 
     limit_bytes: int
 
@@ -64,103 +52,3 @@ class Cache(Protocol):
         views = [self.get(chunk, block) for block in range(-(-length_bytes // BLOCK_BYTES))]
         found = [view for view in views if view is not None]
         return b"".join(found) if len(found) == len(views) else None
-
-
-class BlockCache(Cache):
-    """Invariant: ``size_bytes`` is the sum of the runs and at most ``limit_bytes``; ``_by_block`` maps each block to a
-    cached run that contains it. ``spent_runs_max``: None keeps them as long as others."""
-
-    def __init__(self, limit_bytes: int, spent_runs_max: int | None = None) -> None:
-        self.limit_bytes = limit_bytes
-        self.size_bytes = 0
-        self._runs: OrderedDict[tuple[PieceId, int], Run] = OrderedDict()
-        self._by_block: dict[tuple[PieceId, int], Run] = {}
-        self.spent_runs_max = spent_runs_max
-        self._unread_bytes: dict[tuple[PieceId, int], int] = {}  # of large and of written runs that are not spent
-        self._spent: dict[tuple[PieceId, int], None] = {}  # the oldest first
-        self._written: OrderedDict[tuple[PieceId, int], None] = OrderedDict()  # likewise
-        self._written_bytes = 0
-
-    def get(self, chunk: PieceId, block: int) -> memoryview | None:
-        run = self._by_block.get((chunk, block))
-        if run is None:
-            return None
-        self._runs.move_to_end((chunk, run.first))
-        return run.block(block)
-
-    def span(self, chunk: PieceId, start: int, end: int, *, keep: bool = False) -> memoryview | None:
-        """The bytes [start, end), if one run contains them. ``keep``: this does not count as reading them."""
-        run = self._by_block.get((chunk, start // BLOCK_BYTES))
-        if run is None:
-            return None
-        base = run.first * BLOCK_BYTES
-        if end - base > len(run.data):
-            return None
-        # A run that was read whole at once is in the kernel's page cache from then on: it is evicted first.
-        self._runs.move_to_end((chunk, run.first), last=keep or start > base or end - base < len(run.data))
-        if not keep:
-            self._spend((chunk, run.first), end - start)
-        return run.data[start - base : end - base]
-
-    def were_read(self, chunk: PieceId, start: int, end: int) -> None:
-        """Count the bytes [start, end) as read, in whichever runs they are."""
-        while start < end and (run := self._by_block.get((chunk, start // BLOCK_BYTES))) is not None:
-            stop = min(end, run.blocks.stop * BLOCK_BYTES)
-            self._spend((chunk, run.first), stop - start)
-            start = stop
-
-    def _spend(self, key: tuple[PieceId, int], size_bytes: int) -> None:
-        if self.spent_runs_max is None or key not in self._unread_bytes:
-            return
-        self._unread_bytes[key] -= size_bytes
-        if self._unread_bytes[key] <= 0 and key in self._written:
-            self._evict(self._runs.pop(key))
-        elif self._unread_bytes[key] <= 0:
-            del self._unread_bytes[key]
-            self._spent[key] = None
-            if len(self._spent) > self.spent_runs_max:
-                self._evict(self._runs.pop(next(iter(self._spent))))
-
-    def __contains__(self, key: tuple[PieceId, int]) -> bool:
-        return key in self._by_block
-
-    def put(self, run: Run) -> None:
-        if len(run.data) > self.limit_bytes:
-            return
-        replaced = self._runs.pop((run.chunk, run.first), None)
-        if replaced is not None:
-            self._evict(replaced)
-        self._runs[run.chunk, run.first] = run
-        self.size_bytes += len(run.data)
-        if len(run.data) >= _LARGE_BYTES:
-            self._unread_bytes[run.chunk, run.first] = len(run.data)
-        for block in run.blocks:
-            self._by_block[run.chunk, block] = run
-        while self.size_bytes > self.limit_bytes:
-            self._evict(self._runs.popitem(last=False)[1])
-
-    def put_written(self, run: Run) -> None:
-        room_bytes = self.limit_bytes // WRITTEN_SHARE - len(run.data)
-        if room_bytes < 0:
-            return
-        while self._written_bytes > room_bytes:
-            self._evict(self._runs.pop(next(iter(self._written))))
-        self.put(run)
-        self._written[run.chunk, run.first] = None
-        self._written_bytes += len(run.data)
-        self._unread_bytes[run.chunk, run.first] = len(run.data)
-
-    def clear(self) -> None:
-        while self._runs:
-            self._evict(self._runs.popitem()[1])
-
-    def _evict(self, run: Run) -> None:
-        self.size_bytes -= len(run.data)
-        self._unread_bytes.pop((run.chunk, run.first), None)
-        self._spent.pop((run.chunk, run.first), None)
-        if (run.chunk, run.first) in self._written:
-            del self._written[run.chunk, run.first]
-            self._written_bytes -= len(run.data)
-        for block in run.blocks:
-            if self._by_block.get((run.chunk, block)) is run:
-                del self._by_block[run.chunk, block]

@@ -1,7 +1,7 @@
 """ChunkReader: reads ranges of chunks, from the cache or from any replica.
 
 The read engine (`fs/chunks/read_engine.py`) is asked first. The rest of this module is for what the engine leaves: a
-damaged or missing copy, an object store, a connection that only Python can use, an installation without the engine.
+damaged or missing copy, an object store, a connection that only Python can use.
 
 It fetches whole blocks, at most GET_BYTES_MAX per request. A block is never fetched twice at the same time: a second
 reader waits for the first request. A request tries all replicas before it fails. Readahead works the same way but sends
@@ -39,7 +39,6 @@ from shoalfs.fs.chunks.block_cache import Cache, PieceId, Run
 from shoalfs.fs.chunks.cold_reads import ColdReads
 from shoalfs.fs.chunks.degraded_read import DegradedReads, Piece, fragment
 from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
-from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 
@@ -67,12 +66,11 @@ class ChunkReader:
         chunks: Chunks,
         bad: BadReplicaReports,
         counters: Counter[str],
-        cache: Cache,
-        engine: ReadEngine | None = None,
+        engine: ReadEngine,
     ) -> None:
-        self.cache = cache
+        self.cache: Cache = engine.cache
         self.node_cache: Final = chunks.node_cache
-        self.cold = ColdReads(cache.limit_bytes)
+        self.cold = ColdReads(self.cache.limit_bytes)
         self._engine = engine
         self._bad = bad
         self._metadata = metadata
@@ -81,14 +79,13 @@ class ChunkReader:
         self._slots = trio.CapacityLimiter(GETS_IN_FLIGHT_MAX)
         self._flights: dict[_Block, _Flight] = {}
         self._failed = FailedTargets()
-        self._placement = Placement(metadata.map)
+        self._current = engine.placement
         self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask_whole)
 
     def limit_gets(self, count: int) -> None:
         """Fetch at most this many ranges at a time from disks, and as many from object stores."""
         self._slots.total_tokens = self.cold.slots.total_tokens = min(count, GETS_IN_FLIGHT_MAX)
-        if self._engine is not None:
-            self._engine.native.limit_threads(count)
+        self._engine.native.limit_threads(count)
 
     def cached(self, extent: Extent, start: int, end: int) -> memoryview | None:
         """The bytes [start, end) of the file, which must lie in ``extent``, if they are in the cache in one run."""
@@ -123,11 +120,10 @@ class ChunkReader:
             for extent in extents
             if not extent.fragments and extent.chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX
         }
-        if self._engine is not None:
-            found = await self._engine.read([(piece, 0, piece.piece_bytes) for piece in small.values()])
-            for chunk, views in zip([*small], found, strict=True):
-                if views is not None:
-                    came(small.pop(chunk).chunk, views[0] if len(views) == 1 else memoryview(b"".join(views)))
+        found = await self._engine.read([(piece, 0, piece.piece_bytes) for piece in small.values()])
+        for chunk, views in zip([*small], found, strict=True):
+            if views is not None:
+                came(small.pop(chunk).chunk, views[0] if len(views) == 1 else memoryview(b"".join(views)))
         of_target: dict[TargetId, list[Piece]] = {}
         avoid = self._failed.now(self._current().target)
         for piece in small.values():
@@ -250,11 +246,9 @@ class ChunkReader:
         view = self.cache.span(which, start, end, keep=is_ahead or piece.place is None)  # last use: see `cached`
         if view is not None:
             return [view]
-        if self._engine is not None and (
-            read := (await self._engine.read([(piece, start, end)], is_ahead=is_ahead))[0]
-        ):
+        if read := (await self._engine.read([(piece, start, end)], is_ahead=is_ahead))[0]:
             return read
-        if self._engine is not None and (trouble := self._engine.trouble(piece))[1]:
+        if (trouble := self._engine.trouble(piece))[1]:
             raise TargetDown(f"target {trouble[0]} is slow with a fragment of chunk {piece.chunk:#x}")
         blocks = range(start // BLOCK_BYTES, -(-end // BLOCK_BYTES))
         views: dict[int, memoryview] = {}
@@ -366,12 +360,12 @@ class ChunkReader:
         """A copy that the engine could not read comes first, so that its damage is met here, and reported."""
         placement = self._current()
         replicas = placement.replicas(piece.chunk, self._metadata.session, avoid)
-        suspect = 0 if self._engine is None else self._engine.trouble(piece)[0]
+        suspect = self._engine.trouble(piece)[0]
         return sorted(replicas, key=lambda target: target.id != suspect or placement.is_doubtful(target, avoid))
 
     async def _ask_whole(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """As :meth:`_ask`, but through the engine if it can: its readahead may be fetching the same bytes."""
-        if self._engine is not None and (views := (await self._engine.read([(piece, offset, offset + length)]))[0]):
+        if views := (await self._engine.read([(piece, offset, offset + length)]))[0]:
             return views[0] if len(views) == 1 else memoryview(b"".join(views))
         return await self._ask(target, piece, offset, length)
 
@@ -419,13 +413,6 @@ class ChunkReader:
 
     def _slots_of(self, target: Target) -> trio.CapacityLimiter:
         return self.cold.slots if target.media == OBJECT_STORE else self._slots
-
-    def _current(self) -> Placement:
-        if self._engine is not None:
-            return self._engine.placement()
-        if self._placement.epoch != self._metadata.map.epoch:
-            self._placement = Placement(self._metadata.map)
-        return self._placement
 
     def _note(self, error: ShoalError) -> None:
         self._counters["replicas_failed"] += 1

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from typing import Final, Never, TypeAlias, cast
 
@@ -59,9 +59,10 @@ class _Waiter:
 class ReadEngine:
     """:meth:`run` must be running. ``has_page_cache``: the kernel keeps what programs have read."""
 
-    def __init__(
-        self, module: Module, session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool
-    ) -> None:
+    has_threads = True  # so writes may use some too; a simulation's stand-in has none
+
+    def __init__(self, session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool) -> None:
+        module = load_module()
         self.counters: Counter[str] = Counter()
         self._session = session
         self._chunks = chunks
@@ -240,16 +241,7 @@ def _spans(extent: Extent, placement: Placement) -> Iterator[Span]:
             yield fragment(extent, place, pool.data), at, at + length
 
 
-def load_module() -> tuple[Module | None, str]:
-    """The extension, or why there is none. Raises UserError if it was built for another version."""
-    module, why = loading.load("shoalfs.fs.engine._read_engine", Module)
-    return cast("Module | None", module), why
-
-
-def make_engine(session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool) -> ReadEngine | None:
-    """None: this installation has none. Raises UserError if it was built for another version."""
-    module, why = load_module()
-    if module is None:
-        log.info("no read engine: %s: Python reads all data, which is slower", why)
-        return None
-    return ReadEngine(module, session, chunks, budget, has_page_cache=has_page_cache)
+@cache
+def load_module() -> Module:
+    """Raises UserError."""
+    return cast("Module", loading.load("shoalfs.fs.engine._read_engine", Module))

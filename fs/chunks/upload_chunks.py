@@ -24,7 +24,7 @@ from shoalfs.transport.wire.link import buffers_of, size_of
 class UploadChunks:
     """As ``chunks``, but each chunk is on disk when its receipt comes."""
 
-    def __init__(self, chunks: Chunks, cache: Cache | None) -> None:
+    def __init__(self, chunks: Chunks, cache: Cache) -> None:
         self.node_cache = chunks.node_cache
         self._chunks = chunks
         self._cache = cache
@@ -52,7 +52,7 @@ class UploadChunks:
         return await self._chunks.sync(target, chunks)
 
     def _keep(self, chunk: ChunkId, buffers: list[Buffer]) -> None:
-        if self._cache is not None and size_of(buffers) >= DIRECT_BYTES_MIN and (chunk, 0) not in self._cache:
+        if size_of(buffers) >= DIRECT_BYTES_MIN and (chunk, 0) not in self._cache:
             self._cache.put_written(Run(chunk, 0, memoryview(buffers[0]) if len(buffers) == 1 else _joined(buffers)))
 
 

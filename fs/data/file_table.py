@@ -21,7 +21,6 @@ from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
-from shoalfs.fs.chunks.block_cache import BlockCache
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.chunks.read_engine import ReadEngine
@@ -38,7 +37,7 @@ from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Extent, Inode
 
 FILES_KEPT_MAX: Final = 16_384  # closed files whose extents or unsynced chunks are remembered
-SPENT_RUNS_MAX: Final = 4  # for readers that follow each other closely, past the page cache
+
 INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyond, closed files are dropped
 
 _SYNCED_AHEAD: Final = 1_000  # of the files that are next to be dropped, with one request to each target
@@ -56,18 +55,18 @@ class FileTable:
         metadata: Metadata,
         chunks: Chunks,
         budget: Budget,
+        engine: ReadEngine,
         *,
         replication: Replication = "fanout",
         is_open: Callable[[InodeId], bool] = lambda ino: False,
         make: Callable[[Services, Inode], FileData] = FileData,
         has_page_cache: bool = False,
-        engine: ReadEngine | None = None,
     ) -> None:
         self.engine = engine
         self._gets = budget.gets
         self._share = budget.share
         self._make = make
-        self.counters: Counter[str] = Counter() if engine is None else engine.counters
+        self.counters: Counter[str] = engine.counters
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
@@ -78,13 +77,11 @@ class FileTable:
         self._crowded = trio.Event()
         files_max, bytes_max = int(FILES_KEPT_MAX * budget.share), int(INLINE_KEPT_BYTES_MAX * budget.share)
         self.written = WrittenFiles(files_max, bytes_max // 2, self._inline_kept)  # none of them has a FileData
-        spent_runs_max = SPENT_RUNS_MAX if has_page_cache else None
-        self._cache = BlockCache(budget.cache_bytes, spent_runs_max) if engine is None else engine.cache
+        self._cache = engine.cache
         written = self._cache if has_page_cache else None
-        self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache, engine)
-        natively = engine is not None
+        self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, engine)
         writer = ChunkWriter(
-            metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively
+            metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=engine.has_threads
         )
         self._write_back = WriteBack(budget.dirty_bytes, writer)
         self.pressed, self.progress = self._write_back.pressed, self._write_back.progress
@@ -105,7 +102,7 @@ class FileTable:
         )
         self._services.reader.limit_gets(budget.gets)
         self.writer = self._services.writer
-        self.slow_targets = SlowTargets(metadata, [self.writer.take_done, *([engine.take_done] if engine else [])])
+        self.slow_targets = SlowTargets(metadata, [self.writer.take_done, engine.take_done])
         self.plain = PlainFiles(self._services, self.written, self.file)
 
     @contextmanager
@@ -205,8 +202,7 @@ class FileTable:
             nursery.start_soon(self._bad_replicas.run)
             nursery.start_soon(self._discards.run)
             nursery.start_soon(self._forget_files)
-            if self.engine is not None:
-                nursery.start_soon(self.engine.run)
+            nursery.start_soon(self.engine.run)
 
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
         """Commit all dirty bytes, once (syncfs, unmount); with ``durable`` also sync what was committed before. Returns

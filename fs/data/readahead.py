@@ -17,7 +17,7 @@ from shoalfs.fs.chunks.read_engine import ReadEngine, load_module
 from shoalfs.fs.data.file_data import FileData
 
 PREFETCHES_QUEUED_MAX: Final = 128
-PREFETCHES_IN_FLIGHT_MAX: Final = 64  # with the engine, which lets other reads go first; fewer with a small cache
+PREFETCHES_IN_FLIGHT_MAX: Final = 64  # the engine lets other reads go first; fewer with a small cache
 _IN_FLIGHT_MIN: Final = 8
 _FOLLOWED_MAX: Final = 64  # files
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
@@ -27,9 +27,8 @@ _NativeEnd: TypeAlias = Callable[[int, int], int]  # `read_ahead_end` of a mount
 
 
 class Readahead:
-    def __init__(self, counters: Counter[str], cache_bytes: int, engine: ReadEngine | None) -> None:
-        module, _ = load_module()
-        self._streams = None if module is None else module.new_streams()
+    def __init__(self, counters: Counter[str], cache_bytes: int, engine: ReadEngine) -> None:
+        self._streams = load_module().new_streams()
         self._counters = counters
         self._cache_bytes = cache_bytes
         self._engine = engine
@@ -43,13 +42,10 @@ class Readahead:
         window, if they are in an object store."""
         limit = file.committed_inode.size_bytes
         limit = min(limit, certain_end or limit)
-        if self._streams is None:
-            start, until, step = _next_chunk(offset, end, limit)
-        else:
-            shared_bytes = 0 if self._engine is None else self._engine.native.ahead_bytes()
-            start, until, step = self._streams.advise(
-                file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end)
-            )
+        shared_bytes = self._engine.native.ahead_bytes()
+        start, until, step = self._streams.advise(
+            file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end)
+        )
         if start >= until and not cold_bytes:
             start, until = self._follow(file.ino, offset, end)
         try:
@@ -74,7 +70,7 @@ class Readahead:
 
     async def run(self) -> NoReturn:
         """Fetch queued ranges until cancelled."""
-        fitting = 0 if self._engine is None else min(PREFETCHES_IN_FLIGHT_MAX, self._cache_bytes // CHUNK_BYTES_DEFAULT)
+        fitting = min(PREFETCHES_IN_FLIGHT_MAX, self._cache_bytes // CHUNK_BYTES_DEFAULT)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._dispatch, self._receive, max(_IN_FLIGHT_MIN, fitting), nursery)
             await self._dispatch(self._receive_cold, _COLD_IN_FLIGHT, nursery)
@@ -97,9 +93,3 @@ class Readahead:
             errno_of("readahead", f"inode {file.ino}", error)  # logs the error; other files are still read ahead
         finally:
             slots.release()
-
-
-def _next_chunk(offset: int, end: int, limit: int) -> tuple[int, int, int]:
-    """For an installation without the extension: a read that reaches the end of a chunk fetches the next."""
-    start = end - end % CHUNK_BYTES_DEFAULT
-    return end, min(start + CHUNK_BYTES_DEFAULT, limit) if offset < start else end, CHUNK_BYTES_DEFAULT

@@ -1,7 +1,7 @@
 """Operations: the FUSE handlers, which unpack a request, call the :class:`~shoalfs.fs.vfs.vfs.Vfs` and pack the reply.
 
 They make no decisions. Every failure becomes an errno for the kernel (`fs/base/request_errors.py`): an exception that
-reached pyfuse3 would end the mount.
+reached pyfuse3 would end the mount. The requests that have no method here are in `fs/fuse/raw_handlers.py`.
 """
 
 import errno
@@ -21,7 +21,7 @@ from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
-from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
+from shoalfs.fs.fuse.readdirplus import Timeouts
 from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
@@ -38,7 +38,6 @@ T = TypeVar("T")
 _LONG_WRITE_BYTES = 256 << 10
 _MOVED_S = 4.0  # how long a rename waits for a thread that has yet to install the old name
 _DOTS = (b".", b"..")
-_PART_BYTES = 4096  # of a listing at a time: pyfuse3 does not expose how large the reply may be
 
 
 def _handler(
@@ -63,19 +62,12 @@ def _file_info(number: int, caching: Caching) -> pyfuse3.FileInfo:
     return pyfuse3.FileInfo(fh=number, keep_cache=caching.keep, direct_io=caching.direct)
 
 
-def _current() -> tuple[int, int, int, bytes] | None:
+def _current() -> tuple[int, int, int, bytes]:
     """The current request, with fields that pyfuse3 does not provide. Must be called before the first await: afterwards
     the current request is another one."""
-    return loader.shim.current() if loader.shim is not None else None
-
-
-def _present_times() -> tuple[bool, bool]:
-    """Which times the current SETATTR sets to the present. pyfuse3 does not expose that, only the native extension
-    does. Without it the caller's clock is used, which may be a tick behind a time that the metadata service has set."""
-    last = _current()
-    if last is None or last[0] != wire.Opcode.SETATTR:
-        return False, False
-    return wire.present_times(last[3])
+    current = loader.shim.current()
+    assert current is not None, "the request has bypassed the native extension"
+    return current
 
 
 def _time(time_ns: int, *, now: bool) -> int:
@@ -97,7 +89,6 @@ class Operations(pyfuse3.Operations):
         credentials: CredentialsCache,
         kernel: KernelCache,
         root: Root,
-        pages: DirectoryPages,
         timeouts: Timeouts,
         mapped: MappedPages,
         written: WrittenPages,
@@ -110,11 +101,10 @@ class Operations(pyfuse3.Operations):
         self._reading = kernel.reading
         self._always = always
         self.begun = trio.Event()  # the kernel has sent INIT
-        self.init_body = b""  # of that request, if the native extension shows it
+        self.init_body = b""  # of that request
         self._kernel = kernel
         self._ino, self._node = root.inode, root.node
         self._known = known
-        self._pages = pages
         self._mapped = mapped
         self._written = written
         self._vfs = vfs
@@ -123,7 +113,7 @@ class Operations(pyfuse3.Operations):
         self._timeouts = timeouts
 
     def init(self) -> None:
-        if (current := _current()) is not None:
+        if (current := loader.shim.current()) is not None:  # otherwise the mount ends
             self.init_body = current[3]
         self.begun.set()
 
@@ -227,8 +217,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
-        current = _current()
-        is_for_read = current is not None and wire.is_of_a_handle(current[3])
+        is_for_read = wire.is_of_a_handle(_current()[3])
         found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read, thread=ctx.pid)
         if self._known is not None:
             await self._known.before_open(found)
@@ -249,7 +238,7 @@ class Operations(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         if fields.update_atime and attr.st_atime_ns == TOUCH_ATIME_NS:
             return self._packed(self._written.answer(self._ino(inode)), 0.0, 0.0)
-        atime_now, mtime_now = _present_times()
+        atime_now, mtime_now = wire.present_times(_current()[3])
         request = SetAttr(
             who=self._who(ctx),
             ino=self._ino(inode),
@@ -355,7 +344,6 @@ class Operations(pyfuse3.Operations):
         if fh < OPENED_NATIVELY:
             return
         current = _current()
-        assert current is not None, "the native extension is gone"
         if self._known is not None:
             await self._known.reading(self._ino(current[2]))
         elif not self._vfs.files.has_handle(fh):
@@ -364,9 +352,6 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def read(self, fh: int, off: int, size: int) -> Any:
         current = _current()
-        if current is None:
-            self._mapped.note_cached(fh)
-            return await self._vfs.files.read(fh, off, size, fills_pages=True)
         ino = self._ino(current[2])
         with self._reading(ino, off) as reading:
             await self._adopt(fh)
@@ -387,10 +372,9 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
-        current = _current()
-        if current is not None and wire.is_of_a_page(current[3]):
+        if wire.is_of_a_page(_current()[3]):
             return await self._mapped.write(fh, off, buf)
-        count = await (self._mapped.write_any if current is None else self._vfs.files.write)(fh, off, buf)
+        count = await self._vfs.files.write(fh, off, buf)
         if len(buf) >= _LONG_WRITE_BYTES:
             await trio.lowlevel.cancel_shielded_checkpoint()  # or quick writers starve the tasks that send their bytes
         return count
@@ -402,8 +386,7 @@ class Operations(pyfuse3.Operations):
             await self._vfs.files.flush(fh)
             await self._written.keep(fh)
         finally:
-            if current is not None:
-                await self._locks.closed(self._ino(current[2]), wire.flush_owner(current[3]))
+            await self._locks.closed(self._ino(current[2]), wire.flush_owner(current[3]))
 
     @_handler
     async def fsync(self, fh: int, datasync: bool) -> None:
@@ -413,9 +396,6 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def release(self, fh: int) -> None:
         current = _current()
-        if current is None:
-            await self._vfs.files.release(fh)
-            return
         ino = self._ino(current[2])
         with self._locks.closing(ino):
             await self._vfs.files.release(fh, ino)
@@ -428,18 +408,6 @@ class Operations(pyfuse3.Operations):
         return self._vfs.opendir(self._who(ctx), self._ino(inode))
 
     @_handler
-    async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
-        """Only called without the native extension, which handles READDIRPLUS (fs/fuse/raw_handlers.py)."""
-        cookie = start_id
-        while (part := await self._pages.after(fh, cookie, _PART_BYTES)).entries:
-            for entry in part.entries:
-                name, inode, cookie, keeps_name, keeps_attributes = entry
-                attributes = self._packed(inode, part.entry_s * keeps_name, part.attr_s * keeps_attributes)
-                if not pyfuse3.readdir_reply(token, name, attributes, cookie):
-                    return
-                self._pages.add_reference(entry)
-
-    @_handler
     async def releasedir(self, fh: int) -> None:
         self._vfs.releasedir(fh)
 
@@ -450,27 +418,12 @@ class Operations(pyfuse3.Operations):
     # --- the rest ----------------------------------------------------------------------------------------------------
 
     @_handler
-    async def statfs(self, ctx: pyfuse3.RequestContext) -> pyfuse3.StatvfsData:
-        """Without the native extension: the space at the root of the mount, wherever the program asks."""
-        found = wire.space(await self._vfs.statfs(self._ino(pyfuse3.ROOT_INODE)))
-        stats = pyfuse3.StatvfsData()
-        stats.f_blocks, stats.f_bfree, stats.f_bavail, stats.f_files, stats.f_ffree = found[:5]
-        stats.f_bsize, stats.f_namemax, stats.f_frsize = found[5:]
-        stats.f_favail = stats.f_ffree
-        return stats
-
-    @_handler
     async def access(self, inode: int, mode: int, ctx: pyfuse3.RequestContext) -> bool:
         return await self._vfs.access(self._who(ctx), self._ino(inode), mode)
 
     @_handler
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
         return await self._vfs.xattrs.get(self._who(ctx), self._ino(inode), name)
-
-    @_handler
-    async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: pyfuse3.RequestContext) -> None:
-        await self._vfs.xattrs.set(self._who(ctx), self._ino(inode), name, value)
-        self._vfs.changed(self._ino(inode))
 
     @_handler
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:

@@ -348,8 +348,8 @@ def resend_requests(fd: int) -> None:
 
 
 def _receive(fd: int) -> bytes:
-    """One request. The kernel refuses a buffer that is too small for max_write, which without the native extension is
-    what libfuse has chosen: 16 MiB where a page has 64 KiB."""
+    """One request. The kernel refuses a buffer that is too small for max_write, which the native extension has
+    limited only if it has seen INIT: libfuse chooses 16 MiB where a page has 64 KiB."""
     size_bytes = FUSE_IO_BYTES_MAX
     while True:
         try:

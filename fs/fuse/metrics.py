@@ -73,18 +73,15 @@ def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
     core, pending, shim = parts.core, parts.pending, loader.shim
     metadata, files, counts = core.metadata, core.files, pending.counts
     yield from timed("mount_request", "requests of the kernel", _requests, "op")
-    native, native_bytes = {}, 0
-    if files.engine is not None:
-        files.engine.count()
+    files.engine.count()
     events = Counter(write_backs_failed=0)
     events.update(files.counters)
-    if shim is not None:
-        native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.made(), "xattr": shim.found_bare()}
-        native["read"], native_bytes, _ = shim.read_counts()
-        native["write"] = events.pop("native_writes", 0)
-        lookups, first_opens = shim.loaded_counts()
-        native["lookup"] += lookups
-        events["scanned_used"] += first_opens
+    native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.made(), "xattr": shim.found_bare()}
+    native["read"], native_bytes, _ = shim.read_counts()
+    native["write"] = events.pop("native_writes", 0)
+    lookups, first_opens = shim.loaded_counts()
+    native["lookup"] += lookups
+    events["scanned_used"] += first_opens
     yield counter("mount_native_answers", "Requests that the native extension has answered.", native, "op")
     read_bytes = _requests["read"].sent_bytes + native_bytes
     yield counter("mount_read_bytes", "Bytes of reads, but for small files that the extension answers.", read_bytes)

@@ -27,7 +27,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.memory import Budget
-from shoalfs.fs.chunks.read_engine import make_engine
+from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -49,7 +49,6 @@ from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Suc
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.native.interface import NothingNative
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
@@ -131,12 +130,7 @@ class MountOptions:
     def no_open(self) -> bool:
         """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them. The
         mount then keeps a record of each file that the kernel knows, which has no bound and dies with the process."""
-        return (
-            self.table.read_only
-            and self.table.no_lock
-            and loader.shim is not None
-            and not (self.is_held or self.memory_bytes)
-        )
+        return self.table.read_only and self.table.no_lock and not (self.is_held or self.memory_bytes)
 
 
 def fuse_options(options: MountOptions) -> set[str]:
@@ -181,17 +175,16 @@ async def run(
     name = f"{socket.gethostname()}:{os.getpid()}"
     held = None if inheritance is None else takeover.succeed(inheritance)
     shim = loader.shim
-    inodes = KernelInodes(shim) if shim and options.no_open else None
-    handles = held.handles if held else OpenHandles(inodes or shim or NothingNative())
-    is_read_natively = shim.is_reading if shim else lambda ino: False
-    kernel = KernelCache(handles.invalidator.contents, is_read_natively, reports_opens=not options.no_open)
+    inodes = KernelInodes(shim) if options.no_open else None
+    handles = held.handles if held else OpenHandles(inodes or shim)
+    kernel = KernelCache(handles.invalidator.contents, shim.is_reading, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
-        engine = make_engine(session, chunks, options.budget, has_page_cache=True)
+        engine = ReadEngine(session, chunks, options.budget, has_page_cache=True)
         of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None)
-        return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine)
+        return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
 
     async with _until_cancelled() as end:
         if held is not None and held.mounted is not None:
@@ -288,8 +281,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(parts.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
-        if loader.shim is not None:
-            nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
+        nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
         if known is not None:
             nursery.start_soon(kernel.prune_again, vfs.attributes.may_be_removed)
         nursery.start_soon(nfs_exports.watch, options.mountpoint)
@@ -307,9 +299,9 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
-                if loader.shim is not None and held is None:
+                if held is None:
                     nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files).run)
-                profiler = Profiler(operations, {} if native is None else native.handlers, root, core, handles)
+                profiler = Profiler(operations, native.handlers, root, core)
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:
                     nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)
@@ -340,8 +332,6 @@ async def _commit_last(parts: Parts, options: MountOptions) -> None:
 
 
 def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContextManager[None]:
-    if loader.shim is None or core.files.engine is None:
-        return nullcontext()
     images = ImageMemory(core.files.engine.native, options.budget) if options.table.read_only else None
     reads = NativeReads(loader.shim, core.files.engine, core, images, reports_opens=not options.no_open)
     # The page cache that it fills would count against the ceiling.
@@ -351,19 +341,15 @@ def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContext
 
 def _handlers(
     mount: _Mount, parts: Parts, root: Root, locks: FileLocks, known: KnownFiles | None, written: WrittenPages
-) -> tuple[Operations, NativeOps | None]:
-    """The handlers for pyfuse3, and for the native extension if it is there."""
+) -> tuple[Operations, NativeOps]:
+    """The handlers for pyfuse3, and for the native extension."""
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
-    operations = Operations(
-        vfs, locks, credentials, kernel, root, pages, timeouts, mapped, written, known, always=always
-    )
-    if loader.shim is None:
-        return operations, None
+    operations = Operations(vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always)
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks
@@ -381,7 +367,7 @@ def _handlers(
 
 
 async def _answer_kernel(
-    mount: _Mount, core: Core, root: Root, operations: Operations, native: NativeOps | None, written: WrittenPages
+    mount: _Mount, core: Core, root: Root, operations: Operations, native: NativeOps, written: WrittenPages
 ) -> None:
     """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``mount.end``."""
     options, kernel, held, before = mount.options, mount.kernel, mount.held, mount.before
@@ -393,10 +379,9 @@ async def _answer_kernel(
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         waiter = request_loop.install(descriptor, loader.shim)
-        if native is not None:
-            native.run_next = waiter.run_next
-            if native.prompt is not None:
-                native.prompt.make_way = waiter.make_way
+        native.run_next = waiter.run_next
+        if native.prompt is not None:
+            native.prompt.make_way = waiter.make_way
         if resumed is None:
             kernel.attach(descriptor, root.node)
         mount.handles.node_of = int if root == Root() else root.node  # the former is several times as fast
@@ -404,10 +389,10 @@ async def _answer_kernel(
 
         async def begun() -> None:
             await operations.begun.wait()
+            _check_extension(options.mountpoint)
             _allow_names(mount, core, root)
             _allow_caching(options, kernel)
-            if loader.shim is not None:
-                loader.shim.use_threads(options.receivers)
+            loader.shim.use_threads(options.receivers)
             if resumed is not None:
                 resumed.switch()
                 return
@@ -417,8 +402,7 @@ async def _answer_kernel(
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            taken = nullcontext() if native is None else native.running()
-            await _serve_kernel(mount, ours, taken, begun, waiter.ended, core.files.progress)
+            await _serve_kernel(mount, ours, native.running(), begun, waiter.ended, core.files.progress)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
@@ -491,7 +475,8 @@ async def _run_abort_helper(device: str, holder_pid: int) -> None:
 async def _complete_mount(options: MountOptions) -> None:
     """What follows the kernel's INIT. Raises UserError."""
     _set_read_ahead(options.mountpoint)
-    _warn_of_missing_features(options.mountpoint)
+    for limit in kernel_limits.limits_of(os.uname().release):
+        log.info("before Linux %s: %s", limit.before, limit.cost)
     if options.table.no_symfollow:
         await _forbid_symlinks(options)
     if options.session_file_path:
@@ -556,14 +541,13 @@ def _fuse_descriptor() -> int:
     raise AssertionError("a mounted session has /dev/fuse open")
 
 
-def _warn_of_missing_features(mountpoint: str) -> None:
-    """Log which functions are missing. Called after INIT, when the native extension has seen the session begin."""
-    for limit in kernel_limits.limits_of(os.uname().release):
-        log.info("before Linux %s: %s", limit.before, limit.cost)
-    if loader.shim is None:
-        log.warning("%s: no native extension: %s: %s", mountpoint, loader.what_is_lost(), loader.how_to_get_it())
-    elif loader.shim.granted() is None:
-        log.warning("%s: pyfuse3 calls another libfuse than the native extension: %s", mountpoint, loader.LOST)
+def _check_extension(mountpoint: str) -> None:
+    """Raises UserError unless the native extension has seen the kernel's INIT."""
+    if loader.shim.granted() is None:
+        raise UserError(
+            f"mount: {mountpoint}: pyfuse3 calls another libfuse than the native extension: "
+            "install both again, with pip's --force-reinstall --no-cache-dir"
+        )
 
 
 def _allow_names(mount: _Mount, core: Core, root: Root) -> None:
@@ -579,9 +563,8 @@ def _allow_names(mount: _Mount, core: Core, root: Root) -> None:
 
 
 def _allow_caching(options: MountOptions, kernel: KernelCache) -> None:
-    if loader.shim is not None:
-        entry_timeout_ms = options.table.entry_timeout_ms if kernel.keeps_names else 0
-        loader.shim.keep_names(entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
+    entry_timeout_ms = options.table.entry_timeout_ms if kernel.keeps_names else 0
+    loader.shim.keep_names(entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
 
 
 def _set_read_ahead(mountpoint: str) -> None:

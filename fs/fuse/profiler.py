@@ -43,7 +43,6 @@ from shoalfs.fs.fuse.job_threads import JobThreads
 from shoalfs.fs.fuse.raw_handlers import Handler
 from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.mds.messages import OBJECT_STORE
@@ -58,8 +57,6 @@ _LEADER: Final = -1  # in place of a user
 _KINDS: Final = {1: "lookup", 3: "getattr", 14: "open", 15: "read", 16: "write", 22: "getxattr", 35: "create"}
 _KINDS.update({opcode.value: opcode.name.lower() for opcode in Opcode})
 _PATH_BYTES_MAX: Final = 4_096  # so that an answer fits the 64 KiB of an attribute
-_OF_FILE_HANDLES: Final = frozenset({"read", "write", "flush", "fsync", "release"})
-_OF_NO_INODE: Final = frozenset({"readdir", "releasedir", "fsyncdir", "statfs"})
 _TIMED: Final = [name for name, one in vars(Operations).items() if hasattr(one, "__wrapped__") and name[0] != "_"]
 
 
@@ -84,10 +81,8 @@ class _Totals:
     @classmethod
     def now(cls, core: Core) -> "_Totals":
         shim = loader.shim
-        native = 0
-        if shim is not None:
-            native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
-            native += shim.loaded_counts()[0] + core.files.counters["native_writes"]
+        native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
+        native += shim.loaded_counts()[0] + core.files.counters["native_writes"]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
         return cls(
             monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _with_misses(core, _sources(core))
@@ -95,8 +90,7 @@ class _Totals:
 
 
 def _sources(core: Core) -> Sources:
-    if core.files.engine is not None:
-        core.files.engine.count()
+    core.files.engine.count()
     inline_bytes = sum(timing.received_bytes for method, timing in REGISTRY.called.items() if method.startswith("mds."))
     return Sources.counted(core.files.counters, inline_bytes)
 
@@ -125,15 +119,12 @@ class _Running:
 class Profiler:
     """``native``: the handlers of requests that pyfuse3 does not know, by opcode."""
 
-    def __init__(
-        self, operations: Operations, native: dict[int, Handler], root: Root, core: Core, handles: OpenHandles
-    ) -> None:
+    def __init__(self, operations: Operations, native: dict[int, Handler], root: Root, core: Core) -> None:
         self._operations = operations
         self._native = native
         self._root = root
         self._core = core
         self._cache = core.cache
-        self._handles = handles
         self._running: dict[tuple[int, object], _Running] = {}  # by user and name
         self._undo: list[Callable[[], None]] = []  # Invariant: empty exactly if ``_running`` is
         self._unanswered: dict[object, tuple[str, InodeId, float]] = {}  # with the time of their arrival
@@ -241,7 +232,7 @@ class Profiler:
         """Only the owner sees files with several names: the known one may be in a private directory."""
         places: dict[int, tuple[int, bytes]] = {}  # what to search for, and the name below that
         for ino in inos:
-            if loader.shim is not None and (loaded := loader.shim.loaded_name(ino)) is not None:
+            if (loaded := loader.shim.loaded_name(ino)) is not None:
                 place, has_one_name = (self._root.inode(loaded[0]), loaded[1]), loaded[2] == 1
             else:
                 inode = self._cache.inode(InodeId(ino))
@@ -296,21 +287,15 @@ class Profiler:
     async def _of_pyfuse3(self, kind: str, handler: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         if kind == "getxattr" and arguments[1].startswith(ATTRIBUTE):
             return await handler(*arguments)
-        current = None if loader.shim is None else loader.shim.current()
-        ino = self._inode_of(kind, arguments[0]) if current is None else self._root.inode(current[2])
-        return await self._timed(kind, ino, 0 if current is None else current[1], handler(*arguments))
+        current = loader.shim.current()
+        assert current is not None, "the request has bypassed the native extension"
+        return await self._timed(kind, self._root.inode(current[2]), current[1], handler(*arguments))
 
     async def _of_native(self, kind: str, handler: Handler, request: Request) -> Any:
         return await self._timed(kind, self._root.inode(request.ino), request.unique, handler(request))
 
-    def _inode_of(self, kind: str, first: int) -> InodeId:
-        """The inode of the current request, whose first argument is an inode or a handle; for a name, its directory."""
-        if kind in _OF_FILE_HANDLES:
-            return self._handles.file(first).file.ino if self._handles.has(first) else InodeId(0)
-        return InodeId(0) if kind in _OF_NO_INODE else self._root.inode(first)
-
     async def _timed(self, kind: str, ino: InodeId, unique: int, work: Awaitable[Any]) -> Any:
-        traced = None if loader.shim is None else loader.shim.claim_traced(unique)
+        traced = loader.shim.claim_traced(unique)
         origin, began_s, result = Origin(*traced or ()), monotonic(), None
         self._unanswered[work] = kind, ino, began_s
         try:
@@ -329,7 +314,7 @@ class Profiler:
 
     def _take_trace(self, for_s: float) -> None:
         """Record what the native extension has answered, and have it trace for so much longer."""
-        records, weight = (b"", 0) if loader.shim is None else loader.shim.take_trace(for_s)
+        records, weight = loader.shim.take_trace(for_s)
         for node, offset_bytes, took_s, opcode, uid, thread, size_bytes in TRACED.iter_unpack(records):
             kind, ino, origin = _KINDS.get(opcode, "other"), self._root.inode(node), Origin(uid, thread, offset_bytes)
             for recording in self._recordings_of(origin):

@@ -3,9 +3,6 @@
 The native extension passes the requests. Each runs in a task of its own, so one that waits for a lock does not occupy a
 worker. Each is answered exactly once, also if its handler fails, is interrupted, or is cancelled because the mount
 ends. The number of tasks is bounded by the threads that call into this mount, and by LOCK_WAITS_MAX for locks.
-
-Without the native extension these handlers are never called. The kernel then does what it does for a filesystem without
-these operations; docs/reference/posix.md describes it.
 """
 
 import errno

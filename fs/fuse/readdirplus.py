@@ -1,7 +1,7 @@
 """DirectoryPages: parts of a directory for the kernel: names with attributes, and how long it may cache each.
 
 One part is the reply to one READDIRPLUS. This module decides which entries it has, and what the kernel may cache. The
-native extension packs the reply (fs/native/cache/entries.h); without it pyfuse3 does (fs/fuse/handlers.py).
+native extension packs the reply (fs/native/cache/entries.h).
 """
 
 import stat

@@ -8,7 +8,7 @@ sees it, and a parked worker becomes the reader, or a new one. When that handler
 that come at once, and the reader sleeps on: so a program whose calls wait for servers, one after the other, keeps one
 worker.
 
-If the native extension is there, it receives the requests (fs/native/core/serve.h). Those that it can answer itself
+The native extension receives the requests (fs/native/core/serve.h). Those that it can answer itself
 never get here. While trio is idle, the extension waits for the kernel and for trio's events in one system call, so such
 an answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then
 the reader waits in the same way, without returning to the event loop.
@@ -59,34 +59,14 @@ class Source(Protocol):
         """The session has ended: let :meth:`wait` return."""
 
 
-class Descriptor:
-    """The session's descriptor, without the native extension."""
-
-    def __init__(self, fd: int) -> None:
-        self._fd = fd
-        self._poll = select.poll()
-        self._poll.register(fd, select.POLLIN)
-
-    def is_there(self) -> bool:
-        return bool(self._poll.poll(0))
-
-    def has_received(self) -> bool:
-        return False
-
-    async def wait(self) -> None:
-        await trio.lowlevel.wait_readable(self._fd)
-
-    def rouse(self) -> None:
-        pass  # the descriptor is readable then
-
-
 class CompiledPart(trio.abc.Instrument):
-    """The native extension, which answers what it can. Until it has seen the session begin, this is a plain
-    :class:`Descriptor`."""
+    """The native extension, which answers what it can. Until it has seen the session begin, libfuse reads ``fd``."""
 
     def __init__(self, shim: Shim, fd: int) -> None:
         self._shim = shim
-        self._plain = Descriptor(fd)
+        self._fd = fd
+        self._poll = select.poll()
+        self._poll.register(fd, select.POLLIN)
         # Readable when there is a request for Python while trio sleeps.
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # Private in trio; pyproject.toml allows only releases that have these here.
@@ -111,7 +91,7 @@ class CompiledPart(trio.abc.Instrument):
         outcome = self._shim.serve(_BETWEEN_TURNS if self._runnable else _FAIRNESS)
         self._able = outcome != _UNABLE
         if not self._able:
-            return self._plain.is_there()
+            return bool(self._poll.poll(0))
         if outcome or self._runnable:
             return None if outcome == _MORE else bool(outcome)
         return self._shim.linger(self._events, min(self._next_deadline() - self._now_s(), _LINGER_S_MAX))
@@ -120,10 +100,7 @@ class CompiledPart(trio.abc.Instrument):
         return self._able and self._shim.serve(0) == _WAITING
 
     async def wait(self) -> None:
-        if self._able:
-            await trio.lowlevel.wait_readable(self._wake)
-        else:
-            await self._plain.wait()
+        await trio.lowlevel.wait_readable(self._wake if self._able else self._fd)
 
     def rouse(self) -> None:
         os.eventfd_write(self._wake, 1)
@@ -275,14 +252,12 @@ class RequestWaiter:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
 
-def install(fd: int, shim: Shim | None) -> RequestWaiter:
+def install(fd: int, shim: Shim) -> RequestWaiter:
     """Replace the function with which pyfuse3 waits. Call this inside trio, after ``pyfuse3.init``, with the session's
     descriptor; then ``pyfuse3.main(max_tasks=1)``, because further workers are started here."""
     work = vars(pyfuse3)["_session_loop"]
-    source: Source = Descriptor(fd)
-    if shim is not None:
-        source = compiled = CompiledPart(shim, fd)
-        trio.lowlevel.add_instrument(compiled)
+    source = CompiledPart(shim, fd)
+    trio.lowlevel.add_instrument(source)
     waiter = RequestWaiter(source, lambda nursery: nursery.start_soon(work, nursery, 1, 0))
     trio.lowlevel.add_instrument(_HandOver(waiter))
     vars(pyfuse3)["_wait_fuse_readable"] = waiter.wait

@@ -32,14 +32,8 @@ _HAS_RESEND: Final = 1 << (39 - 32)  # FUSE_HAS_RESEND
 # The handlers of pyfuse3 that change something or make a handle of a file.
 _RECORDED: Final = (
     *("setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"),
-    *("create", "open", "write", "setxattr", "removexattr"),
+    *("create", "open", "write", "removexattr"),
 )
-
-
-def check_extension() -> None:
-    """Raises UserError without the native extension: pyfuse3 shows neither INIT nor the number of a request."""
-    if loader.shim is None:
-        raise UserError(f"mount: -o holder: no native extension: {loader.why_missing}: {loader.how_to_get_it()}")
 
 
 def can_resend(init: bytes) -> bool:
@@ -48,7 +42,6 @@ def can_resend(init: bytes) -> bool:
 
 
 def succeed(inheritance: Inheritance) -> Succession:
-    assert loader.shim is not None, "the holder has checked that"
     held = Succession(inheritance, loader.shim)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held
@@ -129,7 +122,7 @@ def record_requests(held: Succession, operations: Operations, native: NativeOps,
 
 def _unique() -> int:
     """The number of the current request. Must be called before the first await."""
-    current = loader.shim and loader.shim.current()
+    current = loader.shim.current()
     assert current, "the native extension is gone"
     return current[1]
 

@@ -29,7 +29,6 @@ from typing import IO, Final
 import msgspec
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.fs.fuse import takeover
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, Records
@@ -77,7 +76,6 @@ def hold(arguments: list[str], point: str, session_file_path: str, readiness: Re
     """Become the holder of the mount that ``shoal`` makes with ``arguments``. Returns in each server that is forked,
     with its inheritance; and in the holder at the end, with its exit code. Raises UserError, and ShoalError when it
     gives up."""
-    takeover.check_extension()
     text = os.environ.pop(status.UPGRADE, None)
     if text is not None:
         trial = msgspec.json.decode(text, type=_Trial)

@@ -206,7 +206,7 @@ class Expiring(Protocol):
     """``expiring.c``, for `fs/meta/expiring_names.py`. A directory is the kernel's number; 0 stands for all."""
 
     def expire_names(self, timeout_s: float, is_inherited: bool, /) -> bool:
-        """From now on the extension grants existing names in its replies to LOOKUP. False: there is no extension."""
+        """From now on the extension grants existing names in its replies to LOOKUP. False: there is no kernel."""
 
     def grant_names(self, thread: int, directory: int, names: list[bytes], /) -> bool:
         """Record that the kernel gets them. False: the directory is paused, or the thread cannot be tracked."""
@@ -422,7 +422,7 @@ class Shim(Tables, Active, Reads, Gathering, Protocol):
 
 
 class NothingNative(Tables):
-    """Where there is no native extension: nothing is taken."""
+    """For the Python client, which has no kernel to answer: nothing is taken."""
 
     def invalidate(self, nodes: Sequence[int] | None, names: NodeNames | None, parts: Part, /) -> list[tuple[int, int]]:
         return []

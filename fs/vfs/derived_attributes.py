@@ -65,8 +65,7 @@ class DerivedAttributes:
         if name == SERVERS:
             return msgspec.json.encode(await self._servers(ino))
         if name == FETCHED:
-            if self._file_table.engine is not None:
-                self._file_table.engine.count()
+            self._file_table.engine.count()
             return msgspec.json.encode(self._file_table.counters["fetched_bytes"])
         if name == WRITTEN:
             await self._files.commit(ino)

@@ -34,11 +34,6 @@ class MappedPages:
         with self._mappings.writing(self._handles.file(handle).file.ino):
             return await self._files.writes.write_pages(handle, offset_bytes, data)
 
-    async def write_any(self, handle: int, offset_bytes: int, data: Buffer) -> int:
-        """Write bytes that may be pages: only the native extension shows whether they are."""
-        with self._mappings.writing(self._handles.file(handle).file.ino):
-            return await self._files.write(handle, offset_bytes, data)
-
     async def collect(self, ino: InodeId) -> bool:
         """Get all stores to the file: the kernel writes a page back before it drops it. False: that takes too long."""
         with trio.move_on_after(_COLLECT_S):

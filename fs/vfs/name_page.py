@@ -1,7 +1,6 @@
-"""NamePage: a page of a listing without attributes, as the kernel reads it. Needs the native extension."""
+"""NamePage: a page of a listing without attributes, as the kernel reads it."""
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.fs.native import loader
 from shoalfs.fs.vfs.packed_replies import names_of
 from shoalfs.mds import messages as m
 
@@ -10,8 +9,9 @@ class NamePage:
     """``page`` begins after the cookie ``after``, and the next one after ``last``."""
 
     def __init__(self, page: m.Listing, payload: Buffer = b"", after: int = 0) -> None:
-        assert loader.shim is not None, "without it the kernel sends no READDIR"
-        self._pack = loader.shim.pack_dirents
+        from shoalfs.fs.native.loader import shim  # only here: the client's wheel imports this module, and has no mount
+
+        self._pack = shim.pack_dirents
         self._names = names_of(page, payload)
         self._kinds = page.kinds or bytes([entry.inode.mode >> 12 for entry in page.entries])
         self._after = after

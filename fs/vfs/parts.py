@@ -97,7 +97,8 @@ class Parts:
         options: PartOptions,
         native: Active | None = None,
         handover: Handover | None = None,
-        engine: ReadEngine | None = None,
+        *,
+        engine: ReadEngine,
     ) -> None:
         self._handover = handover or Handover()
         self._has_page_cache = options.has_page_cache
@@ -139,7 +140,7 @@ class Parts:
     ) -> FileScans:
         core, files = self.core, self.core.files
         if native is not None:
-            pack = files.engine.pack if files.engine is not None else lambda extents, start, end: b""
+            pack = files.engine.pack
             return DirectoryLoader(core, self.pending, attributes, native, pack, budget.loaded_bytes, admit)
         return ScanPrefetch(
             core.metadata,
@@ -158,7 +159,7 @@ class Parts:
         handles: OpenHandles,
         kernel: Kernel,
         options: PartOptions,
-        engine: ReadEngine | None,
+        engine: ReadEngine,
     ) -> Core:
         share = options.budget.share
 
@@ -184,11 +185,11 @@ class Parts:
             metadata,
             chunks,
             options.budget,
+            engine,
             replication=options.replication,
             is_open=handles.is_held if options.reports_opens else lambda ino: False,
             make=lambda services, inode: self._handover.make_file(self.core, services, inode),
             has_page_cache=options.has_page_cache,
-            engine=engine,
         )
         releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent)
         # Without opens, the recorded version alone decides whether the pages of a file may be used.

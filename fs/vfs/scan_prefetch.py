@@ -1,6 +1,6 @@
 """ScanPrefetch: detects that a program reads the files of a directory, and fetches them before they are opened.
 
-It serves where Python opens or looks up each file: the Python client, and mounts without the native extension.
+It serves the Python client; a mount has `fs/vfs/directory_loader.py`.
 Other mounts have `fs/vfs/directory_loader.py`.
 
 Training jobs read every file of a directory once, in no order. If each is requested separately, it costs a round trip

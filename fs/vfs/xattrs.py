@@ -81,8 +81,7 @@ class Xattrs:
         return (await self._metadata.read(m.LISTXATTR, m.ListXattr(who, ino))).body.names
 
     async def set(self, who: m.Credentials, ino: InodeId, name: bytes, value: bytes, flags: int = 0) -> None:
-        """As setxattr(2). ``flags`` is 0 without the native extension: pyfuse3 checks XATTR_CREATE and XATTR_REPLACE
-        itself.
+        """As setxattr(2).
 
         `cp -a` gives each new file an access control list that only repeats its permissions.
         """

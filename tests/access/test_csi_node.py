@@ -346,9 +346,11 @@ def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
     csi.unstage(volume, point)
 
 
-def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_one(site, volume):
+def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_one(site, volume, tmp_path):
     point = site.staging()
-    with site.driver("--role", "node", name="old", env={"SHOAL_WITHOUT_NATIVE": "1"}) as old:
+    old_kernel = "from shoalfs.fs.fuse import takeover; takeover.can_resend = lambda init: False"
+    (tmp_path / "sitecustomize.py").write_text(old_kernel)
+    with site.driver("--role", "node", name="old", env={"PYTHONPATH": str(tmp_path)}) as old:
         with refused("INTERNAL", "-o holder:"):
             old.stage(volume, point, capability(5, "holder"))
         old.stage(volume, point)

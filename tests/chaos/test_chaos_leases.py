@@ -23,7 +23,6 @@ from harness.daemons.parts import configuration, running
 from harness.refusals import failing
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.cli.commands import session
-from shoalfs.fs.native import loader
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
 
 TTL_S = 3.0
@@ -182,7 +181,6 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
     cluster.umount("other")
 
 
-@pytest.mark.skipif(loader.shim is None, reason="NOT TESTED: the native extension was not built")
 def test_mount_without_opens_stopped_past_its_lease_is_not_stale(cluster: Cluster):
     other = cluster.mount("other", "ro,nolock")
     (cluster.point / "f").write_bytes(b"first")

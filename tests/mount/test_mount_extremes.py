@@ -11,9 +11,6 @@ from typing import Any
 
 import pytest
 
-from harness.cluster import Cluster
-from shoalfs.fs.native import loader
-
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners, devices and trusted attributes take root")
 
 SECOND_NS = 10**9
@@ -68,7 +65,7 @@ def listed(directory: Path) -> dict[str, int]:
     return {entry.name: entry.stat(follow_symlinks=False).st_mtime_ns for entry in os.scandir(directory)}
 
 
-def test_every_time_comes_back_by_every_way(mnt: Path, there: Path, local: Path, cluster: Cluster, monkeypatch):
+def test_every_time_comes_back_by_every_way(mnt: Path, there: Path, local: Path):
     calls: dict[str, Callable[[Path], object]] = {
         f"{seconds} of a {kind}": lambda path, make=make, seconds=seconds: dated(path, make, seconds)
         for seconds, (kind, make) in product(SECONDS, MAKERS.items())
@@ -76,16 +73,6 @@ def test_every_time_comes_back_by_every_way(mnt: Path, there: Path, local: Path,
     calls |= {f"{s} of an open file": lambda path, seconds=s: dated_while_open(path, seconds) for s in SECONDS}
     assert not differences(mnt, local, calls)
     assert listed(mnt) == listed(there) == listed(local)
-    monkeypatch.setenv(loader.WITHOUT, "1")
-    plain = cluster.mount("plain") / mnt.name
-    try:
-        assert listed(plain) == listed(local)
-        assert {path.name: os.lstat(path).st_mtime_ns for path in plain.iterdir()} == listed(local)
-        for directory in (plain / "again", local / "again"):
-            directory.mkdir()
-        assert not differences(plain / "again", local / "again", calls)
-    finally:
-        cluster.umount("plain")
 
 
 def owned(path: Path, uid: int, gid: int) -> tuple[int, int]:

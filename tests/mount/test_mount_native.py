@@ -1,4 +1,4 @@
-"""What the native extension adds to a mount, and what a mount does without it."""
+"""What the native extension adds to a mount."""
 
 import errno
 import fcntl
@@ -11,12 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
-from harness.posix.libc import FALLOC_FL_KEEP_SIZE, fallocate
 from harness.refusals import failing
 from harness.users import run_as
 from harness.waits import sync
-from shoalfs.fs.native import loader
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="NOT TESTED: needs root")
 
@@ -59,27 +56,3 @@ def test_writing_takes_set_id_bits_and_capabilities_away_at_once(mnt: Path, size
     run_as(write)
     assert stat.S_IMODE(path.stat().st_mode) == 0o777
     assert os.listxattr(path) == []
-
-
-def test_mount_without_native_extension_says_what_is_missing(
-    cluster: Cluster, mnt: Path, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setenv(loader.WITHOUT, "1")
-    there = cluster.mount("plain") / mnt.name
-    try:
-        (mnt / "f").write_text("here")
-        assert (there / "f").read_text() == "here"
-        (there / "g").write_bytes(bytes(100_000))
-        with open(there / "g", "r+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            fcntl.lockf(file, fcntl.LOCK_EX)
-            assert failing(fallocate, file.fileno(), FALLOC_FL_KEEP_SIZE, 0, 4096) == errno.EOPNOTSUPP
-        assert (mnt / "g").read_bytes() == bytes(100_000)
-        for number in range(300):  # several parts of a listing
-            (mnt / f"{number:0100}").write_bytes(bytes(number))
-        listed = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(there)}
-        assert listed == {"f": 4, "g": 100_000} | {f"{number:0100}": number for number in range(300)}
-        assert "locks hold on this machine only" in (cluster.state / "log" / "plain.log").read_text()
-        assert "this machine only" not in (cluster.state / "log" / "mount.log").read_text()
-    finally:
-        cluster.umount("plain")

@@ -12,9 +12,6 @@ import pytest
 from harness.cluster import Cluster, wait_until
 from harness.daemons.scraping import MOUNT_METRICS, native_answers
 from harness.refusals import failing
-from shoalfs.fs.native import loader
-
-pytestmark = pytest.mark.skipif(loader.shim is None, reason="NOT TESTED: the native extension was not built")
 
 SETTLED_S = 0.2  # a close is reported after 50 ms, and then the file is offered
 

@@ -17,7 +17,6 @@ import pytest
 
 from harness.cluster import COMMAND_S, Cluster
 from harness.refusals import failing
-from shoalfs.fs.native import loader
 from shoalfs.host import mountinfo, processes
 from shoalfs.host.state_dir import StateDir
 
@@ -121,26 +120,6 @@ def test_it_mounts_and_ends_where_no_path_is_set(cluster: Cluster):
         assert mountinfo.mounted_at(str(point), mountinfo.mounts()) is None
     log = Path(StateDir(str(cluster.state)).mount_log(str(point))).read_text()
     assert "No such file" not in log, log
-
-
-def test_missing_native_extension_is_reported_where_it_is_built(cluster: Cluster):
-    point = cluster.root / "lacking"
-    done = subprocess.run(
-        [sys.executable, "-m", "shoalfs", "mount", "--state", cluster.state, "-d", "--mkdir", point],
-        env={**os.environ, loader.WITHOUT: "1"},
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    try:
-        lines = done.stderr.splitlines()
-        assert "locks hold on this machine only" in lines[0]
-        assert lines[1].startswith("mounted ")
-    finally:
-        cluster.run("umount", point, "--state", cluster.state)
-        point.rmdir()
 
 
 @pytest.mark.parametrize("options", ["subdir=/absent", "nonsense", "attr-timeout-ms=soon"])

@@ -12,7 +12,6 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.posix.trees import assert_same
-from shoalfs.fs.native import loader
 
 COUNT = 300
 
@@ -36,21 +35,6 @@ def commands_for_directories(cluster: Cluster, top: Path) -> int:
 
 
 def test_a_tree_is_unpacked_seen_elsewhere_and_removed(mnt: Path, there: Path, tmp_path: Path):
-    unpack_and_remove(mnt, there, tmp_path)
-
-
-def test_the_same_without_the_native_extension(
-    cluster: Cluster, mnt: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setenv(loader.WITHOUT, "1")
-    plain = cluster.mount("plain", "names=ordered") / mnt.name
-    try:
-        unpack_and_remove(plain, mnt, tmp_path)
-    finally:
-        cluster.umount("plain")
-
-
-def unpack_and_remove(mnt: Path, there: Path, tmp_path: Path) -> None:
     source = tmp_path / "source"
     for number in range(60):
         path = source / f"d{number // 20}" / f"e{number // 4}" / f"f{number}"

@@ -81,8 +81,7 @@ def test_profile_has_each_part_and_names_the_files(mount):
     assert [row["total_ms"] for row in told["files"]] == sorted((r["total_ms"] for r in told["files"]), reverse=True)
 
 
-def test_table_has_paths_without_the_native_extension(mount, monkeypatch):
-    monkeypatch.setenv("SHOAL_WITHOUT_NATIVE", "1")
+def test_table_has_paths_without_control_characters(mount):
     point = mount()
     shown = profiled(point, lambda: (write(point / "red\x1b[31m"), os.listdir(point), os.statvfs(point)))
     assert f"{point}/red" in shown

@@ -14,9 +14,6 @@ import pytest
 
 from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
-from shoalfs.fs.native import loader
-
-pytestmark = pytest.mark.skipif(loader.shim is None, reason="NOT TESTED: the native extension was not built")
 
 
 @pytest.fixture

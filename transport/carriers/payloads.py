@@ -1,7 +1,7 @@
 """Hashes, encrypts, sends and receives payloads in the native extension (payloads.c, tls_records.c).
 
 Work on a large payload is a *job*, which has a native thread while its task waits. A job is optional: if there is no
-extension or no thread, or if it ends early, its caller does the rest in the event loop.
+thread, or if it ends early, its caller does the rest in the event loop.
 """
 
 import enum
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias, cast
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, block_hashes
+from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count
 from shoalfs.base.limits import KIB
 from shoalfs.transport.native import loading
 
@@ -80,21 +80,21 @@ class Extension(Protocol):
 
 
 @cache
-def extension() -> Extension | None:
-    """None if it cannot be loaded."""
-    return cast("Extension | None", loading.load("shoalfs.transport.carriers._payloads", Extension)[0])
+def extension() -> Extension:
+    """Raises UserError."""
+    return cast("Extension", loading.load("shoalfs.transport.carriers._payloads", Extension))
 
 
 def is_job(size_bytes: int) -> bool:
     """Whether work on so many bytes should get a thread now."""
-    return size_bytes >= JOB_BYTES_MIN and len(_running) < JOBS_MAX and extension() is not None
+    return size_bytes >= JOB_BYTES_MIN and len(_running) < JOBS_MAX
 
 
 async def run_job(kind: Kind, buffers: Sequence[Buffer], socket: int = -1, session: object = None) -> Result:
     """Call this only if :func:`is_job`. A job that is cancelled once it has begun returns what it has done, so that no
     byte is lost; the caller's next wait is cancelled."""
     await trio.lowlevel.checkpoint_if_cancelled()
-    native, wake = cast("Extension", extension()), -1
+    native, wake = extension(), -1
     try:
         try:
             wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -118,20 +118,18 @@ def stop_jobs(socket: int) -> None:
     """The socket is about to be closed, and its number may be reused."""
     for job, used in _running.copy().items():
         if used == socket >= 0:
-            cast("Extension", extension()).finish(job)
+            extension().finish(job)
 
 
 def hash_blocks(chunks: Sequence[Chunk]) -> list[bytes]:
     """The block hashes of each chunk. This thread computes them, and releases the interpreter's lock once for all."""
-    if (native := extension()) is None:
-        return [block_hashes(chunk) for chunk in chunks]
-    return _by_chunk(_run_here(native, Kind.HASH, _separated(chunks)), chunks)
+    return _by_chunk(_run_here(Kind.HASH, _separated(chunks)), chunks)
 
 
 def gather(buffers: Sequence[Buffer], memory: memoryview) -> memoryview:
     """Copy ``buffers`` into ``memory``, which is as long as all of them, and return it."""
-    if len(memory) >= JOB_BYTES_MIN and (native := extension()) is not None:
-        _run_here(native, Kind.GATHER, (memory, *buffers))
+    if len(memory) >= JOB_BYTES_MIN:
+        _run_here(Kind.GATHER, (memory, *buffers))
         return memory
     end = 0
     for buffer in buffers:
@@ -140,7 +138,8 @@ def gather(buffers: Sequence[Buffer], memory: memoryview) -> memoryview:
     return memory
 
 
-def _run_here(native: Extension, kind: Kind, buffers: tuple[Buffer, ...]) -> bytes:
+def _run_here(kind: Kind, buffers: tuple[Buffer, ...]) -> bytes:
+    native = extension()
     return native.finish(native.start(kind, buffers, -1, None, -1))[1]
 
 

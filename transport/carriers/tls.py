@@ -19,10 +19,9 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import KIB
-from shoalfs.transport.carriers.payloads import JOB_BYTES_MIN, Kind, extension, is_job
+from shoalfs.transport.carriers.payloads import JOB_BYTES_MIN, Kind, is_job
 from shoalfs.transport.carriers.socket_link import SocketLink
-from shoalfs.transport.carriers.tls_fallback import PythonContext
-from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, NativeContext, PeerCertificate, Settings
+from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, PeerCertificate, Settings
 from shoalfs.transport.wire.link import Link, LinkInfo, size_of, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
@@ -104,7 +103,7 @@ class WithoutCertificate:
 
     def __init__(self, authority: bytes | None) -> None:
         try:
-            self.dialler = _context(Settings(is_server=False, verifies_peer=authority is not None, authority=authority))
+            self.dialler = Context(Settings(is_server=False, verifies_peer=authority is not None, authority=authority))
         except ValueError as error:
             raise UserError(
                 f"the cluster's CA certificate is damaged: {error}: copy it from another machine"
@@ -175,11 +174,6 @@ def everybody_reads(path: str) -> bool:
     return True
 
 
-def _context(settings: Settings) -> Context:
-    native = extension()
-    return PythonContext(settings) if native is None else NativeContext(native, settings)
-
-
 def _from_files(paths: TlsPaths, settings: Settings) -> Context:
     """Raises UserError."""
     for what, path in (("authority", paths.ca), ("certificate", paths.cert), ("key", paths.key)):
@@ -189,7 +183,7 @@ def _from_files(paths: TlsPaths, settings: Settings) -> Context:
         except OSError as error:
             raise UserError(f"cannot read the TLS {what} {path}: {error.strerror}") from error
     try:
-        return _context(replace(settings, files=(paths.ca, paths.cert, paths.key)))
+        return Context(replace(settings, files=(paths.ca, paths.cert, paths.key)))
     except ValueError as error:
         raise UserError(f"wrong TLS files {paths.ca}, {paths.cert}, {paths.key}: {error}") from error
 
@@ -261,12 +255,12 @@ class TlsLink:
 
     def _below_for_job(self, size_bytes: int) -> SocketLink | None:
         """The link below, if a job should move so many bytes."""
-        is_worth = is_job(size_bytes) and self._has_received and self._session.native is not None
+        is_worth = is_job(size_bytes) and self._has_received
         return self._below if is_worth and isinstance(self._below, SocketLink) else None
 
     def parts(self) -> tuple[Link, object] | None:
-        """The link below and the native session. None: there is no such session, or cipher text is waiting here."""
-        return None if self._session.native is None or self._unused else (self._below, self._session.native)
+        """The link below and the native session. None: cipher text is waiting here."""
+        return None if self._unused else (self._below, self._session.native)
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._plain

@@ -1,4 +1,4 @@
-/* Must accept and refuse the same peers as tls_fallback.py. test_tls_handshake.py compares the two. */
+/* Must accept and refuse the same peers as Python's ssl module. test_tls_handshake.py compares the two. */
 #include "tls_context.h"
 
 #include <openssl/err.h>

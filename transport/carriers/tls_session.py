@@ -1,14 +1,14 @@
-"""A TLS session that does no I/O, and its implementation by the native extension (tls_context.c, tls_records.c)."""
+"""A TLS session that does no I/O, by the native extension (tls_context.c, tls_records.c)."""
 
 import os
 import ssl
 from dataclasses import dataclass
 from functools import cache
 from itertools import groupby
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.transport.carriers.payloads import Attributes, Extension
+from shoalfs.transport.carriers.payloads import Attributes, extension
 
 # 2^20 records. TLS 1.3 allows 2^24.5 for one key of AES-GCM, and OpenSSL does not count them.
 KEY_BYTES_MAX: Final = 16 << 30
@@ -40,44 +40,20 @@ class PeerCertificate(NamedTuple):
     names: dict[str, Any]  # "subject" and "subjectAltName", as in ssl.SSLSocket.getpeercert
 
 
-class Session(Protocol):
-    @property
-    def native(self) -> object | None:
-        """The capsule for jobs and streams (transport/native/tls_session.h), if there is one."""
-
-    def handshake(self, cipher: Buffer, /) -> Step: ...
-
-    def peer(self) -> PeerCertificate | None:
-        """After the handshake. None: no certificate was verified. Raises ValueError if a name is malformed."""
-
-    def encrypt(self, plain: memoryview, /) -> bytes:
-        """Raises ConnectionError."""
-
-    def decrypt(self, cipher: Buffer, plain: memoryview, /) -> tuple[int, int, bool]:
-        """Decrypt until ``plain`` is full or ``cipher`` is used up. Returns the bytes used, the bytes filled, and
-        whether the peer has ended the session. Raises ConnectionError."""
-
-
-class Context(Protocol):
+class Context:
     """Settings whose files have been read. Making one raises ValueError if a certificate or key is wrong."""
 
-    def session(self, server_name: str | None, /) -> Session:
-        """A dialler gives the name or IP address that it has dialled, an acceptor None."""
-
-
-class NativeContext:
-    def __init__(self, extension: Extension, settings: Settings) -> None:
-        self._extension = extension
+    def __init__(self, settings: Settings) -> None:
         self._checks_name = settings.checks_name
         ca, cert, key = map(os.fsencode, settings.files) if settings.files else (None, None, None)
-        self._context = extension.context(
+        self._context = extension().context(
             settings.is_server, settings.verifies_peer, _security_level(), settings.authority, ca, cert, key
         )
 
-    def session(self, server_name: str | None) -> Session:
+    def session(self, server_name: str | None) -> "Session":
+        """A dialler gives the name or IP address that it has dialled, an acceptor None."""
         name = None if server_name is None else server_name.encode("idna").decode()
-        native = self._extension.session(self._context, name, self._checks_name, KEY_BYTES_MAX)
-        return _NativeSession(self._extension, native, name)
+        return Session(extension().session(self._context, name, self._checks_name, KEY_BYTES_MAX), name)
 
 
 @cache
@@ -86,9 +62,11 @@ def _security_level() -> int:
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).security_level
 
 
-class _NativeSession:
-    def __init__(self, extension: Extension, native: object, server_name: str | None) -> None:
-        self._extension = extension
+class Session:
+    """``native``: the capsule for jobs and streams (transport/native/tls_session.h)."""
+
+    def __init__(self, native: object, server_name: str | None) -> None:
+        self._extension = extension()
         self._server_name = server_name
         self.native = native
 
@@ -99,6 +77,7 @@ class _NativeSession:
         return step
 
     def peer(self) -> PeerCertificate | None:
+        """After the handshake. None: no certificate was verified. Raises ValueError if a name is malformed."""
         if (found := self._extension.peer(self.native)) is None:
             return None
         der, subject, others = found
@@ -106,9 +85,12 @@ class _NativeSession:
         return PeerCertificate(der, {"subject": _grouped(subject), "subjectAltName": names})
 
     def encrypt(self, plain: memoryview) -> bytes:
+        """Raises ConnectionError."""
         return self._extension.encrypt(self.native, plain)
 
     def decrypt(self, cipher: Buffer, plain: memoryview) -> tuple[int, int, bool]:
+        """Decrypt until ``plain`` is full or ``cipher`` is used up. Returns the bytes used, the bytes filled, and
+        whether the peer has ended the session. Raises ConnectionError."""
         return self._extension.decrypt(self.native, cipher, plain)
 
 

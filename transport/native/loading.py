@@ -1,34 +1,35 @@
-"""Imports a native extension. ``SHOAL_WITHOUT_NATIVE=1`` leaves all of them out."""
+"""Imports a native extension."""
 
 import importlib
 import os
 import sys
 from types import ModuleType
-from typing import Final
 
 from shoalfs.base.errors import UserError
 
-WITHOUT: Final = "SHOAL_WITHOUT_NATIVE"
 
-
-def load(name: str, interface: type, flags: int = os.RTLD_NOW) -> tuple[ModuleType | None, str]:
-    """The extension, or why there is none. ``flags`` are those of dlopen(3). Raises UserError if it lacks a function of
-    ``interface``: then it was built for another version of this code, and may answer wrongly."""
-    if os.environ.get(WITHOUT):
-        return None, f"left out by {WITHOUT}"
+def load(name: str, interface: type, flags: int = os.RTLD_NOW) -> ModuleType:
+    """``flags`` are those of dlopen(3). Raises UserError, whose cause says what is wrong, if the extension cannot be
+    loaded. That includes one without a function of ``interface``, which may answer wrongly."""
     # A process has one library of a name. Conda's Python brings a newer libssl.so.3 than the system's, and needs it.
     for first in ("ssl", "hashlib", "xxhash"):
         importlib.import_module(first)
     usual = sys.getdlopenflags()
     sys.setdlopenflags(flags)
     try:
-        module = importlib.import_module(name)
-    except ModuleNotFoundError:
-        return None, "not built for this Python"
-    except ImportError as error:  # a library that it was built with is not on this machine
-        return None, str(error)
+        return _import(name, interface)
+    except ImportError as error:
+        remedy = "use a ready-made package (docs/guide/install.md), or install shoalfs again"
+        raise UserError(f"native extension: {error}: {remedy}") from error
     finally:
         sys.setdlopenflags(usual)
+
+
+def _import(name: str, interface: type) -> ModuleType:
+    try:
+        module = importlib.import_module(name)
+    except ModuleNotFoundError:
+        raise ImportError(f"{name}: not built for this Python") from None
     if not all(hasattr(module, one) for part in interface.__mro__ for one in vars(part) if not one.startswith("_")):
-        raise UserError(f"{module.__file__}: built for another version of shoalfs")
-    return module, ""
+        raise ImportError(f"{module.__file__}: built for another version of shoalfs")
+    return module

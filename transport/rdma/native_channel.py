@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final, NamedTuple, Protocol, cast
 
+from shoalfs.base.errors import UserError
 from shoalfs.base.limits import RDMA_MESSAGE_BYTES
 from shoalfs.transport.native import loading
 
@@ -62,10 +63,13 @@ class Extension(Protocol):
 
 @cache
 def extension() -> Extension | None:
-    module, why_missing = loading.load("shoalfs.transport.rdma._verbs_channel", Extension)
-    if module is None:
-        log.warning("Python reads over RDMA, on one core (%s): install libibverbs-dev, then shoalfs again", why_missing)
-    return cast("Extension | None", module)
+    """None if it is not there: it is built only where the headers of libibverbs are."""
+    try:
+        return cast("Extension", loading.load("shoalfs.transport.rdma._verbs_channel", Extension))
+    except UserError as error:
+        why = error.__cause__
+        log.warning("Python reads over RDMA, on one core (%s): install libibverbs-dev, then shoalfs again", why)
+        return None
 
 
 class Offered(NamedTuple):

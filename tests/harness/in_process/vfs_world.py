@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 
 from harness.in_process.memory_carrier import MemoryFabric
+from harness.in_process.no_engine import NoEngine
 from harness.in_process.node_options import node_options
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import ROOT_INODE, InodeId
@@ -174,7 +175,8 @@ class World:
         )
 
         def make_parts(session: MdsClient, chunks: Chunks) -> Parts:
-            return Parts(session, chunks, handles, Kernel(), options, compiled if is_active else None)
+            engine = NoEngine.of_parts(session, options)
+            return Parts(session, chunks, handles, Kernel(), options, compiled if is_active else None, engine=engine)
 
         async with (
             connect(Cluster((MDS,), b"", self.carriers), "test", "test", handles, make_parts, SessionStart()) as made,

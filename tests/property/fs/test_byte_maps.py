@@ -1,5 +1,4 @@
-"""The pure parts of the data path against a bytearray: ranges, extents, dirty bytes, units, the block
-cache."""
+"""The pure parts of the data path against a bytearray: ranges, extents, dirty bytes, units."""
 
 from unittest.mock import patch
 
@@ -8,10 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, UNITS_EXTENTS_MAX
+from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, UNITS_EXTENTS_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.base.interfaces import Stored
-from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_map import ExtentMap, Hole
 from shoalfs.fs.data.pending_writes import Backlog, Unit
@@ -203,24 +201,6 @@ def test_small_sequential_writes_lengthen_one_run() -> None:
         dirty.write(at, b"z")
     assert dirty.cost_bytes == 1000 + DIRTY_RUN_COST_BYTES
     assert Unit(list(dirty.read(0, 1000))).payload_bytes == 1000
-
-
-runs = st.tuples(st.integers(1, 3), st.integers(0, 6), st.integers(1, 3))
-
-
-@given(st.lists(st.tuples(runs, st.tuples(st.integers(1, 3), st.integers(0, 9)))))
-def test_block_cache_is_right_and_bounded(steps) -> None:
-    def block_bytes(chunk: int, block: int) -> bytes:
-        return bytes([chunk * 16 + block]) * BLOCK_BYTES
-
-    cache = BlockCache(5 * BLOCK_BYTES)
-    for (chunk, first, count), (asked, block) in steps:
-        data = b"".join(block_bytes(chunk, first + index) for index in range(count))
-        cache.put(Run(ChunkId(chunk), first, memoryview(data)))
-        assert all((ChunkId(chunk), first + index) in cache for index in range(count))
-        assert cache.size_bytes <= cache.limit_bytes
-        found = cache.get(ChunkId(asked), block)
-        assert found is None or found == block_bytes(asked, block)
 
 
 def test_large_write_is_not_copied_until_part_of_it_is_rewritten() -> None:

@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 
 from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import bounded
+from harness.in_process.no_engine import NoEngine
 from shoalfs.base.errors import LayoutConflict, PeerUnreachable, ShoalError, TargetFull, from_wire
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
 from shoalfs.fs.base.memory import Budget
@@ -191,15 +192,18 @@ class History:
         self.b_session = self.session()
         created = self.b_session.now(m.Op.CREATE, m.Create(WHO, ROOT_INODE, b"file", 0o644, True))
         self.ino = created.inode.ino
-        self.b = FileTable(self.b_session, self.cluster.servers, Budget(cache_bytes=2 * CHUNK))
+        self.b = self.file_table(self.b_session)
         self.mount_a()
+
+    def file_table(self, session) -> FileTable:
+        return FileTable(session, self.cluster.servers, Budget(cache_bytes=2 * CHUNK), NoEngine(session, 2 * CHUNK))
 
     def session(self) -> Session:
         self.sessions += 1
         return Session(self.cluster, self.sessions)
 
     def mount_a(self) -> None:
-        self.a = FileTable(self.session(), self.cluster.servers, Budget(cache_bytes=2 * CHUNK))
+        self.a = self.file_table(self.session())
         self.file = self.opened(self.a)
         self.behind = False
 

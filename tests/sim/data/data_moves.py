@@ -17,12 +17,12 @@ from unittest.mock import patch
 import msgspec
 import trio
 
+from harness.in_process.no_engine import NoEngine
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
 from shoalfs.base.ids import ChunkId, InodeId, PoolId, chunk_pg
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.chunks import chunk_writer, encoding
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
-from shoalfs.fs.chunks.block_cache import BlockCache
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_mover import Control, ExtentMover
@@ -61,7 +61,7 @@ class Mover:
 
     async def move(self, inodes: Sequence[m.Inode], pool: PoolId) -> None:
         bad, counters = BadReplicaReports(self), Counter()
-        reader = ChunkReader(self, self, bad, counters, BlockCache(1 << 20))
+        reader = ChunkReader(self, self, bad, counters, NoEngine(self, 1 << 20))
         mover = ExtentMover(self, ChunkWriter(self, self, bad, counters), reader)
         with self.life, patch.object(chunk_writer, "prepare", self.prepare), patch("trio.to_thread.run_sync", _at_once):
             self.outcomes = await mover.move(inodes, pool, Control())

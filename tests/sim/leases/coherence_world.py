@@ -19,6 +19,7 @@ from typing import Any
 
 import trio
 
+from harness.in_process.no_engine import NoEngine
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -86,7 +87,8 @@ class Mount(Hindered):
         options = PartOptions(creates_locally=False, clock=trio.current_time)
 
         def make(session: MdsClient) -> Parts:
-            return Parts(session, Servers(session.map), handles, self.linux.device.cache, options)
+            engine = NoEngine.of_parts(session, options)
+            return Parts(session, Servers(session.map), handles, self.linux.device.cache, options, engine=engine)
 
         calls = Dispatcher(handles, NoLedger())
         async with (

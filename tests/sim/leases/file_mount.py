@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import Inside
 from harness.native.compiled_part import CompiledPart, Programs
 from shoalfs.base.errors import ShoalError
@@ -59,7 +60,8 @@ class FileMount(Hindered, Inside):
         calls = Dispatcher(self.handles, NoLedger())
 
         def make(session: MdsClient) -> Parts:
-            return Parts(session, self.world.servers, self.handles, self.kernel, options, self.compiled)
+            engine = NoEngine.of_parts(session, options)
+            return Parts(session, self.world.servers, self.handles, self.kernel, options, self.compiled, engine=engine)
 
         def lost() -> None:
             self.world.heard_of_loss(self.session.session)

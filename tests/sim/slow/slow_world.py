@@ -14,6 +14,7 @@ from itertools import count
 
 import trio
 
+from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import Client, Kernel
 from harness.native.compiled_part import CompiledPart
 from harness.workloads.promises import VALUE_BYTES, Call, record, violations
@@ -72,7 +73,8 @@ class Mount:
         calls = Dispatcher(handles, NoLedger())
 
         def make(session):
-            return Parts(session, self.servers, handles, Kernel(), options, compiled)
+            engine = NoEngine.of_parts(session, options)
+            return Parts(session, self.servers, handles, Kernel(), options, compiled, engine=engine)
 
         async with (
             parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts,

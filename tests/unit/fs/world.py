@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
+from harness.in_process.no_engine import NoEngine
 from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.errors import (
     ChunkConflict,
@@ -470,7 +471,8 @@ class World:
         """A client without its background tasks."""
         self.clients.append(Client(self.service, len(self.clients) + 1))
         budget = Budget(**{name: options.pop(name) for name in ("dirty_bytes", "cache_bytes") if name in options})
-        return FileTable(self.clients[-1], self.servers, budget, **options)
+        engine = NoEngine(self.clients[-1], budget.cache_bytes, has_page_cache=options.get("has_page_cache", False))
+        return FileTable(self.clients[-1], self.servers, budget, engine, **options)
 
     @asynccontextmanager
     async def running(self, **options: Any) -> AsyncIterator[FileTable]:

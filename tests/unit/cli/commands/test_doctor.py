@@ -44,7 +44,7 @@ class Fake:
     release: str = "6.18.0"
     exported: tuple[Export, ...] | OSError = (Export("/mnt", has_delegations=False),)
     programs: tuple[str, ...] = ("fusermount3",)
-    compiled: tuple[str, str] = ("", "")
+    compiled: str = ""
     helper: str = ""
     pyfuse3: str = ""
     isal: bool = True
@@ -177,6 +177,7 @@ def test_a_machine_on_which_all_is_well():
         (Fake(right="no CAP_SYS_ADMIN"), "right to mount", "CAP_SYS_ADMIN", "--cap-add SYS_ADMIN"),
         (Fake(exported=(Export("/mnt", has_delegations=True),)), "nfs", "stale data", "fs.leases-enable=0"),
         (Fake(programs=()), "fusermount3", "not on PATH", "apt install fuse3"),
+        (Fake(compiled="not built", pyfuse3="?"), "native extension", "not built", "ready-made package"),
         (Fake(pyfuse3="cannot be loaded: no libfuse3.so.3"), "pyfuse3", "no libfuse3.so.3", "install shoalfs again"),
         (Fake(certificates=UserError("tls: /ca.pem: no such file")), "tls", "/ca.pem", "[tls]"),
         (Fake(pyverbs="cannot be loaded: No module"), "pyverbs", "No module", "python3-pyverbs"),
@@ -208,11 +209,6 @@ def test_what_is_wrong_names_the_next_step(machine, topic, text, next_):
 @pytest.mark.parametrize(
     ("machine", "topic", "text"),
     [
-        (
-            Fake(compiled=("locks hold on this machine only", "install it")),
-            "native extension",
-            "locks hold on this machine",
-        ),
         (Fake(helper="sudo shoal install-mount-helper"), "mount helper", "/etc/fstab do not work"),
         (Fake(allow_other=False), "allow_other", "only this user"),
         (Fake(exported=OSError(13, "Permission denied", "etab")), "nfs", "not checked: etab"),
@@ -282,15 +278,6 @@ def test_the_command_on_this_machine():
     assert [list(row) for row in rows] == [["mark", "topic", "text", "next"]] * len(rows)
     assert {"fuse", "pyverbs"} <= {row["topic"] for row in rows}
     assert done.returncode == any(row["mark"] == "wrong" for row in rows)
-
-
-def test_missing_native_threads_are_named(monkeypatch):
-    def costs():
-        return [row for row in json.loads(shoal("doctor", "-o", "json").stdout) if row["topic"] == "native threads"]
-
-    assert costs() == []
-    monkeypatch.setenv("SHOAL_WITHOUT_NATIVE", "1")
-    assert [(row["mark"], row["next"]) for row in costs()] == [("note", "unset SHOAL_WITHOUT_NATIVE")] * 3
 
 
 def test_a_mistake_in_its_options_is_one_line():

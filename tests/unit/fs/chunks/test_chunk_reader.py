@@ -10,7 +10,6 @@ import trio.testing
 
 from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, PosixError
 from shoalfs.base.limits import BLOCK_BYTES, FETCH_BYTES_MAX, READAHEAD_BYTES_MAX
-from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.chunks.chunk_reader import GETS_IN_FLIGHT_MAX
 from shoalfs.mds.messages import Extent
 from unit.fs.world import CHUNK, KIB, World
@@ -119,15 +118,6 @@ async def test_random_reads_are_not_read_ahead(autojump_clock) -> None:
             at = chance.randrange(2 * MIB, len(data) - 4 * KIB)
             assert bytes(await file.read(at, 4 * KIB)) == data[at : at + 4 * KIB]
         assert sum(get[3] for get in world.servers.gets) <= 70 * 2 * BLOCK_BYTES
-
-
-async def test_the_cache_keeps_its_bound(autojump_clock) -> None:
-    world = World()
-    async with world.running(cache_bytes=2 * MIB) as mount:
-        file, data = await stored(world, mount, 10 * MIB)
-        for at in range(0, len(data), 256 * KIB):
-            assert bytes(await file.read(at, 256 * KIB)) == data[at : at + 256 * KIB]
-            assert mount._services.reader.cache.size_bytes <= 2 * MIB
 
 
 async def test_a_damaged_block_fails_only_who_asks_for_it(autojump_clock) -> None:
@@ -295,18 +285,6 @@ async def test_fetching_many_may_be_cancelled(autojump_clock) -> None:
         nursery.cancel_scope.cancel()
     for file, data in files:
         assert bytes(await file.read(0, len(data))) == data
-
-
-def test_a_stream_that_the_kernel_has_pushes_nothing_out_of_the_cache() -> None:
-    cache, mib = BlockCache(16 << 20), 1 << 20
-    cache.spent_runs_max = 2
-    cache.put(Run(1, 0, memoryview(bytes(2 * mib))))
-    cache.span(1, 0, mib)
-    for chunk in range(2, 50):
-        cache.put(Run(chunk, 0, memoryview(bytes(2 * mib))))
-        assert all(cache.span(chunk, at, at + mib) for at in (0, mib))
-    assert [chunk for chunk in range(50) if (chunk, 0) in cache] == [1, 48, 49]
-    assert cache.size_bytes == 6 * mib
 
 
 async def test_a_stream_that_waits_for_each_chunk_pushes_nothing_out_either(autojump_clock) -> None:

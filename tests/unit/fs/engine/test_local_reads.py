@@ -55,7 +55,7 @@ async def beside(tmp_path, *, has_page_cache=True, **options):
             groups = (m.PlacementGroup(0, 1, (1,)),)
             cluster_map = m.ClusterMap(b"", 1, (), (cluster.mds.target(1),), groups)
             session = SimpleNamespace(map=cluster_map, session=1, permits=Permits())
-            cluster.engine = read_engine.make_engine(session, cluster.client, Budget(), has_page_cache=has_page_cache)
+            cluster.engine = read_engine.ReadEngine(session, cluster.client, Budget(), has_page_cache=has_page_cache)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cluster.engine.run)
                 yield cluster

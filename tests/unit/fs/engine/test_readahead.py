@@ -122,7 +122,7 @@ async def test_python_goes_once_through_the_window_of_a_stream_whose_reads_it_ge
         fetched.append((start // MIB, end // MIB))
 
     inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch)
-    readahead = Readahead(Counter(), 256 * MIB, None)
+    readahead = Readahead(Counter(), 256 * MIB, SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 0)))
     readahead.native_end = lambda _, offset: ends[offset]
     nursery.start_soon(readahead.run)
     for at in ends:

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
+from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import MDS, Inside, Kernel, world
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import PosixError
@@ -39,7 +40,8 @@ async def process(tmp_path, monkeypatch):
         started.append(held)
 
         def make_parts(session, chunks):
-            return Parts(session, chunks, held.handles, Kernel(), options, handover=held)
+            engine = NoEngine.of_parts(session, options)
+            return Parts(session, chunks, held.handles, Kernel(), options, handover=held, engine=engine)
 
         where = Cluster((MDS,), b"", cluster.carriers)
         async with (

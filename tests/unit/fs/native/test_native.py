@@ -38,10 +38,6 @@ def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
     return done.stdout
 
 
-def test_it_is_built_here():
-    assert loader.shim is not None, loader.how_to_get_it()
-
-
 def test_requests_and_replies():
     """As it is installed. The tier `package` compiles it in that way with -Werror."""
     assert drive(shim_driver, loader.shim.__file__) == "passed\n"
@@ -110,20 +106,17 @@ def test_a_file_is_one_idea(source: Path):
     assert source.read_text().count("\n") <= FILE_LINES_MAX
 
 
-def test_without_it_nothing_is_loaded():
-    text = "from shoalfs.fs.fuse.binding import loader; print(loader.shim)"
-    done = subprocess.run(
-        [sys.executable, "-c", text], env=os.environ | {loader.WITHOUT: "1"}, capture_output=True, text=True, check=True
-    )
-    assert done.stdout == "None\n"
-
-
-def test_one_of_another_version_is_refused_in_one_line(tmp_path: Path):
-    """As after `git pull` in an editable installation."""
+@pytest.mark.parametrize(
+    ("module", "why"),
+    [
+        ("None", "shoalfs.fs.native._fuse_shim: not built for this Python"),  # as with the client's wheel
+        ("types.SimpleNamespace(__file__='/lib/old.so')", "/lib/old.so: built for another version of shoalfs"),
+    ],
+)
+def test_mount_without_the_extension_is_refused_in_one_line(tmp_path: Path, module: str, why: str):
     text = (
-        "import sys, types; old = types.ModuleType('old'); old.__file__ = '/lib/old.so';"
-        "sys.modules['shoalfs.fs.native._fuse_shim'] = old;"
-        "from shoalfs.__main__ import main; sys.exit(main())"
+        f"import sys, types; sys.modules['shoalfs.fs.native._fuse_shim'] = {module};"
+        "import shoalfs.client.shared; from shoalfs.__main__ import main; sys.exit(main())"
     )
     done = subprocess.run(
         [sys.executable, "-c", text, "mount", f"unix:{tmp_path}/sock", str(tmp_path)],
@@ -134,7 +127,7 @@ def test_one_of_another_version_is_refused_in_one_line(tmp_path: Path):
     )
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
-    assert line.startswith("shoal: pyfuse3: cannot be loaded: /lib/old.so: built for another version of shoalfs: ")
+    assert line.startswith(f"shoal: native extension: {why}: ")
     assert "install shoalfs again" in line
 
 

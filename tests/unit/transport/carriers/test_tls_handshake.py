@@ -2,7 +2,6 @@
 
 import random
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from ipaddress import ip_address
 from itertools import count
 from pathlib import Path
@@ -15,11 +14,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from shoalfs.transport.carriers.payloads import extension
-from shoalfs.transport.carriers.tls_fallback import PythonContext
-from shoalfs.transport.carriers.tls_session import WRONG_NAME, NativeContext, Settings
+from harness.python_tls import PythonContext
+from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, Settings
 
-KINDS = {"native": partial(NativeContext, extension()), "python": PythonContext}
+KINDS = {"native": Context, "python": PythonContext}
 IS_CA = x509.BasicConstraints(ca=True, path_length=None)
 
 

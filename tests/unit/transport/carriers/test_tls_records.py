@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from harness.in_process.gated_server import certified
+from harness.python_tls import PythonContext
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.transport.carriers import tls, tls_session
 from shoalfs.transport.carriers.tls import TlsLink
@@ -45,9 +46,9 @@ async def receive(link, size, rng):
 def connect(request, tmp_path, monkeypatch):
     """Makes a link that uses the extension, on that side, and its peer."""
     contexts = certified(tmp_path)("disk", "storage")._by_scheme["tcp"]._tls
-    monkeypatch.setattr(tls, "extension", lambda: None)
-    fallback = tls.TlsContexts(contexts._paths)
-    dialling, accepting = (contexts, fallback) if request.param == "dialler" else (fallback, contexts)
+    monkeypatch.setattr(tls, "Context", PythonContext)
+    others = tls.TlsContexts(contexts._paths)
+    dialling, accepting = (contexts, others) if request.param == "dialler" else (others, contexts)
 
     async def connect(rng):
         there, back = bytearray(), bytearray()

@@ -1,10 +1,10 @@
-"""TLS sessions of Python's ssl module, for a process without the native extension. The module cannot update keys."""
+"""TLS sessions of Python's ssl module, as an independent peer of the extension's. The module cannot update keys."""
 
 import ssl
 from typing import cast
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.transport.carriers.tls_session import PeerCertificate, Session, Settings, Step
+from shoalfs.transport.carriers.tls_session import PeerCertificate, Settings, Step
 
 
 class PythonContext:
@@ -27,7 +27,7 @@ class PythonContext:
             raise ValueError(_reason(error)) from error
         self._context = context
 
-    def session(self, server_name: str | None) -> Session:
+    def session(self, server_name: str | None) -> "_PythonSession":
         return _PythonSession(self._context, server_name)
 
 
