@@ -4,23 +4,9 @@ One number serves twice. A *connection* uses the newest version that both of its
 in its metadata, which says what may be logged and stored; only `shoal cluster upgrade finish` raises it. Until then a
 new release writes nothing that the one before it cannot read. docs/contributing.md says how to add a feature.
 
-Releases 0.1.0 and 0.2.0 both offer version 5, so what 0.2.0 added to it is recognised by other means than a feature.
-These branches for peers of 0.1.0 can go with the release that raises OLDEST_VERSION, 0.4.0 at the earliest:
-
-================================== =================================================================================
-``Renewed.takes_steps``            not set: the mount changes no names locally. The field stays, because the leader
-                                   also clears it for clients whose ids are mapped
-``FoundMany.is_settled``           not set: the client does not rely on the reply to LOOKUP_MANY
-``SyncChunks.skips_missing``       ignored: one missing chunk fails the whole request
-``OpenSession.wants_map``          not cleared: the reply has the whole cluster map
-``pause_ms``, ``inventory_paused`` ignored: the peer keeps its own pace
-``PEER_BEFORE``                    Raft messages of 0.1.0 are logged and dropped
-``except UnknownMethod``           the caller falls back to older methods, or does without
-================================== =================================================================================
-
-``Renewed.takes_links`` reports to mounts that LINK_STEPS is on. The branches for old entries of the log stay for ever,
-because an entry must always apply with the same result: ``is_bounded``, ``has_v6_rules``, ``has_large_pools`` and
-``has_grants`` of `mds/ops/log_entry.py`.
+A peer must speak OLDEST_VERSION, but the stores, dumps and logs of every release are read. So the branches for old
+entries of the log stay for ever, because an entry must always apply with the same result: ``is_bounded``,
+``has_v6_rules``, ``has_large_pools`` and ``has_grants`` of `mds/ops/log_entry.py`.
 """
 
 from typing import Final, NamedTuple
@@ -63,5 +49,6 @@ FEATURES: Final[tuple[Feature, ...]] = (
     COMMIT_TIMES,
 )
 
-OLDEST_VERSION: Final = FIRST_VERSION
-NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)
+OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused
+OLDEST_RELEASE: Final = "0.3.0"  # the first that speaks it
+NEWEST_VERSION: Final = max(feature.version for feature in FEATURES)

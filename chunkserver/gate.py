@@ -18,14 +18,14 @@ from typing import Any, Final
 import trio
 
 from shoalfs.base import permit
-from shoalfs.base.errors import NotAllowed, ShoalError, TargetDown, UnknownMethod
+from shoalfs.base.errors import NotAllowed, ShoalError, TargetDown
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.method import AnyMethod
 from shoalfs.chunkserver.client.cache_messages import CHECK_READER, CheckReader, ReaderChecked
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, PUT, PUT_CHAIN, PUT_MANY, SYNC
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT
-from shoalfs.mds.messages.grants import GET_CHUNK_RULES, ChunkRules, GetChunkRules, GrantPolicy
+from shoalfs.mds.messages.grants import GET_CHUNK_RULES, ChunkRules, GetChunkRules
 from shoalfs.mds.messages.roster import REVOCATION_MS
 from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
 
@@ -96,12 +96,9 @@ class Gate:
     async def _ask(self) -> None:
         request = GetChunkRules() if self._rules is None else GetChunkRules(self._rules.policy.changes)
         before = self._rules
-        try:
-            if (changed := (await self._leader.call(GET_CHUNK_RULES, request)).body.rules) is not None:
-                self._rules = changed
-                self._is_wanted.set()
-        except UnknownMethod:  # a leader of a release without grants
-            self._rules = self._rules or ChunkRules(GrantPolicy())
+        if (changed := (await self._leader.call(GET_CHUNK_RULES, request)).body.rules) is not None:
+            self._rules = changed
+            self._is_wanted.set()
         if self._rules is not before:
             self.on_change()
         self._service.require_roles(self._rules is not None and self._rules.policy.is_enforced)

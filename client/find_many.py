@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from shoalfs.base.errors import PosixError, SessionGone, ShoalError, UnknownMethod
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, PATH_BYTES_MAX
 from shoalfs.client.paths import Path
@@ -98,7 +98,7 @@ async def _look_up(
     """The first of these names, as many as fit one reply."""
     try:
         return await _ask(shared, m.LookupMany(who, tuple(names), with_data, shared.metadata.session))
-    except (UnknownMethod, SessionGone):  # an older server; single lookups continue under the next session
+    except SessionGone:  # single lookups continue under the next session
         return await settle_all([partial(shared.vfs.lookup, who, parent, name) for parent, name in names], AT_A_TIME)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX
 from shoalfs.client.errors import as_os_error
@@ -43,13 +43,10 @@ async def _xattrs(
 ) -> Sequence[bytes | ShoalError]:
     """The attribute of each, or the error."""
     values: list[bytes | ShoalError] = []
-    try:
-        while len(values) < len(inos):
-            request = m.GetXattrMany(who, tuple(inos[len(values) :]), name)
-            items = (await shared.metadata.read(m.GETXATTR_MANY, request)).body.items
-            values += [PosixError(item.errno) if item.errno else item.value for item in items]
-    except UnknownMethod:  # an older server
-        return await settle_all([partial(shared.vfs.xattrs.get, who, ino, name) for ino in inos], AT_A_TIME)
+    while len(values) < len(inos):
+        request = m.GetXattrMany(who, tuple(inos[len(values) :]), name)
+        items = (await shared.metadata.read(m.GETXATTR_MANY, request)).body.items
+        values += [PosixError(item.errno) if item.errno else item.value for item in items]
     return values
 
 

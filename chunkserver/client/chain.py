@@ -12,7 +12,6 @@ from shoalfs.base.errors import (
     ChunkCorrupt,
     ProtocolViolation,
     ShoalError,
-    UnknownMethod,
     from_wire,
     wire_code,
 )
@@ -61,11 +60,9 @@ def error_of(link: ChainLink) -> ShoalError:
 
 def worth_a_direct_try(link: ChainLink, asked: frozenset[TargetId]) -> bool:
     """Whether it is worth sending the chunk to the target directly: the chain did not deliver it, or not whole, and
-    this sender did not ask the target itself; or the target does not know chains."""
-    if link.receipt is not None:
+    this sender did not ask the target itself."""
+    if link.receipt is not None or link.target in asked:
         return False
-    if link.target in asked:
-        return link.code == UnknownMethod.code
     return link.code in _PATH_CODES or link.code == ChunkCorrupt.code
 
 

@@ -161,7 +161,7 @@ class ChunkClient:
         if permits := self._permits.of_all([put.chunk for put, _ in puts]):
             pairs = zip(puts, permits, strict=True)
             puts = [(msgspec.structs.replace(put, permit=permit), buffers) for (put, buffers), permit in pairs]
-        results = await self._batcher.put_all(target, puts)
+        results = await self._put_many(target, puts)
         for (put, _), result in zip(puts, results, strict=True):
             if result.receipt is not None:
                 _check_receipt(target, put, result.receipt)

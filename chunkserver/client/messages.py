@@ -144,7 +144,7 @@ class SyncChunks(Message, frozen=True):
 
     target: TargetId
     chunks: tuple[ChunkId, ...]
-    skips_missing: bool = False  # older chunkservers ignore it
+    skips_missing: bool = False
     permits: tuple[bytes, ...] = ()
 
 

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
 from shoalfs.chunkserver.client.chain import failed
@@ -44,13 +44,10 @@ class PutBatcher:
         # Both by target, and by whether the chunks are to be durable.
         self._gathering: dict[tuple[TargetId, bool], _Batch] = {}
         self._sent: dict[tuple[TargetId, bool], _Batch] = {}  # the last one, until its answer
-        self._too_old: dict[TargetId, int] = {}  # with their epochs: an upgrade makes a new one
 
     async def put(self, target: Target, request: PutChunk, buffers: Sequence[Buffer]) -> ChainLink | None:
-        """The result of this chunk. None: send it alone, because the chunkserver is of an older release, or the task
-        that sent it was cancelled; repeating a PUT is harmless."""
-        if self._too_old.get(target.id) == target.epoch:
-            return None
+        """The result of this chunk. None: send it alone, because the task that sent it was cancelled; repeating a
+        PUT is harmless."""
         key, size_bytes = (target.id, request.durable), size_of(buffers)
         batch = self._gathering.get(key)
         if batch is None or not batch.takes(size_bytes):
@@ -66,33 +63,11 @@ class PutBatcher:
             await self._lead(target, key, batch)
         return batch.results[place] if batch.results else None
 
-    async def put_all(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
-        """Send chunks that the caller has gathered; to a chunkserver of an older release, each alone."""
-        if self._too_old.get(target.id) != target.epoch:
-            try:
-                return await self._send(target, puts)
-            except UnknownMethod:
-                self._too_old[target.id] = target.epoch
-        results: dict[int, ChainLink] = {}
-
-        async def send_alone(at: int) -> None:
-            try:
-                (results[at],) = await self._send(target, [puts[at]])
-            except ShoalError as error:
-                results[at] = failed(target.id, error)
-
-        async with trio.open_nursery() as nursery:
-            for at in range(len(puts)):
-                nursery.start_soon(send_alone, at)
-        return [results[at] for at in range(len(puts))]
-
     async def _lead(self, target: Target, key: tuple[TargetId, bool], batch: _Batch) -> None:
         try:
             await self._gather(key, batch)
             self._sent[key] = batch
             batch.results = await self._send(target, batch.puts)
-        except UnknownMethod:
-            self._too_old[target.id] = target.epoch
         except ShoalError as error:
             batch.results = [failed(target.id, error)] * len(batch.puts)
         finally:

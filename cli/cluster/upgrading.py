@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
-from shoalfs.base.errors import NotAllowed, UnknownMethod, UserError
+from shoalfs.base.errors import NotAllowed, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import cell
@@ -20,10 +20,6 @@ async def ask(operator: Operator, *, finish: bool) -> Versions:
         return (await operator.leader.call(FINISH_UPGRADE if finish else GET_VERSIONS, Nothing())).body
     except NotAllowed as error:
         raise UserError(str(error)) from error
-    except UnknownMethod as error:
-        raise UserError(
-            "the leader's release cannot be upgraded node by node: stop all metadata nodes, then start them again"
-        ) from error
 
 
 def as_json(found: Versions) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.output import Format, console, print_json, print_line, print_table
 from shoalfs.cli.readable import cell
 from shoalfs.cli.reports.rates import Sample, Server, between
@@ -78,8 +78,6 @@ async def ask(
         request = GetActivity(pauses=pauses_metadata and server.role == MDS)
         try:
             replies[server] = (await operator.network.call(server.address, ACTIVITY, request, timeout_ms=_ASK_MS)).body
-        except UnknownMethod:
-            replies[server] = "its release does not report its load: upgrade it"
         except (ShoalError, UserError) as error:
             replies[server] = str(error)
 

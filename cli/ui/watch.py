@@ -101,17 +101,10 @@ class Watch:
             "pools": exact["pools"],
             "servers": load["servers"],
             "clients": clients,
-            "holdups": await self._holdups(status),
+            "holdups": view.holdups(status, (await self._operator.leader.call(LIST_HOLDUPS, Nothing())).body.items),
             "contended": await self._contended(),
             "tasks": [task._asdict() for task in self._tasks.update(status)],
         }
-
-    async def _holdups(self, status: MdsStatus) -> list[view.Row] | None:
-        """None: the leader's release does not record them."""
-        try:
-            return view.holdups(status, (await self._operator.leader.call(LIST_HOLDUPS, Nothing())).body.items)
-        except UnknownMethod:
-            return None
 
     async def _contended(self) -> list[view.Row] | None:
         """None: the leader's release does not count them."""

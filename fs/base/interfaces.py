@@ -154,8 +154,7 @@ class Chunks(Protocol):
         """Fetch small chunks whole. Returns for each, in order, its verified bytes, or ChunkMissing or ChunkCorrupt."""
 
     async def sync(self, target: Target, chunks: Sequence[ChunkId]) -> tuple[Receipt, ...]:
-        """Write chunks that the target holds to its disk. Returns a receipt for each chunk that it has. An older
-        chunkserver raises ChunkMissing if it lacks one."""
+        """Write chunks that the target holds to its disk. Returns a receipt for each chunk that it has."""
 
 
 class ThreadState(NamedTuple):

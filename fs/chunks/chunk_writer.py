@@ -563,21 +563,11 @@ class ChunkWriter:
             await pauses.next()
 
     async def _sync_batch(self, target: TargetId, chunks: Sequence[ChunkId]) -> list[Receipt]:
-        """Sync chunks on one target. A chunk that it lacks gets no receipt. An older chunkserver rejects the whole
-        request if one chunk is missing: then each half is requested separately."""
+        """Sync chunks on one target. A chunk that it lacks gets no receipt."""
         found = self._current().target(target)
         if found is None:
             raise TargetDown(f"target {target} is no longer in the cluster map")
-        try:
-            return list(await self._chunks.sync(found, chunks))
-        except ChunkMissing:
-            if len(chunks) == 1:
-                return []
-            half = len(chunks) // 2
-            return [
-                *await self._sync_batch(target, chunks[:half]),
-                *await self._sync_batch(target, chunks[half:]),
-            ]
+        return list(await self._chunks.sync(found, chunks))
 
 
 def _is_stored(receipts: Sequence[Receipt], errors: Sequence[ShoalError], need: int) -> bool:

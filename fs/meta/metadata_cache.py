@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError, SessionGone, ShoalError, UnknownMethod
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
@@ -237,13 +237,10 @@ class MetadataCache:
         return found.inode if found.inode is None else self._listener.view(found.inode)
 
     async def lookup_many(self, request: m.LookupMany) -> tuple[tuple[m.Found, ...], Buffer]:
-        """The answers to the first of the names, as many as fit one reply, and its payload. Raises ShoalError:
-        UnknownMethod if the server is too old for it."""
+        """The answers to the first of the names, as many as fit one reply, and its payload. Raises ShoalError."""
         cache = self._cache
         with cache.asking() as asking:
             answer, payload = await self.read(m.LOOKUP_MANY, request)
-            if not answer.is_settled:
-                raise UnknownMethod
             for (parent, name), item in zip(request.items, answer.items, strict=False):
                 if item.name_leased:
                     cache.learn_name(asking, parent, name, None if item.inode is None else item.inode.ino)
@@ -274,8 +271,8 @@ class MetadataCache:
             return await self._listed(asking, request)
 
     async def readdir_many(self, who: m.Credentials, inos: Sequence[InodeId]) -> Sequence[m.Listing | None]:
-        """The first pages of these directories, as :class:`Listings` has them. Raises ShoalError: UnknownMethod or
-        NotAllowed if the leader lists only one at a time for this client."""
+        """The first pages of these directories, as :class:`Listings` has them. Raises ShoalError: NotAllowed if
+        the leader lists only one at a time for this client."""
         if len(inos) == 1:
             return [await self.readdir(m.ReadDir(who, inos[0], 0, READDIR_ENTRIES_MAX))]
         with self._cache.asking() as asking:

@@ -26,7 +26,7 @@ from typing import Final
 import msgspec
 import trio
 
-from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
+from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.base.snapshot_numbers import is_shown
@@ -63,7 +63,6 @@ class AccessTimes:
         # In the order of the reads. The mount shows these times at once.
         self._unsent: dict[InodeId, m.ReadFile] = {}
         self._uncounted: set[InodeId] = set()
-        self._counts = notes
         self._cache_hits: set[InodeId] = set()
 
     def opened(self, inode: m.Inode, flags: int, *, keeps_pages: bool) -> None:
@@ -79,7 +78,7 @@ class AccessTimes:
     def _read(self, ino: InodeId, atime_ns: int, extents: int, in_cache: bool) -> bool:
         if is_shown(ino):  # its access time is that of its snapshot
             return False
-        if extents and self._counts and len(self._uncounted) < m.INODES_LISTED_MAX:
+        if extents and self._notes and len(self._uncounted) < m.INODES_LISTED_MAX:
             self._uncounted.add(ino)
         if in_cache and len(self._cache_hits) < _UNSENT_MAX:
             self._cache_hits.add(ino)
@@ -168,9 +167,6 @@ class AccessTimes:
             return
         try:
             await self._metadata.read(m.COUNT_READS, m.CountReads(self._metadata.session, inos))
-        except UnknownMethod:
-            log.info("reads are not counted: the metadata service is of an older release")
-            self._counts = False
         except ShoalError as error:
             log.debug("reads of %d files are not counted: %s", len(inos), error)
 
@@ -190,8 +186,8 @@ class AccessTimes:
                 reads = tuple(islice(self._unsent.values(), READS_NOTED_MAX))
                 await self._metadata.read(m.NOTE_READS, m.NoteReads(self._metadata.session, reads))
                 self._update_cached(reads)
-        except (UnknownMethod, NotAllowed):
-            log.warning("access times are not updated: the metadata service is of an older release")
+        except NotAllowed as error:
+            log.warning("access times are not updated: %s", error)
             self._notes = False
             self._unsent.clear()
         except ShoalError as error:

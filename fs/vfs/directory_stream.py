@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
-from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
+from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
 from shoalfs.fs.base.request_errors import errno_of
@@ -256,7 +256,7 @@ class DirectoryStreams:
             for directory, listing in zip(directories, listings, strict=False):
                 if directory and listing and (whole := self._keep(who, directory, listing)):
                     predicted += self._walks.fetched(directory.ino, whole.subdirectories)
-        except (UnknownMethod, NotAllowed):
+        except NotAllowed:
             self._lists_many, predicted = False, inos if len(inos) > 1 else []
         except ShoalError:
             pass

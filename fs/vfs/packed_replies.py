@@ -11,7 +11,7 @@ from shoalfs.mds import messages as m
 
 
 def names_of(page: m.Listing, payload: Buffer) -> Buffer:
-    """Leaders before 0.3.0 send entries, also if only names were requested."""
+    """The names of a page that has either a payload or entries."""
     return payload or msgspec.msgpack.encode([(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries])
 
 

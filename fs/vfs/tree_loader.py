@@ -10,7 +10,7 @@ from typing import Final, Never
 
 import trio
 
-from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
+from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
@@ -115,7 +115,7 @@ class TreeLoader:
             room -= some[-1].size_bytes
         try:
             pages = await metadata.readdir_many(m.ROOT_CREDENTIALS, [one.ino for one in some])
-        except (NotAllowed, UnknownMethod):
+        except NotAllowed:
             if len(some) == 1:
                 raise
             pages, self._together_max = (), 1

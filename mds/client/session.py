@@ -177,7 +177,7 @@ class MdsClient:
         self.session: SessionId = opened.session
         self.ttl_ms = opened.ttl_ms
         self.leased_until = 0.0  # see the module's description; on boot_time()
-        self.takes_steps = False  # whether the leader knows STEPS
+        self.takes_steps = False  # whether the leader accepts STEPS of this client
         self.takes_links = False  # whether a step may be a LINK
         self.takes_whole_files = False
         self.takes_shared_writes = False

@@ -74,10 +74,10 @@ def _lookup_many(reach: Reach, request: m.LookupMany) -> Any:
     try:
         single = _covered_or_above(reach, m.Lookup(request.who, *request.items[0]))
     except PosixError as error:
-        return Answered(m.FoundMany((m.Found(error.errno),), is_settled=True))
+        return Answered(m.FoundMany((m.Found(error.errno),)))
     if isinstance(single, Answered):
         assert isinstance(single.reply, m.LookedUp)
-        return Answered(m.FoundMany((m.Found(0, single.reply.inode),), is_settled=True))
+        return Answered(m.FoundMany((m.Found(0, single.reply.inode),)))
     return replace(request, items=request.items[:1], who=single.who)
 
 

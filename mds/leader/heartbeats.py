@@ -122,7 +122,7 @@ class Heartbeats:
             if found is not None:
                 self._take(later, asked[at], found)
 
-        # Servers of older releases list one chunk of each target when none is asked for.
+        # Single chunks are not worth the way to a worker.
         if beside is None or all(id_count(one.part.chunks) == 1 for one in asked):
             for one in asked:
                 self._take(txn, one, used_chunks.compare(txn, one.part))

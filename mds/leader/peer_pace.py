@@ -4,7 +4,7 @@ A request that wakes the leader's thread costs more than one that follows anothe
 and finds little in the processor's caches. So the leader schedules the peers' requests together, at the beginning of
 slots that are short enough for a client's request to wait behind one of them. Many peers also send less often.
 
-A pause counts from when the peer sent its request. 0 leaves it to the peer. Peers of older releases ignore it.
+A pause counts from when the peer sent its request. 0 leaves it to the peer.
 """
 
 from typing import Final

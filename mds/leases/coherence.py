@@ -156,7 +156,7 @@ class Coherence:
             )
             items.append(msgspec.structs.replace(item, leased=leased, name_leased=name_leased))
         self._relieve(session)
-        return StoredFoundMany(tuple(items), is_settled=True)
+        return StoredFoundMany(tuple(items))
 
     def lease(self, session: SessionId, inode: m.Inode | InodePrefix) -> bool:
         """Whether the session may cache ``inode`` as the reply has it."""

@@ -161,7 +161,7 @@ class TargetOrders(Message, frozen=True):
     inventory_after: int = 0
     inventory_count: int = 0
     scrub: ScrubOrder | None = None
-    inventory_paused: bool = False  # report no inventory next time; older servers report ``inventory_count`` chunks
+    inventory_paused: bool = False  # report no inventory next time
 
 
 class HeartbeatReply(Message, frozen=True):

@@ -51,11 +51,10 @@ class Found(Message, frozen=True):
 
 
 class FoundMany(Message, frozen=True):
-    """May be shorter than the request, to limit the size of the reply: request the rest again. ``is_settled``: the
-    request's session was taken into account; False from servers of version 0.1."""
+    """May be shorter than the request, to limit the size of the reply: request the rest again."""
 
     items: tuple[Found, ...]
-    is_settled: bool = False
+    is_settled: bool = True  # clients up to 0.4.0 use no reply without it
 
 
 class FetchFiles(Message, frozen=True):
@@ -63,7 +62,7 @@ class FetchFiles(Message, frozen=True):
 
     session: SessionId
     inos: tuple[InodeId, ...]
-    is_compact: bool = False  # of the leases: mds/leases/compact_leases.py. Leaders before 0.3.0 ignore it
+    is_compact: bool = False  # of the leases: mds/leases/compact_leases.py
 
 
 class Fetched(Message, frozen=True):

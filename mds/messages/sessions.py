@@ -59,7 +59,7 @@ class Renewed(Message, frozen=True):
     map_epoch: int
     want_opens: bool  # the leader is new: invalidate what is cached under leases, then report the open inodes
     term: int = 0  # the leadership; a session that reported its opens or locks to another one reports them again
-    takes_steps: bool = False  # the leader knows STEPS and LEASE_FREE
+    takes_steps: bool = False  # the client may send STEPS and LEASE_FREE
     voters: int = 0  # metadata nodes that would store an inline extent; 0: the cluster takes none
     takes_links: bool = False  # a step may be a LINK
     map_update: MapUpdate | None = None  # to ``map_epoch``, if that is short; otherwise the mount sends GET_MAP

@@ -14,7 +14,7 @@ from shoalfs.base.limits import (
     INLINE_BYTES_DEFAULT,
     INLINE_BYTES_MAX,
 )
-from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import Inode, Pool
 from shoalfs.mds.messages.membership import Members
@@ -107,11 +107,6 @@ def check_format(txn: ReadTxn) -> None:
         raise StorageFailed(
             f"the cluster was upgraded to version {made.cluster_version}, and this release knows {NEWEST_VERSION} at "
             "most: install the release of the other nodes"
-        )
-    if made.cluster_version < OLDEST_VERSION:
-        raise StorageFailed(
-            f"the cluster has version {made.cluster_version}, and this release needs {OLDEST_VERSION} at least: go "
-            "back to the release before, and run `shoal cluster upgrade finish`"
         )
 
 

@@ -49,7 +49,7 @@ class StoredFoundMany(Message, frozen=True):
     """A FoundMany."""
 
     items: tuple[StoredFound, ...]
-    is_settled: bool = False
+    is_settled: bool = True
 
 
 class StoredMutated(Message, frozen=True):

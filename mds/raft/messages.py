@@ -120,10 +120,7 @@ class PeerMessage(Message, frozen=True):
 
 _MEMBERS_ONLY: Final = frozenset({"mds"})
 PEER: Final = Method(303, "raft.peer", PeerMessage, Nothing, APPEND_BYTES_MAX, 0, _MEMBERS_ONLY)
-"""Releases before 0.2.0 make other rows of the same entries, so their members and these must not accept each other's
-messages. Later ones keep this number, and change rows by a feature (:mod:`shoalfs.base.versions`)."""
-PEER_BEFORE: Final = Method(300, "raft.peer_before_0_2", PeerMessage, Nothing, APPEND_BYTES_MAX, 0, _MEMBERS_ONLY)
-"""The method of releases before 0.2.0."""
+# Number 300 was that of release 0.1.0, and is not used again.
 
 
 def peer_name(node: NodeId) -> str:

@@ -30,7 +30,6 @@ from shoalfs.base.errors import (
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QUEUED_MAX
 from shoalfs.base.method import Method, Nothing
-from shoalfs.base.printable import printable
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
@@ -120,7 +119,6 @@ class RaftNode:
         self._leads_since = -math.inf
         self._guard = RaftMember(node, members, journal, machine, times, self._clock(), random.random)
         self._outboxes: dict[NodeId, _Outbox] = {}  # at most NODE_MAX
-        self._older: set[str] = set()  # names of members that run an older release
         self._strangers: dict[NodeId, str] = {}  # addresses of nodes that only other members know as members yet
         self._nursery: trio.Nursery | None = None
         self._waiting: dict[tuple[int, int], _Waiter] = {}  # (index, term) -> its proposer
@@ -323,16 +321,6 @@ class RaftNode:
             self.counters["peer_messages_bad"] += 1
             log.warning("message of %s dropped: %s", call.peer.name, error)
         self._settle()
-        return Nothing()
-
-    async def handle_older(self, call: Call, message: PeerMessage, payload: memoryview) -> Nothing:
-        """Log and drop a message of an older release, which this one would misunderstand: see `PEER`."""
-        if call.peer.name not in self._older and len(self._older) < NODE_MAX:
-            self._older.add(call.peer.name)
-            log.error(
-                "%s runs a release of shoalfs before 0.2.0 and is ignored: stop it, and install this release there",
-                printable(call.peer.name),
-            )
         return Nothing()
 
     # --- tasks ----------------------------------------------------------------------------------------------

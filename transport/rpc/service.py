@@ -17,7 +17,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import LINKS_REPORTED_MAX
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.families import Family, counter, gauge
-from shoalfs.base.versions import OLDEST_VERSION
+from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.transport.rpc import activity
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, Activity, GetActivity, GetLinks, Links
 from shoalfs.transport.wire.session import Hello
@@ -74,7 +74,7 @@ class Service:
     proved identities (see LinkInfo) that are refused. ``oldest_version``: so are peers that speak nothing as new."""
 
     def __init__(self) -> None:
-        self.oldest_version = OLDEST_VERSION
+        self.oldest_version = FIRST_VERSION
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
         self.revoked: frozenset[str] = frozenset()

@@ -50,11 +50,12 @@ from shoalfs.base.limits import (
     REQUEST_TIMEOUT_MS_MAX,
 )
 from shoalfs.base.method import AnyMethod, Message
-from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
+from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION, OLDEST_RELEASE, OLDEST_VERSION
 from shoalfs.transport.wire.frame import Frame, Header, Kind, encode_head
 from shoalfs.version import __version__
 
-PROTOCOL_VERSION: Final = OLDEST_VERSION  # what a hello offers at least
+# What a hello offers at least. So even the oldest server answers it, and this side can say how to upgrade.
+PROTOCOL_VERSION: Final = FIRST_VERSION
 WAIT_FRAME: Final = encode_head(Kind.WAIT)
 
 
@@ -314,6 +315,9 @@ class Session:
             raise ProtocolViolation(str(error)) from None
         newest = max(peer.version, peer.newest)
         agreed = min(newest, self._hello.newest)
+        if newest < OLDEST_VERSION:
+            found = self._differ("speaks protocol", _speaks(peer), _speaks(self._hello))
+            raise VersionMismatch(f"{found}: upgrade the older one to {OLDEST_RELEASE} first, then release by release")
         if agreed < max(peer.version, self._hello.version):
             raise VersionMismatch(self._differ("speaks protocol", _speaks(peer), _speaks(self._hello)))
         if len(peer.cluster_id) not in (0, 16) or not 0 < peer.credits <= CREDITS_MAX:

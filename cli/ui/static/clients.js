@@ -93,7 +93,6 @@ function pathOf(row) {
 }
 
 function holdups(rows) {
-  if (!rows) return empty("The leader runs an older release, which does not record this.");
   if (!rows.length) return empty("No client has waited for another.");
   return table([
     ["Holder", (row) => name(row.holder)],

@@ -10,6 +10,7 @@ import trio
 from harness.in_process.echo_server import CLUSTER, ECHO, KEEP, WAIT, Number
 from shoalfs.base.errors import ShoalError, from_wire
 from shoalfs.base.limits import MIB
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.transport.rpc import outbox
 from shoalfs.transport.rpc import server as rpc
 from shoalfs.transport.wire.frame import HEADER_BYTES, Decoder, Kind, encode_head
@@ -19,7 +20,7 @@ ROGUE = Hello(cluster_id=CLUSTER, role="client", name="rogue")
 
 
 def hello_bytes(hello=ROGUE):
-    return encode_head(Kind.HELLO, msgspec.msgpack.encode(hello))
+    return encode_head(Kind.HELLO, msgspec.msgpack.encode(msgspec.structs.replace(hello, newest=NEWEST_VERSION)))
 
 
 def request_bytes(request_id=1, method=ECHO, **fields):

@@ -20,6 +20,7 @@ from hypothesis.stateful import (
 
 from shoalfs.base.errors import ProtocolViolation, ShoalError, TargetFull, VersionMismatch, WrongCluster
 from shoalfs.base.method import Message, Method
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind
 from shoalfs.transport.wire.session import Answered, Asked, Greeted, Hello, Late, Refused, Rejected, Session, State
 
@@ -166,7 +167,10 @@ HEADERS = st.tuples(
 def test_arbitrary_frames_break_nothing(dialler, greeted, received):
     session = Session(Hello(credits=CREDITS), METHODS, dialler=dialler)
     if greeted:
-        received = [((Kind.HELLO, 0, 0, 0, 0), msgspec.msgpack.encode(Hello(credits=2))), *received]
+        received = [
+            ((Kind.HELLO, 0, 0, 0, 0), msgspec.msgpack.encode(Hello(credits=2, newest=NEWEST_VERSION))),
+            *received,
+        ]
     for (kind, method, status, request_id, payload_bytes), control in received:
         header = Header(kind, method, status, request_id, len(control), payload_bytes, 10)
         try:

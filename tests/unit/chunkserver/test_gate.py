@@ -65,11 +65,6 @@ async def test_gate_is_shut_until_it_has_heard_the_leader_and_then_keeps_its_rul
                 await get(8, PERMIT)
 
 
-async def test_gate_is_open_under_a_leader_that_knows_no_grants(gated):
-    async with gated(Leader(UnknownMethod())) as get:
-        await get(8, b"")
-
-
 async def test_gate_judges_the_peers_of_a_cache_as_its_own(tmp_path):
     async with gated_server(tmp_path, "tls") as server:
 

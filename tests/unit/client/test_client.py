@@ -11,8 +11,7 @@ import trio
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PeerUnreachable, PosixError, UnknownMethod
-from shoalfs.mds import messages as m
+from shoalfs.base.errors import PeerUnreachable, PosixError
 
 LARGE = random.Random(1).randbytes(9_000_000)
 
@@ -330,15 +329,6 @@ async def test_names_and_attributes_of_many_files(cluster, client):
         wanted = [b"%d" % n if n % 2 == 0 else None for n in range(100)]
         assert await other.get_xattr_many(found, "user.n") == wanted
         assert await other.get_xattr_many(found[:3], "user.other") == [None] * 3
-        read = other.shared.metadata.read
-
-        async def of_an_older_server(method, request):
-            if method is m.GETXATTR_MANY:
-                raise UnknownMethod
-            return await read(method, request)
-
-        other.shared.metadata.read = of_an_older_server
-        assert await other.get_xattr_many(found, "user.n") == wanted
 
 
 @pytest.mark.parametrize("syncs_early", [False, True])

@@ -9,7 +9,7 @@ import pytest
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PeerUnreachable, SessionGone, TargetFull, UnknownMethod
+from shoalfs.base.errors import PeerUnreachable, SessionGone, TargetFull
 from shoalfs.base.limits import MIB
 from shoalfs.client.shared import Budget
 from shoalfs.transport.rpc.client_pool import Network
@@ -91,7 +91,7 @@ async def test_what_was_kept_gives_way_to_every_change(cluster, size):
             assert client.held(first) is None
 
 
-@pytest.mark.parametrize("error", [UnknownMethod, SessionGone, PeerUnreachable])
+@pytest.mark.parametrize("error", [SessionGone, PeerUnreachable])
 async def test_a_failed_lookup_of_many_is_repeated_singly_or_is_an_os_error(cluster, monkeypatch, error):
     await store(cluster, {"/f": b"1"})
     async with connected(cluster) as client:

@@ -75,8 +75,7 @@ def make_map(targets: int = 4, replicas: int = 2, min_ack: int = 2, epoch: int =
 class Servers:
     """All chunkservers. ``on_put``, ``on_get`` and ``on_sync`` may give an error for one request, and ``on_forward``
     break the way from one target to another; ``unreadable`` are (target, chunk) that are corrupt or missing; ``gate``,
-    while it is set, holds every PUT. ``refuse_missing``: they refuse a SYNC for one chunk that is missing, as old ones
-    do."""
+    while it is set, holds every PUT."""
 
     node_cache = None
 
@@ -92,7 +91,6 @@ class Servers:
         self.chains: list[tuple[TargetId, ...]] = []
         self.fragments: dict[tuple[TargetId, ChunkId], Any] = {}  # what is kept beside them
         self.gate: trio.Event | None = None
-        self.refuse_missing = False
         self.puts: list[tuple[TargetId, ChunkId, bool]] = []
         self.batches: list[tuple[TargetId, list[int]]] = []
         self.gets: list[tuple[TargetId, ChunkId, int, int]] = []
@@ -200,8 +198,6 @@ class Servers:
         if error is not None:
             raise error
         found = [chunk for chunk in chunks if chunk in self.chunks[target.id]]
-        if len(found) < len(chunks) and self.refuse_missing:
-            raise ChunkMissing
         self.durable[target.id].update(found)
         return tuple(self.receipt(target.id, chunk) for chunk in found)
 

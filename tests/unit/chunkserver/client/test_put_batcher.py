@@ -9,7 +9,7 @@ import trio
 
 from chunkserver_support import content, hash_of
 from harness.in_process.one_chunkserver import running
-from shoalfs.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull, UnknownMethod
+from shoalfs.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull
 from shoalfs.chunkserver.client.messages import PUT_MANY, ChunksStored, PutChunk, PutChunks
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.transport.rpc.client_pool import Network
@@ -67,17 +67,6 @@ async def test_more_than_a_request_and_the_disk_hold(tmp_path):
         assert all([await cluster.get(1, chunk, data) == data for chunk in stored])
 
 
-async def test_an_older_server_gets_each_by_itself(tmp_path, asked):
-    async def refuse():
-        raise UnknownMethod
-
-    asked.before_many = refuse
-    async with running(tmp_path) as cluster:
-        for _ in range(2):
-            await all_of(puts(cluster))
-        assert (asked["chunk.put"], asked["chunk.put_many"]) == (2 * len(CHUNKS), 1)
-
-
 async def test_the_error_of_a_request_is_that_of_all_in_it(tmp_path, asked):
     async def fail():
         raise PeerUnreachable("gone")
@@ -113,20 +102,14 @@ async def test_sizes_that_do_not_fit_are_refused(tmp_path, count, sizes):
             await cluster.client.call("memory:cs", PUT_MANY, request, b"four")
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_a_batch_of_the_caller_has_a_result_for_each(tmp_path, asked, is_old):
-    async def refuse():
-        raise UnknownMethod
-
-    if is_old:
-        asked.before_many = refuse
+async def test_a_batch_of_the_caller_has_a_result_for_each(tmp_path, asked):
     batch = [(PutChunk(1, chunk, 1, 0, hash_of(data), True), [data]) for chunk, data in CHUNKS.items()]
     batch[0] = batch[0][0], [b"changed"]
     async with running(tmp_path) as cluster:
         wrong, *receipts = await cluster.client.put_many(cluster.mds.target(1), batch)
         assert isinstance(wrong, ChunkCorrupt)
         assert [one.chunk for one in receipts if one.durable] == list(CHUNKS)[1:]
-        assert (asked["chunk.put"], asked["chunk.put_many"]) == (len(CHUNKS) * is_old, 1)
+        assert (asked["chunk.put"], asked["chunk.put_many"]) == (0, 1)
 
 
 async def test_a_long_batch_is_split_until_the_server_has_allowed_it(tmp_path, asked, monkeypatch):

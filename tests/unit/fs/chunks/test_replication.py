@@ -75,13 +75,6 @@ async def test_what_does_not_get_past_a_server_is_sent_directly(autojump_clock, 
     assert not mount.counters["puts_failed"]
 
 
-async def test_a_server_that_knows_no_chains_is_sent_its_copy_directly(autojump_clock) -> None:
-    world = replicated()
-    world.servers.on_forward = lambda sender, target: UnknownMethod() if sender == target else None
-    _, group, chunk = await write(world)
-    assert has_it(world, chunk) == set(group.targets)
-
-
 async def test_a_dead_head_is_left_out_and_comes_last_the_next_time(autojump_clock) -> None:
     world = replicated()
     dead: list[TargetId] = []

@@ -45,11 +45,9 @@ async def test_fsync_of_an_overwritten_and_collected_chunk_succeeds() -> None:
     assert not file.needs_fsync
 
 
-@pytest.mark.parametrize("refuse_missing", [False, True])
-async def test_fsync_does_not_ask_for_what_was_overwritten_long_ago(refuse_missing: bool) -> None:
+async def test_fsync_does_not_ask_for_what_was_overwritten_long_ago() -> None:
     """Each of 1,000 versions of a block was a chunk, all but the last collected since; as merged lines of a log are."""
     world = World()
-    world.servers.refuse_missing = refuse_missing
     file = await new_file(world, world.mount(), inline_bytes_max=0)
     await file.write(CHUNK, b"stays")
     for turn in range(1_000):
@@ -61,9 +59,8 @@ async def test_fsync_does_not_ask_for_what_was_overwritten_long_ago(refuse_missi
             del held[chunk]
     await file.flush(durable=True)
     assert durable_copies(world, file.ino) == [2, 2]
-    assert sum(len(chunks) for _, chunks in world.servers.syncs) < (4_000 if refuse_missing else 500)
-    if not refuse_missing:
-        assert len(world.servers.syncs) <= len(world.servers.chunks)
+    assert sum(len(chunks) for _, chunks in world.servers.syncs) < 500
+    assert len(world.servers.syncs) <= len(world.servers.chunks)
 
 
 async def write_over(file, turns: int = 300) -> None:

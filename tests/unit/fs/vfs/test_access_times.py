@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import UnknownMethod
+from shoalfs.base.errors import NotAllowed
 from shoalfs.fs.vfs.access_times import DAY_NS
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -136,7 +136,7 @@ async def test_a_listing_has_the_times_that_are_not_told_yet(cluster):
         client.vfs.releasedir(number)
 
 
-async def test_older_metadata_service_means_no_access_times(cluster):
+async def test_a_refusal_by_the_leader_means_no_access_times(cluster):
     async with cluster.client(notes_reads=True) as client:
         old = await aged(client)
         original = client.session.read
@@ -144,7 +144,7 @@ async def test_older_metadata_service_means_no_access_times(cluster):
         async def read(method, request):
             if method is m.NOTE_READS:
                 await trio.lowlevel.checkpoint()
-                raise UnknownMethod("method 150 is not offered here")
+                raise NotAllowed("not for this client")
             return await original(method, request)
 
         client.session.read = read

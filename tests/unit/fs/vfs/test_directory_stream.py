@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PeerUnreachable, PosixError, UnknownMethod
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import directory_leases, step_list
 from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
@@ -244,8 +244,8 @@ async def test_the_listings_in_memory_are_bounded(listed, monkeypatch):
     assert "mds.readdir" in sent
 
 
-@pytest.mark.parametrize("is_leader_old", [False, True])
-async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, monkeypatch, is_leader_old):
+@pytest.mark.parametrize("lists_singly", [False, True])
+async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, monkeypatch, lists_singly):
     monkeypatch.setattr("shoalfs.fs.vfs.tree_walks._PAUSE_S", 3600.0)
     async with cluster.client() as one, cluster.client() as two:
         inner = [(await two.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755)).ino for number in range(PAGE)]
@@ -253,8 +253,8 @@ async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, mo
         asked, real = [], one.session.read
 
         async def read(method, request):
-            if method is m.READDIR_MANY and is_leader_old:
-                raise UnknownMethod
+            if method is m.READDIR_MANY and lists_singly:
+                raise NotAllowed
             asked.extend(request.inos if method is m.READDIR_MANY else [request.ino] if method is m.READDIR else [])
             return await real(method, request)
 

@@ -13,7 +13,7 @@ from shoalfs.mds.model import store_format
 from shoalfs.mds.ops import log_entry, state_machine
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.store import records
 
 NEXT = NEWEST_VERSION + 1
 RAISING = encode_entry(1, [], cluster_version=NEXT)
@@ -49,14 +49,6 @@ def test_version_is_raised_for_good_and_the_older_release_refuses_the_store(md, 
         md.entry([])  # of the older version: it was on its way
         assert md.machine.cluster_version == Machine(md.store, OnDamage.STOP).cluster_version == NEXT
     with pytest.raises(StorageFailed, match=f"upgraded to version {NEXT}"):
-        Machine(md.store, OnDamage.STOP)
-
-
-def test_store_that_missed_an_upgrade_is_refused_with_what_to_do(md):
-    with md.store.write() as txn:
-        made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=FIRST_VERSION - 1))
-    with pytest.raises(StorageFailed, match="shoal cluster upgrade finish"):
         Machine(md.store, OnDamage.STOP)
 
 

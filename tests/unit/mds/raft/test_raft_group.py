@@ -18,7 +18,7 @@ from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import reports
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.membership import founders
-from shoalfs.mds.raft.messages import PEER, PEER_BEFORE, PeerMessage, TermPassed, peer_name
+from shoalfs.mds.raft.messages import PEER, PeerMessage, TermPassed, peer_name
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.transport.carriers.addresses import Carriers
@@ -77,7 +77,6 @@ class Group:
                 raft = RaftNode(node, self.members, journal, self.machines[node], network, times=self.times)
                 service = self.services[node] = Service()
                 service.add(PEER, raft.handle_peer)
-                service.add(PEER_BEFORE, raft.handle_older)
                 await nursery.start(serve, carriers, self.members.get(node).peer_address, service, hello)
                 await nursery.start(raft.run)
                 self.nodes[node] = raft
@@ -261,24 +260,6 @@ async def test_member_with_a_newer_version_is_refused_and_does_no_harm(tmp_path)
                 await network.hello(place)
         await leader.propose(b"as ever")
         await group.all_applied(1)
-
-
-async def test_a_member_of_an_older_release_is_named_and_not_heard(tmp_path, caplog):
-    async with three(tmp_path) as group:
-        leader = await group.leader()
-        term = leader.term_as_leader()
-        sender = next(node for node in NODES if node != leader.node)
-        hello = Hello(cluster_id=CLUSTER, role="mds", name=peer_name(sender))
-        async with open_network(Carriers.standard(None), hello) as network:
-            place = group.members.get(leader.node).peer_address
-            await network.hello(place)
-            for _ in range(2):
-                await network.notify(place, PEER_BEFORE, PeerMessage(sender, leader.node, TermPassed(term + 9)))
-            while "before 0.2.0" not in caplog.text:
-                await trio.sleep(0.01)
-        await leader.propose(b"as ever")
-        assert leader.term_as_leader() == term
-    assert caplog.text.count(f"{peer_name(sender)} runs a release") == 1
 
 
 async def test_leader_with_a_fast_clock_uses_the_clocks_of_the_others(tmp_path, monkeypatch, caplog):

@@ -15,6 +15,7 @@ import trio
 from harness.in_process.echo_server import CLUSTER, ECHO, Number, Place
 from harness.users import NOBODY, run_as
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, from_wire
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.transport.carriers import local_peer
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.local_peer import Stranger, user_of_peer
@@ -26,7 +27,9 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be som
 OTHER = 1234
 _CLONE_NEWUSER = 0x1000_0000
 _PR_SET_DUMPABLE = 4
-HELLO = encode_head(Kind.HELLO, msgspec.msgpack.encode(Hello(cluster_id=CLUSTER, name="stranger")))
+HELLO = encode_head(
+    Kind.HELLO, msgspec.msgpack.encode(Hello(cluster_id=CLUSTER, name="stranger", newest=NEWEST_VERSION))
+)
 REQUEST = encode_head(Kind.REQUEST, msgspec.msgpack.encode(Number(1)), method=1, request_id=1, deadline_ms=1000)
 
 

@@ -26,7 +26,6 @@ from shoalfs.base.method import Message, Method
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind, decode_header, encode_head
 from shoalfs.transport.wire.session import (
-    PROTOCOL_VERSION,
     Answered,
     Asked,
     Greeted,
@@ -138,7 +137,7 @@ def test_another_version_is_refused_by_name():
 
 @pytest.mark.parametrize(
     ("caller", "server", "agreed"),
-    [((5, 5), (5, 6), 5), ((5, 6), (5, 5), 5), ((5, 6), (5, 6), 6), ((5, 7), (6, 6), 6), ((6, 8), (5, 7), 7)],
+    [((5, 9), (5, 10), 9), ((5, 10), (5, 9), 9), ((5, 11), (10, 10), 10), ((10, 12), (5, 11), 11)],
 )
 def test_both_sides_agree_on_the_newest_version_that_both_speak(caller, server, agreed):
     one, two = pair(Hello(caller[0], newest=caller[1]), Hello(server[0], newest=server[1]))
@@ -147,23 +146,16 @@ def test_both_sides_agree_on_the_newest_version_that_both_speak(caller, server, 
 
 
 def test_versions_without_one_in_common_are_refused_with_both_ranges():
-    with pytest.raises(VersionMismatch, match=r"server speaks protocol 7 to 8 .* speaks protocol 5 to 6"):
-        pair(Hello(5, newest=6), Hello(7, newest=8))
+    with pytest.raises(VersionMismatch, match=r"server speaks protocol 10 to 11 .* speaks protocol 5 to 9"):
+        pair(Hello(5, newest=9), Hello(10, newest=11))
 
 
-def test_a_release_that_names_one_version_speaks_that_one_and_is_answered_with_it():
-    hello = encode_head(Kind.HELLO, msgspec.msgpack.encode(msgspec.structs.astuple(Hello(5))[:7]))
-    server = Session(Hello(5, newest=6), {}, dialler=False)
-    answer = receive(server, hello).answer
-    assert (server.peer.version, server.peer.newest) == (5, 5)
-    assert msgspec.msgpack.decode(answer[len(encode_head(Kind.HELLO, b"")) :])[0] == 5
-
-
-def test_a_release_that_does_not_tell_its_name_is_an_old_one():
-    fields = msgspec.structs.astuple(Hello(version=PROTOCOL_VERSION - 1))[:6]
-    hello = encode_head(Kind.HELLO, msgspec.msgpack.encode(fields))
-    with pytest.raises(VersionMismatch, match=r"shoalfs before 0\.2\.0"):
-        receive(Session(Hello(), {}, dialler=False), hello)
+@pytest.mark.parametrize("dialler", [False, True])
+@pytest.mark.parametrize(("fields", "release"), [(6, "before 0.2.0"), (8, "0.2.0")])
+def test_a_peer_before_0_3_learns_how_to_upgrade(dialler, fields, release):
+    sent = msgspec.structs.astuple(Hello(5, release="0.2.0", newest=6))[:fields]
+    with pytest.raises(VersionMismatch, match=rf"shoalfs {release}.*: upgrade the older one to 0\.3\.0 first"):
+        receive(Session(Hello(), {}, dialler=dialler), encode_head(Kind.HELLO, msgspec.msgpack.encode(sent)))
 
 
 def test_a_refusal_is_heard_before_and_after_the_hello():
