@@ -12,6 +12,7 @@ import enum
 import inspect
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -74,6 +75,7 @@ from shoalfs.transport.wire.link_status import Activity, Links
 
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
+_SHARED_MIN: Final = 3  # a parameter that so many subcommands have is described only once
 _PAGE: Final = re.compile(r"\(docs/(\w+)/(\w+)\.md\)")
 
 _COMMANDS_HEAD: Final = """\
@@ -102,7 +104,8 @@ Before the command:
 
 """
 _CLUSTER_OPTIONS: Final = """
-These options select the cluster and the output format. Each command below lists those that it accepts.
+These options select the cluster and the output format. A command accepts `-o` if its JSON is shown below. It accepts
+`--mds`, `--config` and `--state` unless its description says otherwise.
 
 """
 _COMPLETION: Final = "| `--install-completion`, `--show-completion` | Completion for the current shell |\n"
@@ -156,12 +159,13 @@ def commands() -> str:
     """The page docs/reference/commands.md."""
     root: Any = get_command(app)
     common = _common(root)
+    shapes: dict[str, str] = {}  # of JSON, with the first command that prints it
     before = [p for p in root.params if "completion" not in p.name]
     parts = [_COMMANDS_HEAD, _options(before), _COMPLETION, _CLUSTER_OPTIONS, _options(common.values()), "\n"]
     for title, names in SECTIONS.items():
         parts.append(f"## {title}\n\n")
         for name in names:
-            parts += _command(f"shoal {name}", root.commands[name], common)
+            parts += _family(f"shoal {name}", root.commands[name], common, shapes)
     return "".join(parts).rstrip() + "\n"
 
 
@@ -170,22 +174,44 @@ def _common(root: Any) -> dict[str, Any]:
     return {p.help: p for p in root.commands["status"].params}
 
 
-def _command(name: str, command: Any, common: Mapping[str, Any]) -> Iterator[str]:
+def _commands(name: str, command: Any, common: Mapping[str, Any]) -> Iterator[tuple[str, Any, list[Any]]]:
+    """The command and those below it that do something, each with the parameters that are not common."""
     below = getattr(command, "commands", {})
     own = [p for p in command.params if p.help not in common]
     if not below or own:
-        places = [_written(p) for p in own if p.param_type_name == "argument"]
-        text = command.callback.__doc__ if below else command.help
-        yield f"### {' '.join([name, *places])}\n\n{_paragraph(text)}\n\n"
-        shared = [f"`{p.opts[0]}`" for p in command.params if p.help in common and p.opts != ["--json"]]
-        if own:
-            yield _options(own) + "\n"
-        if shared:
-            yield f"Also {', '.join(shared)}.\n\n"
-        if name in JSON:
-            yield f"```\n{_shape(JSON[name]())}\n```\n\n"
+        yield name, command, own
     for inner, child in below.items():
-        yield from _command(f"{name} {inner}", child, common)
+        yield from _commands(f"{name} {inner}", child, common)
+
+
+def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, str]) -> Iterator[str]:
+    """A command with its subcommands. Parameters that several of these have stand once, before them."""
+    members = list(_commands(family, top, common))
+    counts = Counter(_row(p) for _, _, own in members for p in own)
+    shared = {_row(p): p for _, _, own in members for p in own if counts[_row(p)] >= _SHARED_MIN}
+    if shared:
+        yield f"### {family} ...\n\nSeveral of these commands take:\n\n{_options(shared.values())}\n"
+    for name, command, own in members:
+        places = [_written(p) for p in own if p.param_type_name == "argument"]
+        text = command.callback.__doc__ if getattr(command, "commands", {}) else command.help
+        yield f"### {' '.join([name, *places])}\n\n{_paragraph(text)}\n\n"
+        if rows := [p for p in own if _row(p) not in shared]:
+            yield _options(rows) + "\n"
+        also = [f"`{p.opts[-1]}`" for p in own if _row(p) in shared and p.param_type_name != "argument"]
+        notes = [f"Also {', '.join(also)}." if also else "", _lacking(command)]
+        if any(notes):
+            yield " ".join(filter(None, notes)) + "\n\n"
+        if name in JSON:
+            shape = _shape(JSON[name]())
+            first = shapes.setdefault(shape, name)
+            yield f"```\n{shape}\n```\n\n" if first == name else f"Its JSON is that of `{first}`.\n\n"
+
+
+def _lacking(command: Any) -> str:
+    """Which of the options that select the cluster it does not accept."""
+    accepted = {name for p in command.params for name in p.opts}
+    lacking = [f"`{name}`" for name in ("--mds", "--config", "--state") if name not in accepted]
+    return f"Takes no {', '.join(lacking)}." if lacking else ""
 
 
 def _paragraph(text: str) -> str:
@@ -196,23 +222,24 @@ def _paragraph(text: str) -> str:
 
 def _options(params: Any) -> str:
     """A table, with the arguments first."""
-    rows = ["| | |\n|---|---|\n"]
-    for p in params:
-        names = [_written(p)] if p.param_type_name == "argument" else _written_option(p)
-        words = ", ".join(f"`{name}`" for name in names)
-        text = (p.help or "").rstrip(".")
-        if p.default not in (None, False, "", ()) and not p.required:
-            default = getattr(p.default, "value", p.default)
-            text += f"; default: {default:g}" if isinstance(default, float) else f"; default: {default}"
-        if p.envvar:
-            text += f"; `{p.envvar}`"
-        rows.append(f"| {_cell(words)} | {_cell(text)} |\n")
-    return "".join(rows)
+    return "| | |\n|---|---|\n" + "".join(map(_row, params))
+
+
+def _row(p: Any) -> str:
+    names = [_written(p)] if p.param_type_name == "argument" else _written_option(p)
+    words = ", ".join(f"`{name}`" for name in names)
+    text = (p.help or "").rstrip(".")
+    if p.default not in (None, False, "", ()) and not p.required:
+        default = getattr(p.default, "value", p.default)
+        text += f"; default: {default:g}" if isinstance(default, float) else f"; default: {default}"
+    if p.envvar:
+        text += f"; `{p.envvar}`"
+    return f"| {_cell(words)} | {_cell(text)} |\n"
 
 
 def _written(argument: Any) -> str:
     name = str(argument.metavar or argument.name.upper())
-    return name if argument.required else f"[{name}]"
+    return name if argument.required or name.startswith("[") else f"[{name}]"
 
 
 def _written_option(option: Any) -> list[str]:
