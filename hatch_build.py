@@ -10,6 +10,7 @@ import os
 import runpy
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -37,7 +38,8 @@ class ShimHook(BuildHookInterface[Any]):
             self._made = TemporaryDirectory(prefix="shoalfs-")
             place = Path(self._made.name)
         try:
-            made = {extension.compile(place): extension.folder for extension in extensions()}
+            with ThreadPoolExecutor(os.cpu_count()) as pool:
+                made = dict(pool.map(lambda extension: (extension.compile(place), extension.folder), extensions()))
         except (OSError, subprocess.CalledProcessError) as error:
             packages = runpy.run_path(str(sources / "fs/native/packages.py"))
             errors = str(getattr(error, "stderr", "") or error)

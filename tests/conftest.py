@@ -25,6 +25,7 @@ settings.register_profile(
     "untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not IS_RANDOM, print_blob=True
 )
 settings.load_profile("untimed")
+gc.set_threshold(10_000)  # most objects of a test live for a moment
 
 
 def pytest_collection_finish():

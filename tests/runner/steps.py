@@ -23,7 +23,7 @@ class Step:
     markers: str = ""
     workers: int = 1
     yields: bool = False
-    niceness: int = 5  # if it yields: a quarter of a core beside a busy program, where it would hardly move at 19
+    niceness: int = 5  # if it yields: a quarter of a core beside a busy program; at 19 it gets only idle time
     is_urgent: bool = False
     needs_fuse: bool = False
 
@@ -56,15 +56,15 @@ def tier(name: str, part: str) -> Step:
     if name in WITH_MOUNTS:
         return Step(name, markers=markers, workers=1 if part == "quick" else 3, needs_fuse=True)
     workers = {"unit": 3 if part == "quick" else 2, "sim": 2}.get(name, 1)
-    niceness = Step.niceness if part == "quick" else 19  # long simulations run beside tests with time limits
-    return Step(name, markers=markers, workers=workers, yields=name == "sim", niceness=niceness)
+    return Step(name, markers=markers, workers=workers, yields=name == "sim", niceness=19)
 
 
 def steps_of(part: str) -> list[Step]:
-    """In the order in which they are started: what fails soonest first, then the urgent step and its company."""
+    """In the order in which they are started: the longest or the urgent step first, so that the others run beside it.
+    The simulations fill the time in which the others wait."""
     tiers = {name: tier(name, part) for name in (*IN_PROCESS, *WITH_MOUNTS)}
     if part == "quick":
-        return [*STATIC, *tiers.values()]
+        return [tiers["unit"], *STATIC, *(tiers[name] for name in (*WITH_MOUNTS, "conformance", "property", "sim"))]
     order = [
         "rdma",
         "unit",

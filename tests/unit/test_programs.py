@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from harness.programs import ROOT, programs_in
 
 
@@ -12,6 +14,7 @@ def python(*arguments):
     return subprocess.run([sys.executable, *arguments], cwd=ROOT, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.long
 def test_every_program_can_be_imported():
     programs = programs_in(ROOT / "bench") | programs_in(ROOT / "tests/long_runs")
     del programs["rdma"]  # needs pyverbs

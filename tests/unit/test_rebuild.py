@@ -161,6 +161,7 @@ async def test_files_in_fragments_come_back(tmp_path):
         assert [pool.redundancy for pool in pools] == ["2 replicas", "2+2"]
 
 
+@pytest.mark.long
 @needs_isal
 async def test_any_k_disks_are_enough_and_fragments_are_made_again(tmp_path):
     contents = await fill_fragments(tmp_path)

@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -227,6 +228,7 @@ def test_block_hashes_do_not_depend_on_the_cut(parts: list[bytes], cuts: list[in
     assert block_hashes([*pieces, rest]) == block_hashes([whole]) == block_hashes(parts)
 
 
+@pytest.mark.long
 @given(st.data())
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 def test_any_damage_to_a_segment_is_noticed(data: st.DataObject) -> None:

@@ -179,6 +179,7 @@ class History:
                 assert await client.read_file(name, self.directory) == file.data
 
 
+@pytest.mark.long
 async def test_two_mounts_in_one_directory_are_one_filesystem(tmp_path):
     made_here = 0
     async with (

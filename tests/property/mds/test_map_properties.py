@@ -73,6 +73,7 @@ def test_what_is_followed_is_what_is_stored(seed, steps):
             assert followed.__dict__ == fresh.__dict__
 
 
+@pytest.mark.long
 @given(st.integers(0, 1 << 32))
 @settings(max_examples=25, deadline=None)
 def test_rebalancing_spreads_copies_and_ends(seed):

@@ -119,6 +119,7 @@ async def use(cluster: Cluster, target: int, chunk: int) -> None:
     assert await cluster.get(target, chunk + 1, large) == large
 
 
+@pytest.mark.long
 async def test_a_disk_that_hangs_costs_its_target_and_nothing_else(tmp_path, monkeypatch):
     async with shaky(tmp_path, monkeypatch) as cluster:
         await use(cluster, HUNG, 10)
@@ -154,6 +155,7 @@ async def test_a_disk_that_hangs_costs_its_target_and_nothing_else(tmp_path, mon
             await cluster.put(HUNG, 5000, b"x")
 
 
+@pytest.mark.long
 async def test_what_is_said_of_a_target_that_has_not_answered_yet(tmp_path, monkeypatch):
     """What it said last, and nothing of its chunks: what it does not name is not missing."""
     async with shaky(tmp_path, monkeypatch) as cluster:
@@ -171,6 +173,7 @@ async def test_what_is_said_of_a_target_that_has_not_answered_yet(tmp_path, monk
             assert (report.capacity_bytes, report.chunks) == (before.capacity_bytes, before.chunks)
 
 
+@pytest.mark.long
 async def test_orders_for_other_targets_are_carried_out(tmp_path, monkeypatch):
     data = content(1, 100_000)
     chunks = [ChunkId(number) for number in range(1, 4 * COPIES_AT_ONCE_MAX)]
@@ -200,6 +203,7 @@ async def test_orders_for_other_targets_are_carried_out(tmp_path, monkeypatch):
         assert not any(target == HUNG for target, _ in mds.copied)
 
 
+@pytest.mark.long
 async def test_a_server_ends_and_starts_while_a_disk_hangs(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_TIMEOUT_MS", 300)
     async with shaky(tmp_path, monkeypatch) as cluster:
@@ -265,6 +269,7 @@ async def test_targets_are_reported_while_all_are_being_opened(tmp_path, monkeyp
         await cluster.until(lambda: not cluster.mds.of(HUNG)[-1][1].failed)
 
 
+@pytest.mark.long
 async def test_start_without_a_target_that_opens_fails_in_time(tmp_path, monkeypatch):
     async with shaky(tmp_path, monkeypatch) as cluster:
         await cluster.stop_server()

@@ -276,6 +276,7 @@ async def test_the_leader_is_followed(tmp_path, patient_clock):
         await leader.wait_beats(2)
 
 
+@pytest.mark.long
 async def test_without_the_metadata_service_reads_go_on(tmp_path, patient_clock):
     async with trio.open_nursery() as nursery:
         cluster = Cluster(tmp_path, nursery)

@@ -49,6 +49,7 @@ async def test_publish_refuses_what_is_not_whole_and_removes_only_its_own(tmp_pa
         assert await names(client) == {"logs", "best", "7", "latest"}
 
 
+@pytest.mark.long
 async def test_publish_that_fails_at_any_step_leaves_whole_checkpoints_and_can_be_repeated(tmp_path):
     class Dying(AsyncClient):
         changes_left = 0
@@ -93,6 +94,7 @@ async def copy(client, paths, target):
 FILES = ("1/a", "1/sub/b", "1/.publish-manifest")
 
 
+@pytest.mark.long
 async def test_any_part_of_a_copied_run_is_complete_or_raises(tmp_path):
     async with world(tmp_path) as cluster, connected(cluster) as client:
         await stage(client, "1")

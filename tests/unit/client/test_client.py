@@ -199,6 +199,7 @@ async def test_root_of_a_client_is_a_directory_that_no_path_leaves(cluster, clie
 
 
 # --- many files ------------------------------------------------------------------------------------------------------
+@pytest.mark.long
 async def test_many_files_are_written_and_read_in_order_with_errors(cluster, client):
     chance = random.Random(2)
     files = {f"/d{n % 7}/f{n}": LARGE[: chance.choice([0, 10, 4096, 30_000, 100_000, 700_000])] for n in range(400)}
@@ -315,6 +316,7 @@ async def test_unnamed_file_appears_when_linked_and_vanishes_otherwise(cluster, 
         await client.as_user(1000, 1000).open_unnamed("/d")
 
 
+@pytest.mark.long
 async def test_names_and_attributes_of_many_files(cluster, client):
     await client.mkdir("/d")
     await client.write_many((f"/d/{n}", b"") for n in range(2500))

@@ -206,6 +206,7 @@ async def sent(client, site, advance=lambda count: None):
     return [one.sent_bytes async for one in mirror.mirror(client, site, SET, advance)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_mirror_resumes_and_moves_the_tag_last(client, site, monkeypatch, is_damaged):
     monkeypatch.setattr(mirror, "STEP_BYTES", MIB)

@@ -132,6 +132,7 @@ async def test_a_stream_fetches_each_chunk_of_its_range_once_and_sees_changes(cl
         assert [bytes(piece) async for piece in pieces] == [CONTENT[4 * MIB : 5 * MIB]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [100, 30_000])
 async def test_writing_many_costs_no_request_for_each_file_new_or_not(cluster, asked, monkeypatch, size):
     monkeypatch.setattr("shoalfs.chunkserver.client.put_batcher.GATHER_MS", 60_000)  # whatever the load is

@@ -67,6 +67,7 @@ async def test_damaged_archive_fails_leaves_no_half_and_deletes_nothing(tmp_path
     assert files(tmp_path / "target") - {"a"} == {"stays"}
 
 
+@pytest.mark.long
 async def test_random_damage_of_headers_raises_only_os_errors(tmp_path):
     whole, chance, refused = packed(("ü/" * 60 + "a", b"a"), ("b", tarfile.SYMTYPE, "ü"))[:4608], random.Random(1), 0
     for _ in range(150):

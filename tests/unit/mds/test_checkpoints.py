@@ -82,6 +82,7 @@ async def test_one_follows_what_came(store, monkeypatch):
         await durable(store, 4)
 
 
+@pytest.mark.long
 async def test_ingest_goes_on_past_the_bound_of_the_log(tmp_path, monkeypatch):
     """A real node with a thousandth of the bounds, whose clock brings no checkpoint, takes ten times its log."""
     for place, value in [

@@ -108,6 +108,7 @@ async def test_founders_that_have_not_met_take_new_addresses_only(tmp_path):
         assert "remove the directory and start again" in str(caught.value.exceptions or caught.value)
 
 
+@pytest.mark.long
 async def test_node_that_lost_its_disk_serves_no_empty_filesystem(tmp_path):
     """The founder named no peers; the others had joined it."""
     carriers = Carriers(MemoryFabric())

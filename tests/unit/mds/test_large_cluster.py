@@ -65,6 +65,7 @@ async def status(session):
     return (await session.read(m.STATUS, m.GetStatus())).body
 
 
+@pytest.mark.long
 async def test_mounts_and_status_work_with_a_map_larger_than_a_frame(tmp_path, monkeypatch):
     monkeypatch.setattr(background_plan.BackgroundPlan, "one", lambda self: (step for step in ()))
     disks, store = targets(3_600), LmdbStore.open(str(tmp_path / STORE))
@@ -197,6 +198,7 @@ async def test_target_that_registers_late_has_time_for_its_first_heartbeat(tmp_p
         assert (await status(await connect())).map.targets[0].state is m.TargetState.UP
 
 
+@pytest.mark.long
 async def test_registered_targets_are_reported_while_another_waits_to_register(tmp_path, monkeypatch):
     begin, carriers = group_commit.GroupCommit.begin, Carriers(MemoryFabric())
 

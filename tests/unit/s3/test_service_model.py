@@ -8,6 +8,7 @@ from functools import cache
 from urllib.parse import quote
 
 import botocore.session
+import pytest
 
 from shoalfs.s3.addressing import parameters
 from shoalfs.s3.routing import Routes, about
@@ -176,6 +177,7 @@ class Probe:
         return succeeded, text
 
 
+@pytest.mark.long
 async def test_no_option_of_an_offered_operation_is_ignored(server):
     ignored, seen = [], set()
     probe = Probe(server, await server.keys.create("0"))

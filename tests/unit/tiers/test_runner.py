@@ -219,6 +219,7 @@ async def test_the_index_outlasts_its_process_is_shared_and_may_be_damaged(clust
     assert "remove it" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 async def test_after_any_changes_the_index_chooses_what_a_walk_would(client, policies, seed):
     chance, records, found = random.Random(seed), Records(client), 0
@@ -364,6 +365,7 @@ async def test_policies_go_on_after_an_outage_without_waiting_for_their_hour(cli
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_a_move_by_hand_outlasts_an_outage_within_its_wait(client, monkeypatch):
     await aged(client, ("/d/f", 50))
     outage(monkeypatch, 2)

@@ -153,6 +153,7 @@ async def test_a_first_that_is_full_passes_on_all_the_same(tmp_path):
         assert (first, second.target, third.target) == (TargetFull.code, 2, 3)
 
 
+@pytest.mark.long
 async def test_hanging_middle_leaves_time_for_the_next_and_the_answer(tmp_path, patient_clock):
     data = content(1, 1000)
     async with running(tmp_path) as chain:
@@ -193,6 +194,7 @@ async def test_what_is_passed_on_is_bounded_and_nobody_waits_for_room(tmp_path, 
         assert all(isinstance(link, m.Receipt) for link in await chain.put(7, data)), "what was held is given back"
 
 
+@pytest.mark.long
 async def test_many_chains_in_a_circle(tmp_path, monkeypatch):
     """More than fits is passed on between all three, in all directions: all of it is stored or refused."""
     monkeypatch.setattr(forwarder, "FORWARDED_BYTES_MAX", 4 * MIB)

@@ -109,6 +109,7 @@ async def test_without_an_order_nothing_is_read(world, patient_clock):
         assert world.scrubber.report.chunks == 0
 
 
+@pytest.mark.long
 async def test_a_round_goes_on_after_a_restart(world, patient_clock):
     world.fill(150)
     world.order = ScrubOrder(HOUR_MS, 1, 200_000)  # twenty chunks a second

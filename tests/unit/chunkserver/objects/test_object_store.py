@@ -33,6 +33,7 @@ def test_staged_chunks_are_uploaded_together_by_one_sync(world):
     assert {number: get(store, number) for number in data} == data
 
 
+@pytest.mark.long
 def test_more_than_an_object_holds_goes_into_several(world):
     store = world.open()
     for number in range(1, 10):
@@ -210,6 +211,7 @@ def test_an_object_without_live_chunks_is_removed(world):
     assert store.usage().used_bytes == 0
 
 
+@pytest.mark.long
 def test_half_empty_and_small_objects_are_merged_when_it_pays(world):
     store = world.open()
     for number in range(1, 41):

@@ -179,6 +179,7 @@ def live(rig, certain: set[int], gone: set[int]) -> None:
         rig.store.reclaim_space()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holes", [True, False], ids=["holes", "moving"])
 @pytest.mark.parametrize("is_killed_first", [False, True], ids=["power cut", "killed, then power cut"])
 def test_power_cut_at_every_step_keeps_all_promises(tmp_path, monkeypatch, caplog, holes, is_killed_first):

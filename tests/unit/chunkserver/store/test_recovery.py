@@ -294,6 +294,7 @@ def test_a_header_leads_back_to_its_file(rig):
     assert (header.ino, header.offset_bytes, header.chunk) == (77, 1 << 33, 5)
 
 
+@pytest.mark.long
 def test_after_power_loss_chunks_are_whole_or_absent(make_rig):
     for seed in range(40):
         rig = make_rig(segment_bytes_max=60_000)

@@ -276,6 +276,7 @@ async def test_a_failure_after_coming_back_is_written_down(open_it, disk):
             pass
 
 
+@pytest.mark.long
 async def test_a_disk_that_is_slow_is_not_dead(open_it, disk, monkeypatch):
     """Each call returns in half of the limit; the queue takes many times as long."""
     fdatasync, pwritev, clock = disk._disk.fdatasync, disk._disk.pwritev, trio.lowlevel.current_clock()

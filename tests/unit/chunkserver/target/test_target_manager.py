@@ -107,6 +107,7 @@ async def growing(tmp_path, **changes):
 # --- adding ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_a_directory_becomes_a_target_at_once_and_stays_one(tmp_path):
     async with growing(tmp_path) as cluster:
         path = cluster.directory("more")
@@ -216,6 +217,7 @@ async def wait_for(condition) -> None:
             await trio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_target_removed_by_the_cluster_is_closed_alone(tmp_path):
     async with growing(tmp_path) as cluster:
         path = cluster.directory("more")
@@ -253,6 +255,7 @@ async def test_configured_target_that_was_removed_does_not_return(tmp_path):
         await cluster.put(2, 1, b"x")
 
 
+@pytest.mark.long
 async def test_a_directory_that_vanishes_costs_its_target_and_no_other(tmp_path):
     async with growing(tmp_path) as cluster:
         path = cluster.directory("more")
@@ -403,6 +406,7 @@ async def add_and_crash(cluster: Growing, monkeypatch, left: int, outcomes: set[
     return lived
 
 
+@pytest.mark.long
 async def test_crash_while_adding_leaves_target_or_usable_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(agent, "HEARTBEAT_MS", BEAT_MS_MIN)
     monkeypatch.setattr(report_state, "HEARTBEAT_MS", BEAT_MS_MIN)

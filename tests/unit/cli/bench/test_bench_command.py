@@ -40,6 +40,7 @@ def test_tasks_of_srun_print_one_result_and_leave_nothing(tmp_path):
     assert [job["workload"] for job in found["accelerators"]] == ["epoch", "checkpoint_load"]
 
 
+@pytest.mark.long
 def test_table_has_only_the_chosen_workloads(tmp_path):
     done = shoal("bench", tmp_path, *SMALL, "--only", "model")
     assert (done.returncode, os.listdir(tmp_path)) == (0, [])

@@ -41,6 +41,7 @@ async def test_a_scan_fetches_whole_chunks_side_by_side(autojump_clock):
     assert world.servers.getting_max > 8
 
 
+@pytest.mark.long
 async def test_a_long_scan_asks_for_neighbours_at_once_so_that_they_can_be_joined(autojump_clock):
     world, asked = cold_world(), Counter()
     async with world.running(cache_bytes=128 * MIB) as mount:
@@ -68,6 +69,7 @@ async def test_a_look_at_the_header_is_one_small_request(autojump_clock):
     assert [get[3] for get in world.servers.gets] == [BLOCK_BYTES]
 
 
+@pytest.mark.long
 async def test_many_scans_do_not_evict_what_the_others_have_read_ahead(autojump_clock):
     world = cold_world()
     async with world.running(cache_bytes=48 * MIB) as mount:

@@ -81,6 +81,7 @@ async def test_a_file_moves_there_and_back_while_it_is_read(cluster):
                 )
 
 
+@pytest.mark.long
 async def test_what_is_written_during_a_move_stays(cluster):
     chance = random.Random(3)
     async with connected(cluster) as client, connected(cluster) as writer:
@@ -111,6 +112,7 @@ async def test_what_is_written_during_a_move_stays(cluster):
         assert await client.read("/f") == contents
 
 
+@pytest.mark.long
 async def test_many_small_files_are_stored_together(cluster):
     async with connected(cluster) as client:
         tiers = Tiers(client.shared, client.user)

@@ -158,6 +158,7 @@ async def test_each_of_many_has_its_own_error(tmp_path, asked):
         assert (damaged, missing, gets(cluster)) == (None, None, 1)
 
 
+@pytest.mark.long
 async def test_a_chunk_that_was_deleted_after_it_was_located_is_missing(tmp_path):
     async with beside(tmp_path) as cluster:
         assert await get(cluster, LARGE, 0, MIB) == LARGE[:MIB]

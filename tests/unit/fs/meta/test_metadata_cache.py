@@ -168,6 +168,7 @@ async def test_a_recall_stops_waiting_for_the_pages_of_a_write_that_needs_the_le
         assert session in await live_sessions(cluster), "it has acknowledged, and was not fenced"
 
 
+@pytest.mark.long
 async def test_mount_that_never_drops_is_ended_after_its_ttl(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -222,6 +223,7 @@ async def test_evicted_session_drops_its_caches_and_loses_its_writes(cluster):
         assert refused.value.exceptions[0].errno == errno.ENOENT
 
 
+@pytest.mark.long
 async def test_mount_that_is_cut_off_uses_no_cache_after_its_lease(cluster):
     async with cluster.client() as one:
         await leased(one)
@@ -268,6 +270,7 @@ async def test_new_leader_changes_nothing_until_holders_have_reported(cluster):
         assert (await two.vfs.attributes.getattr(ino)).mode & 0o777 == 0o600
 
 
+@pytest.mark.long
 async def test_new_leader_waits_at_most_a_ttl_for_a_dead_mount(cluster):
     async with cluster.client() as one:
         await leased(one)

@@ -1,5 +1,6 @@
 """The native extension, alone: driven through a socket, plainly and under sanitizers."""
 
+import fcntl
 import json
 import os
 import subprocess
@@ -46,9 +47,13 @@ def test_requests_and_replies():
 @pytest.fixture(scope="module")
 def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, str]]:
     """The extension with AddressSanitizer and UndefinedBehaviorSanitizer, and the environment that it needs."""
-    library = build(
-        tmp_path_factory.mktemp("sanitized"), "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1"
-    )
+    own = tmp_path_factory.getbasetemp()
+    place = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "sanitized"
+    place.mkdir(exist_ok=True)
+    with open(place / "lock", "w") as lock:  # the workers of a run share one build
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        built = next(place.glob(f"{MOUNT.module}.*.so"), None)
+        library = built or build(place, "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1")
     runtime = subprocess.run(["gcc", "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
     preload = runtime.stdout.strip()
     if not os.path.isabs(preload):
@@ -66,6 +71,7 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
     assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
 
 
+@pytest.mark.long
 def test_invalidation_while_receivers_are_preempted(tmp_path: Path):
     source, library = Path(shim_driver.__file__).with_name("preempted.c"), tmp_path / "preempted.so"
     subprocess.run(["gcc", "-D_GNU_SOURCE", "-shared", "-fPIC", source, "-o", library], check=True)

@@ -204,6 +204,7 @@ async def test_claims_outlast_a_restart_of_the_leader(cluster, monkeypatch):
         assert (await one.vfs.lookup(ROOT, directory, b"two")).ino == inos[1]
 
 
+@pytest.mark.long
 async def test_a_directory_is_leased_again_when_one_mount_is_left(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -231,6 +232,7 @@ async def test_a_lookup_beside_a_busy_holder_follows_its_uncommitted_chmod(clust
         assert one.metadata.has_write_lease(directory)
 
 
+@pytest.mark.long
 async def test_a_directory_that_one_mount_fills_is_leased_again_beside_a_reader(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 2)

@@ -390,6 +390,7 @@ async def late(op, requests, reply, *_):
     return [PeerUnreachable("the leader was not to be reached")] * len(requests)
 
 
+@pytest.mark.long
 async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
@@ -492,6 +493,7 @@ async def opens_are(cluster, client, count):
             await trio.sleep(0.02)
 
 
+@pytest.mark.long
 async def test_a_directory_that_was_called_back_is_not_open_any_more(cluster):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)

@@ -216,6 +216,7 @@ async def test_a_new_leader_is_told_of_what_was_made(cluster):
             assert await two.read_file(b"open", directory) == b"here"
 
 
+@pytest.mark.long
 async def test_without_leases_nothing_is_made_and_what_was_is_kept(cluster):
     async with alone(cluster) as (one, directory):
         make(one, directory, b"f")

@@ -136,6 +136,7 @@ async def test_mounts_that_truncate_or_sync_at_once_do_not_wait_for_each_other(c
         assert (len(data), data[1_000:1_017], data[2_000:2_017]) == (90_000, *[b"synced and longer"] * 2)
 
 
+@pytest.mark.long
 async def test_random_calls_of_three_mounts_give_one_file(cluster, monkeypatch):
     monkeypatch.setattr(range_leases, "RANGES_PER_SESSION_MAX", 5)
     chance = random.Random(46)

@@ -128,6 +128,7 @@ async def test_writes_at_one_time_from_both_mounts_are_all_there(cluster):
             assert bytes(await vfs.files.read(handle, 0, 4_000)) == expected
 
 
+@pytest.mark.long
 async def test_write_back_without_progress_costs_the_session_and_never_lands(cluster, monkeypatch):
     monkeypatch.setattr("shoalfs.mds.leases.recalls.WRITE_BACK_STALL_TTLS", 0.2)
     async with cluster.client() as one, cluster.client() as two:
@@ -152,6 +153,7 @@ async def test_a_mount_that_has_ended_its_work_answers_a_recall(cluster):
     assert (await one.pending.handle_write_back(request)).done
 
 
+@pytest.mark.long
 async def test_dead_writer_is_waited_for_until_its_session_ends(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)

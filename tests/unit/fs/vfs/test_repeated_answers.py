@@ -114,6 +114,7 @@ async def test_new_access_time_is_repeated(cluster):
         assert await repeated(one, ROOT_INODE, b"f") == await ask(one, ROOT_INODE, b"f")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 async def test_repeats_equal_answers_of_the_mount(cluster, seed):
     """Two mounts change the names and files of two directories."""

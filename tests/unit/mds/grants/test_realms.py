@@ -77,6 +77,7 @@ def change_something(fs, chance, fixed):
         fs.do(chance.choice(requests))
 
 
+@pytest.mark.long
 async def test_realm_is_exactly_the_tree_whatever_changes_while_it_is_marked():
     granted = 0
     for seed in range(30):

@@ -96,6 +96,7 @@ def test_targets_that_are_filled_unevenly(disks, spread, bytes_of):
     assert 0 < steps < STEPS_MAX
 
 
+@pytest.mark.long
 def test_a_cluster_that_rests_is_looked_at_for_little(disks, spread):
     cluster = InventedCluster(disks, spread)
     steps, changes = steps_of(cluster)
@@ -149,6 +150,7 @@ def test_those_that_report_in_time_are_not_looked_at(disks, spread):
     assert counted.count < 1_000
 
 
+@pytest.mark.long
 def test_a_large_map_is_changed_once_a_second_and_by_many_groups(disks, spread):
     cluster = InventedCluster(disks, spread)
     cluster.set_states(TargetState.OUT, *range(1, DISKS_PER_SERVER + 1))

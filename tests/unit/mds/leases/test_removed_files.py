@@ -115,6 +115,7 @@ async def test_what_is_removed_and_open_stays_coherent(cluster):
         assert await settled(cluster, 3)
 
 
+@pytest.mark.long
 async def test_the_leader_hears_of_what_is_used_from_memory(cluster, monkeypatch):
     """If the mount holds many leases: nobody asks for a data set again that is read every epoch."""
     told = []

@@ -154,6 +154,7 @@ async def test_a_group_says_how_it_is_at_every_moment_of_an_election(tmp_path):
         assert (await group.leader()).group_status().lease_ms > 0
 
 
+@pytest.mark.long
 async def test_readers_without_a_lease_share_rounds(tmp_path):
     # Long timeouts: on a machine that is busy with other things, no other leader shall come in between.
     async with three(tmp_path, RaftTimes(election_min=2.0, election_max=3.0, lease_share=0.0)) as group:
@@ -262,6 +263,7 @@ async def test_member_with_a_newer_version_is_refused_and_does_no_harm(tmp_path)
         await group.all_applied(1)
 
 
+@pytest.mark.long
 async def test_leader_with_a_fast_clock_uses_the_clocks_of_the_others(tmp_path, monkeypatch, caplog):
     hours_ns = 3 * 3600 * 10**9
     monkeypatch.setattr(reports, "PERIOD_SECONDS", 0.2)

@@ -100,6 +100,7 @@ def test_many_targets_share_what_the_leader_remembers_as_missing():
     assert re_replication.LACKS_SHARED <= missing <= re_replication.LACKS_SHARED + 48 * COPIES_ORDERED_MAX
 
 
+@pytest.mark.long
 def test_time_left_counts_what_is_not_listed_yet_and_groups_that_wait(large, monkeypatch):
     monkeypatch.setattr(re_replication, "LACKS_PER_TARGET_MAX", 10)
     for target in large.disks:

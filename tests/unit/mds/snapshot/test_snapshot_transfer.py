@@ -50,6 +50,7 @@ def source(store):
     return SnapshotSource(store)
 
 
+@pytest.mark.long
 async def test_what_is_read_is_the_store_as_it_was_opened(source, store, tmp_path, monkeypatch):
     """While all of its rows are written again and again, and checkpoints let go of their pages."""
     monkeypatch.setattr("shoalfs.mds.snapshot.source.SNAPSHOT_CHUNK_BYTES", 5_000)

@@ -179,6 +179,7 @@ async def test_wrong_parameters_are_refused(s3):
     assert raised.value.code is Code.NoSuchBucket
 
 
+@pytest.mark.long
 async def test_directory_is_read_once_for_all_pages_until_it_changes(s3):
     await s3.files.write_many((f"/bbb/{n:04}", b"") for n in range(1500))
     reads = []

@@ -243,6 +243,7 @@ async def test_delete_with_false_size_or_time_deletes_nothing(s3):
     assert (await one("0", date)).status == 204
 
 
+@pytest.mark.long
 async def test_no_conditional_write_of_several_gateways_is_lost(cluster, s3, is_whole):
     """Each counts up an object, and tries again if somebody was faster."""
     await s3("PUT", "bbb/counter", b"0")
