@@ -42,7 +42,7 @@ def can_resend(init: bytes) -> bool:
 
 
 def succeed(inheritance: Inheritance) -> Succession:
-    held = Succession(inheritance, loader.shim)
+    held = Succession(inheritance, loader.shim, loader.shim)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held
 

@@ -23,6 +23,7 @@ from shoalfs.mds.messages import Credentials, Inode
 
 _NATIVE: Final = struct.Struct("=QQ")  # struct kept_open: handle, inode
 _NATIVE_MAX: Final = 16_384  # if the place of a handle is taken, Python opens the file
+OPENS_BYTES: Final = _NATIVE_MAX * _NATIVE.size  # the rest of its memfd is for `fs/handover/made.py`
 _NUMBERS_PER_PROCESS: Final = 1 << 40
 
 
@@ -47,6 +48,7 @@ class OpenFile(NamedTuple):
     write: bool
     append: bool
     sync: bool
+    is_direct: bool = False
 
 
 class OpenDirectory(NamedTuple):
@@ -61,8 +63,8 @@ class NativeOpens:
     """The array of the native extension, in the memfd ``fd``."""
 
     def __init__(self, fd: int) -> None:
-        os.ftruncate(fd, _NATIVE_MAX * _NATIVE.size)
-        self.memory = mmap.mmap(fd, 0)
+        os.ftruncate(fd, max(os.fstat(fd).st_size, OPENS_BYTES))
+        self.memory = mmap.mmap(fd, OPENS_BYTES)
 
     def read(self) -> dict[int, InodeId]:
         return {number: InodeId(ino) for number, ino in _NATIVE.iter_unpack(self.memory) if number}

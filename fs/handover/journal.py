@@ -9,6 +9,7 @@ truncation, an append. So bytes that are written again never replace newer ones.
 The memfd is used from its beginning again when no record is left. A write that finds no room commits all files.
 """
 
+import errno
 import os
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -65,6 +66,17 @@ class Journal:
         if has_room := self.copy(data):
             self.record(Entry(ino, offset_bytes, len(data), written_ns))
         return has_room
+
+    @property
+    def has_room(self) -> bool:
+        return not self._entries or self._end_bytes < self._size_bytes
+
+    def add_accepted(self, ino: InodeId, data: bytes, written_ns: int) -> None:
+        """The first bytes of a file, which the native extension has accepted. They cannot be refused, so the memfd may
+        grow by what the extension can hold. Raises OSError."""
+        if not self.copy(data) and os.pwrite(self._fd, data, self._end_bytes) < len(data):
+            raise OSError(errno.ENOSPC, "no memory for the holder's copy of a new file")
+        self.record(Entry(ino, 0, len(data), written_ns))
 
     def copy(self, data: Buffer) -> bool:
         """The first half of :meth:`add`, which has no effect yet."""

@@ -7,7 +7,8 @@ there is no mount to resume. One process at a time uses it, and in that only the
 rule: what a reply promises is committed before the reply.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, Generic, TypeVar
 
 import lmdb
@@ -30,12 +31,23 @@ class Records:
             f"/proc/self/fd/{fd}", map_size=_MAP_BYTES, subdir=False, lock=False, sync=False, metasync=False
         )
         self._changes: dict[bytes, bytes | None] = {}
+        self._is_together = False
+        self.after_commit: Callable[[], None] | None = None  # is called once
 
     def change(self, key: bytes, value: bytes | None) -> None:
         self._changes[key] = value
 
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """All changes of the block, which must not wait or reply, take effect with the first commit after it."""
+        before, self._is_together = self._is_together, True
+        try:
+            yield
+        finally:
+            self._is_together = before
+
     def commit(self) -> None:
-        if not self._changes:
+        if not self._changes or self._is_together:
             return
         with self._environment.begin(write=True) as txn:
             for key, value in self._changes.items():
@@ -44,6 +56,9 @@ class Records:
                 else:
                     txn.put(key, value)
         self._changes.clear()
+        if (after := self.after_commit) is not None:
+            self.after_commit = None
+            after()
 
     def under(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The committed rows whose keys begin so, without the prefix."""

@@ -79,7 +79,7 @@ class Requests:
             self.is_lost = bool(self._session)
             for sent in self._unsettled.values():
                 if (sent.unique, sent.op) not in self._inherited:
-                    self._inherit(sent, None)
+                    self.inherit(sent.unique, sent.op, None)
             for slot in self._sent:
                 self._slots.remove(slot)
             self._session, self._sent, self._unsettled = session, {}, {}
@@ -91,17 +91,18 @@ class Requests:
         sent = self._unsettled.pop(slot)
         if outcome.code:
             return
-        self._inherit(sent, bytes(outcome.body))
+        self.inherit(sent.unique, sent.op, bytes(outcome.body))
         if sent.op == Op.STEPS:
             self.stepped[slot] = bytes(outcome.body)
 
     def last_sequence(self, slot: int) -> int:
         return self._sent[slot].seq if slot in self._sent else 0
 
-    def _inherit(self, sent: _Sent, body: bytes | None) -> None:
-        if sent.unique:
-            self._inherited[sent.unique, sent.op] = body
-            self._outcomes.put((sent.unique, sent.op), body)
+    def inherit(self, unique: int, op: int, body: bytes | None) -> None:
+        """A predecessor has applied this for a request that may come again."""
+        if unique:
+            self._inherited[unique, op] = body
+            self._outcomes.put((unique, op), body)
 
     async def wait_restored(self) -> None:
         if not self.restored.is_set():

@@ -9,6 +9,7 @@ record is removed before a recall can be answered.
 """
 
 from collections.abc import Iterable
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -38,6 +39,10 @@ class KeptSteps(StepRecords):
         self._lost = Table[InodeId, bool](records, "lost", InodeId, bool)
         self._requests = requests
         self._handles = handles
+
+    def last_number(self) -> int:
+        """Entries with higher numbers follow all that are recorded, and were in no batch."""
+        return max((*self._entries.read(), *chain(*self._batch.read().values())), default=0)
 
     def take(self, written: Iterable[InodeId]) -> Inherited:
         """Removes the entries. The caller puts them again, under its own numbers, before the next commit."""

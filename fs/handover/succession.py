@@ -31,12 +31,13 @@ from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
 from shoalfs.fs.handover.journal import JOURNAL_BYTES, Journal
 from shoalfs.fs.handover.locks import KeptLocks
+from shoalfs.fs.handover.made import KeptMade
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
-from shoalfs.fs.native.interface import Tables
+from shoalfs.fs.native.interface import MadeCopies, Tables
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.parts import Handover, Parts
 from shoalfs.mds.client.session import PreviousSession
@@ -87,9 +88,9 @@ class Mounted(NamedTuple):
 
 
 class Succession(Handover):
-    """See the module. ``mounted`` None: this is the first process."""
+    """See the module. ``mounted`` None: this is the first process. ``copies`` None: the extension creates no files."""
 
-    def __init__(self, inheritance: Inheritance, native: Tables) -> None:
+    def __init__(self, inheritance: Inheritance, native: Tables, copies: MadeCopies | None = None) -> None:
         self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
         self._records = records = Records(inheritance.memory.records)
@@ -98,6 +99,10 @@ class Succession(Handover):
         self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles)
+        if copies is not None:
+            first_handle = first_number(inheritance.takeovers)
+            self.steps.made = made = KeptMade(records, self.files, copies, inheritance.memory.opens, first_handle)
+            made.take_left(self.steps)
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
@@ -161,10 +166,10 @@ class Succession(Handover):
         self._inherited = list({*handles.open_inodes(), *journal.inodes})
         for ino in self._inherited:
             handles.hold(ino)
-        parts.pending.inherit(self.steps.take(journal.inodes))
-        self._restore_losses()
         locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
+        parts.pending.inherit(self.steps.take(journal.inodes))
+        self._restore_losses()
         handles.on_locks_lost = locks.lost
         if self.requests.is_lost:
             parts.pending.session_lost()
@@ -190,7 +195,8 @@ class Succession(Handover):
         for number, opened in handles.files.read().items():
             file = self.files.inherited(self._table, opened.inode)
             handles.hold(file.ino)
-            handles.adopt(number, FileHandle(file, opened.read, opened.write, opened.append, opened.sync))
+            handle = FileHandle(file, opened.read, opened.write, opened.append, opened.sync, is_direct=opened.is_direct)
+            handles.adopt(number, handle)
             self._unclaimed[opened.unique] = partial(self._release_file, number, file.ino)
         for number, ino in handles.natively.read().items():
             handles.hold(ino)

@@ -4,10 +4,12 @@ This class notes nothing. A mount with a holder has `fs/handover/steps.py` in it
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
+from shoalfs.fs.native.interface import Made
 from shoalfs.mds import messages as m
 
 
@@ -34,8 +36,34 @@ class Inherited(NamedTuple):
     lost: Iterable[InodeId]  # whose next fsync has to fail
 
 
+class MadeRecords:
+    """What a successor has to know of the extension's files (`fs/handover/made.py`). Without a holder: nothing."""
+
+    is_kept = False
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the extension may go on creating files."""
+        return True
+
+    def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
+        """The extension may create files there, after the next commit of the records."""
+
+    def revoked(self, node: int) -> None:
+        """It has none there any more."""
+
+    def taking(self, inos: list[InodeId]) -> AbstractContextManager[None]:
+        """Encloses the takeover of these files. The extension creates no more until the next commit of the records."""
+        return nullcontext()
+
+    def filled(self, made: Made, inode: m.Inode) -> None:
+        """It has become a pending file, with its bytes, and with its handle if it is open."""
+
+
 class StepRecords:
     """Notes take effect together: at :meth:`commit`, before a command leaves, and before the kernel gets a reply."""
+
+    made = MadeRecords()
 
     def put(self, number: int, entry: RecordedStep | RecordedFile) -> None:
         """The list has this entry now."""

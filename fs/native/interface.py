@@ -291,6 +291,17 @@ class Creates(Protocol):
         time."""
 
 
+class MadeCopies(Protocol):
+    """``kept_files.c``."""
+
+    def keep_made(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, tuple[Any, ...]]]:
+        """From now on copy each file that is created here into the memfd, from that offset on. Returns the copies that
+        are there already: the kernel's number of the create, and the file as :meth:`Creates.take_made` returns it."""
+
+    def made_recorded(self) -> None:
+        """The files that were taken over, and the directories that were granted, are recorded for a successor."""
+
+
 class Tables(Records, Threads, Protocol):
     """What is answered without Python because it was offered before."""
 
@@ -319,7 +330,7 @@ class Gathering(Protocol):
         that came in small writes are in a bytearray."""
 
 
-class Shim(Tables, Active, Reads, Gathering, Protocol):
+class Shim(Tables, Active, MadeCopies, Reads, Gathering, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(

@@ -65,7 +65,7 @@ class Modes(NamedTuple):
     """Which calls return before their commit."""
 
     creates_locally: bool  # False: the leader creates all files
-    shares: bool  # the mount takes claims and byte ranges, and decides locks on its pending files
+    takes_ranges: bool  # of files that other mounts write to; a successor would not know them
     ordered_names: bool  # other changes of names do, too
     ordered_close: bool  # with these: so does the close of any small change, however seldom programs make one
     durable_close: bool  # none does: a close is an fsync of the file
@@ -150,16 +150,15 @@ class PendingChanges:
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
-        self.ranges = RangeLeases(core, is_enabled=modes.shares)
+        self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
         self._recalls = WriteRecalls(*below, self._directories, self.ranges)
         directories = self._directories if modes.creates_locally else None
         self.listener = CacheListener(core, below[1:], directories, self._creates, self._names, self.claims)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
-        if self._modes.shares:  # a successor would not know which locks the leader lacks
-            files = self._steps.files
-            self._core.session.locks.is_private = lambda ino: ino in files and files[ino].is_private
+        files = self._steps.files
+        self._core.session.locks.is_private = lambda ino: ino in files and files[ino].is_private
         async with trio.open_nursery() as nursery:
             for part in (self._steps, self._closes, self._native, self._directories, self._entries, self._recalls):
                 nursery.start_soon(part.run)
@@ -186,11 +185,7 @@ class PendingChanges:
     async def create(self, request: m.Create) -> m.Inode | None:
         if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
-        made = await self._creates.make(request)
-        if made is None:
-            return await self.claims.create(request) if self._modes.shares else None
-        self._records.applied(m.Op.CREATE, m.Created(made, created=True))
-        return made
+        return await self._creates.make(request) or await self.claims.create(request)
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has got or lost the name."""
@@ -378,11 +373,12 @@ class PendingChanges:
         return self._recalls.kept()
 
     def inherit(self, left: Inherited) -> None:
-        """Take over the changes of the mount's previous process."""
+        """Take over the changes of the mount's previous process, after its locks."""
         step_list.inherit(self._steps, self._records, left)
         for ino in left.written:
             self._recalls.inherit(ino)
         self._entries.born(*left.leased)
+        self._core.session.locks.doubt_published(ino for ino, file in self._steps.files.items() if not file.has_claim)
 
     def meet_new_leader(self) -> None:
         self._recalls.meet_new_leader()

@@ -115,7 +115,7 @@ class ClaimedNames:
         if directory is None or not can_be_made(directory, request.mode, self._session.map) or not self._has_room(ino):
             return None
         self._native.may_exist(parent, name)
-        return self._creates.add(directory, replace(request, ino=ino), time.time_ns(), None)
+        return self._creates.add_asked(directory, replace(request, ino=ino), time.time_ns(), None)
 
     def _unused(self, directory: InodeId, name: bytes) -> InodeId:
         """The number of the last claim for creating that name, unless a pending file has it; else 0. No file can get
@@ -153,13 +153,14 @@ class ClaimedNames:
             not self.is_shared(parent) or not await self._claim(request.who, m.ClaimedName(*new, ino), is_rename=True)
         ):
             return None
-        if self.name(*old) != ino or not self._steps.rename_file(ino, request.new_name, None):
+        directory = self.rights_of(parent)
+        if directory is None or self.name(*old) != ino or not self._steps.rename_file(ino, request.new_name, None):
             return None
         self._cache.shared.use(*new)
         self._cache.own_name(*old, None)
         self._cache.own_name(*new, ino)
         self._suffix = request.name[len(request.new_name) :] if request.name.startswith(request.new_name) else b""
-        return ino
+        return self._creates.renamed(ino, directory)
 
     def is_shared(self, directory: InodeId) -> bool:
         return directory in self._cache.shared and self._session.takes_shared_writes and self._session.takes_steps

@@ -10,12 +10,12 @@ import msgspec
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.new_inodes import empty_file, with_attributes
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.new_file import empty_file, with_attributes
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
@@ -62,7 +62,13 @@ class LocalCreates:
         self._native.changed(request.parent)
         self._native.may_exist(request.parent, request.name)
         numbered, now_ns = msgspec.structs.replace(request, ino=self._commits.number()), time.time_ns()
-        return self.add(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
+        return self.add_asked(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
+
+    def add_asked(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
+        """As :meth:`add`, for the kernel's current request."""
+        made = self.add(directory, request, made_ns, directory_ns)
+        self._records.applied(m.Op.CREATE, m.Created(made, created=True))
+        return made
 
     def _directory_ns(self, directory: m.Inode, now_ns: int) -> int:
         """The time that a new name gives the directory. Its ctime rises, whatever this machine's clock says."""
@@ -142,9 +148,13 @@ class LocalCreates:
         self._native.changed(request.parent)
         self._native.may_exist(*new)
         self._directories.made(request.parent)
-        moved = self._cache.inode(InodeId(ino)) or empty_file(directory, self._steps.files[InodeId(ino)].request, 0)
+        return self.renamed(InodeId(ino), directory)
+
+    def renamed(self, ino: InodeId, directory: m.Inode) -> InodeId:
+        """The kernel's current request has given the pending file another name there."""
+        moved = self._cache.inode(ino) or empty_file(directory, self._steps.files[ino].request, 0)
         self._records.applied(m.Op.RENAME, m.Renamed(moved, None))
-        return InodeId(ino)
+        return ino
 
     def with_kept_time(self, request: m.CommitInline | m.CommitExtents) -> m.CommitInline | m.CommitExtents:
         """Add the times that the file has to keep to its commit."""

@@ -90,6 +90,8 @@ class NativeCreates:
         self._closes = closes
         self._steps = steps
         self._view = view
+        self._records = core.records.made
+        self._commit_records = core.records.commit  # never within a call, whose own records may be incomplete
         self._prepare = prepare
         self._make_steps = make_steps
         self._make_pending = make_pending
@@ -114,11 +116,17 @@ class NativeCreates:
                 await self._pause()
                 await self._give_numbers()
                 self._revoke_shared(trio.current_time() - _SHARED_IDLE_S)
-                if self._closes.is_failing:
-                    self.revoke(None)  # a close has to return the error
+                if self._must_pause:
+                    self.revoke(None)
                 else:
                     self._take_due()
                     self._keep_within_bound()
+                self._commit_records()
+
+    @property
+    def _must_pause(self) -> bool:
+        """Whether Python has to create the files: a close has to return an error, or a write has to make room."""
+        return self._closes.is_failing or not self._records.has_room
 
     async def _pause(self) -> None:
         """Each claim makes room for its files, so between two batches of them there is nothing to wake up for."""
@@ -157,8 +165,11 @@ class NativeCreates:
             with trio.move_on_after(_ROOM_S):
                 await landed.wait()
             self._awaited = landed
-        if self._granted and not self._closes.is_failing:
+        if not self._records.has_room:
+            self.revoke(None)
+        elif self._granted and not self._closes.is_failing:
             self._take_due()
+            self._commit_records()
         return waits
 
     # --- where -------------------------------------------------------------------------------------------------------
@@ -171,7 +182,7 @@ class NativeCreates:
             return
         node = self._handles.node_of(directory)
         is_full = len(self._granted) == _GRANTS_MAX
-        if node in self._granted or (is_full and not is_new) or self._closes.is_failing:
+        if node in self._granted or (is_full and not is_new) or self._must_pause:
             return
         inode = self._view.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
@@ -181,6 +192,7 @@ class NativeCreates:
         names = self._view.names_in(directory)
         if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl):
             self._granted[node] = inode
+            self._records.granted(node, inode, is_shared=False)
             self.describe(inode)
             self._work.set()
 
@@ -189,11 +201,12 @@ class NativeCreates:
         permissions there, and create files under :meth:`claimed` names."""
         node = self._handles.node_of(directory.ino)
         if self._is_enabled and node not in self._granted and len(self._granted) < _GRANTS_MAX:
-            may_make = not self._closes.is_failing and can_be_made(directory, 0, self._session.map)
+            may_make = not self._must_pause and can_be_made(directory, 0, self._session.map)
             if not may_make or not self._native.make_in(node, (), *_inherited(directory), directory.acl):
                 return
             self._native.share_in(node, wire.attributes(directory))
             self._granted[node] = directory
+            self._records.granted(node, directory, is_shared=True)
             self._work.set()
         elif node not in self._shared:
             return
@@ -235,6 +248,7 @@ class NativeCreates:
                 self._take_node(node)
                 self._native.make_no_more(node)
                 del self._granted[node]
+                self._records.revoked(node)
                 self._shared.pop(node, None)
         if not self._granted:
             self._native.give_numbers(0, 0)
@@ -307,6 +321,7 @@ class NativeCreates:
         else:
             self._take_node(node)
         self._keep_within_bound()
+        self._commit_records()
 
     def _keep_within_bound(self) -> None:
         """Predicted claims must not let the pending files grow beyond what a new leader restores."""
@@ -318,7 +333,12 @@ class NativeCreates:
         if made := self._native.take_made(node):
             self._adopt(made, in_use=node)
 
-    def _adopt(self, files: list[tuple[Any, ...]], in_use: int = 0) -> None:
+    def _adopt(self, fields: list[tuple[Any, ...]], in_use: int = 0) -> None:
+        files = [*map(Made._make, fields)]
+        with self._records.taking([made.ino for made in files]):
+            self._adopt_all(files, in_use)
+
+    def _adopt_all(self, files: list[Made], in_use: int) -> None:
         """``in_use``: the inode that a program asks for. It is not done with that file: rsync opens each again to set
         its mode, which a pending file takes without a request, and a step does not. In a shared directory that says
         nothing: the kernel caches no name there, so it asks also before a rename."""
@@ -327,7 +347,7 @@ class NativeCreates:
             fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
             return fits_inode and made.is_closed and made.ino != in_use and made.parent_node not in self._shared
 
-        for may_be_steps, group in groupby(map(Made._make, files), may_be_step):
+        for may_be_steps, group in groupby(files, may_be_step):
             some = list(group)
             try:
                 del some[: self._adopt_steps(some) if may_be_steps else 0]
@@ -354,7 +374,8 @@ class NativeCreates:
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
         parent, data = directory.ino, made.data
         directory_ns = None if made.parent_node in self._shared else made.directory_ns
-        if is_done and 0 < len(data) <= directory.chunk_bytes and not self._closes.is_failing:
+        is_plain = is_done and 0 < len(data) <= directory.chunk_bytes
+        if is_plain and not (self._closes.is_failing or self._records.is_kept):
             inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, directory_ns)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
@@ -369,6 +390,7 @@ class NativeCreates:
         self._handles.hold(file.ino)
         if made.data:
             file.fill(made.data, made.written_ns)
+        self._records.filled(made, inode)
         if made.attributes is not None:
             file.attributes_set(inode, mtime=made.attributes[4] is not None)
         if made.is_closed:

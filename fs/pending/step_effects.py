@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.fs.pending.new_file import new_inode
+from shoalfs.fs.meta.new_inodes import new_inode
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import acl_after_chmod, rights_in
 

@@ -108,11 +108,10 @@ class Parts:
             core,
             lambda ino, file: self._files.unhold(ino, file),
             lambda directory, entries: self.vfs.offer_listed(directory, entries),
-            # A successor would know neither the files of the native extension, nor claims and ranges.
-            native if options.reports_opens and handover is None else None,
+            native if options.reports_opens else None,
             Modes(
                 creates_locally=options.creates_locally,
-                shares=options.creates_locally and handover is None,
+                takes_ranges=options.creates_locally and handover is None,
                 ordered_names=options.ordered_names,
                 ordered_close=options.ordered_close,
                 durable_close=options.durable_close,

@@ -100,6 +100,10 @@ class LockClient:
         for lock in locks:
             self._table.set(_ME, lock)
 
+    def doubt_published(self, inos: Iterable[InodeId]) -> None:
+        """These files may have been private to that process, so the leader may lack their locks."""
+        self._unpublished.update(filter(self._table.is_locked, inos))
+
     async def test(self, lock: Lock) -> Lock | None:
         """The lock that conflicts with this one. Raises ShoalError."""
         if self._is_local(lock.ino):

@@ -132,6 +132,48 @@ def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Pa
     assert ((mnt / "small").read_bytes(), (mnt / "large").read_bytes() == data) == (b"new old", True)
 
 
+@pytest.mark.parametrize("held", ["ordered"], indirect=True)
+def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, opened):
+    contents = {"closed": b"small", "large": os.urandom(200_000), "open": b"first"}
+    for number in range(20):  # until the extension has the directory, and inode numbers
+        (held.point / f"before-{number}").touch()
+        time.sleep(0.005)
+    server = held.status.server
+    locked = opened(held.point / "locked")
+    fcntl.flock(locked, fcntl.LOCK_EX)
+    fd = opened(held.point / "open")
+    os.write(fd, contents["open"])
+    for name in ("large", "closed"):
+        with open(held.point / name, "xb") as file:
+            file.write(contents[name])
+            file.flush()
+            os.fchmod(file.fileno(), 0o600)
+            os.utime(file.fileno(), ns=(1, 2))
+    os.kill(server, signal.SIGKILL)
+    held.wait_serving(takeovers=1)
+    held.kill()
+    contents["open"] += b" and second"
+    os.write(fd, b" and second")
+    assert {name: (mnt / name).read_bytes() for name in contents} == contents
+    assert {((mnt / name).stat().st_mtime_ns, (mnt / name).stat().st_mode) for name in ("closed", "large")} == {
+        (2, 0o100600)
+    }
+    assert is_locked(mnt / "locked", fcntl.flock)
+
+
+@pytest.mark.parametrize("held", ["ordered"], indirect=True)
+def test_claimed_files_survive(held: Held, mnt: Path):
+    names = []
+    for number in range(120):
+        for directory in (held.point, mnt):
+            with open(path := directory / f"{os.urandom(8).hex()}.tmp", "xb") as file:
+                file.write(path.stem.encode())
+            names.append(path.rename(path.with_suffix("")).name)
+            if number % 30 == 29 and directory == held.point:
+                held.kill()
+    assert {path.name: path.read_text() for path in mnt.iterdir()} == {name: name for name in names}
+
+
 def test_committed_bytes_are_not_written_again_over_those_of_another_mount(held: Held, mnt: Path, opened):
     fd = opened(held.point / "f")
     os.write(fd, b"first")

@@ -338,9 +338,9 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
         askers_methods,   dirents_methods,        entries_methods,       invalidate_methods, lease_clock_methods,
-        loaded_methods,   loaded_replies_methods, made_handover_methods, makes_methods,      names_methods,
-        offers_methods,   opens_methods,          reads_methods,         trace_methods,      unloaded_methods,
-        expiring_methods, gathering_methods,
+        loaded_methods,   loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,
+        names_methods,    offers_methods,         opens_methods,         reads_methods,      trace_methods,
+        unloaded_methods, expiring_methods,       gathering_methods,
     };
     PyObject *module;
 

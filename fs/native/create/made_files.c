@@ -6,11 +6,14 @@
 #include <sys/stat.h>
 #include <time.h>
 
-#define SLOT(node) ((node) & (MADE_FILES_MAX - 1))
-
 bool made_files_has_room(const struct made_files *files, uint64_t node)
 {
-    return !files->slots[SLOT(node)] && files->bytes < MADE_BYTES_ALL_MAX;
+    return !files->slots[MADE_SLOT(node)] && files->bytes < files->bytes_max;
+}
+
+bool made_files_are_crowded(const struct made_files *files)
+{
+    return files->bytes >= files->bytes_max / 4 * 3;
 }
 
 struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length)
@@ -22,7 +25,7 @@ struct made_file *made_files_add(struct made_files *files, uint64_t node, const 
     file->node = node;
     file->length = length;
     memcpy(file->name, name, length);
-    files->slots[SLOT(node)] = file;
+    files->slots[MADE_SLOT(node)] = file;
     files->count++;
     TAILQ_INSERT_TAIL(&files->open, file, link);
     return file;
@@ -30,7 +33,7 @@ struct made_file *made_files_add(struct made_files *files, uint64_t node, const 
 
 struct made_file *made_files_find(const struct made_files *files, uint64_t node)
 {
-    struct made_file *file = files->count ? files->slots[SLOT(node)] : NULL;
+    struct made_file *file = files->count ? files->slots[MADE_SLOT(node)] : NULL;
 
     return file && file->node == node ? file : NULL;
 }
@@ -43,7 +46,7 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
         return false;
     if (end > file->room) {
         size_t room = MIN(MAX(end, 2 * file->room), MADE_BYTES_MAX); /* most files get a single write */
-        char *grown = files->bytes + room <= MADE_BYTES_ALL_MAX + file->room ? realloc(file->data, room) : NULL;
+        char *grown = files->bytes + room <= files->bytes_max + file->room ? realloc(file->data, room) : NULL;
         if (!grown)
             return false;
         file->data = grown;
@@ -65,7 +68,7 @@ void made_files_close(struct made_files *files, struct made_file *file)
 void made_files_remove(struct made_files *files, struct made_file *file)
 {
     TAILQ_REMOVE(file->closed ? &files->closed : &files->open, file, link);
-    files->slots[SLOT(file->node)] = NULL;
+    files->slots[MADE_SLOT(file->node)] = NULL;
     files->count--;
     files->bytes -= file->room;
     free(file->data);

@@ -13,12 +13,18 @@
 #define MADE_FILES_MAX 256 /* a power of two */
 #define MADE_BYTES_MAX (1024 * 1024) /* of one file; Python takes over a longer one */
 #define MADE_BYTES_ALL_MAX (16 * 1024 * 1024)
+#define MADE_SLOT(node) ((node) & (MADE_FILES_MAX - 1))
 
 struct made_name;
 
 struct made_file {
     TAILQ_ENTRY(made_file) link;
+    char *data;
+    size_t room;
+    struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
+    /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;
+    uint64_t unique; /* the kernel's number of its CREATE */
     uint32_t mode, umask, flags, uid, gid; /* of the request */
     uint32_t first_mode, first_gid; /* of the file, with what it inherits from its directory */
     bool closed;
@@ -29,9 +35,7 @@ struct made_file {
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
     bool reported; /* a program has seen the times since their last change, so they must not change */
-    char *data;
-    size_t size, room;
-    struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
+    size_t size; /* of the data */
     size_t length;
     char name[]; /* not NUL-terminated */
 };
@@ -42,11 +46,14 @@ struct made_files {
     struct made_list open, closed; /* in the order of their creates, or of their closes */
     struct made_file *slots[MADE_FILES_MAX]; /* by the lowest bits of the number */
     size_t count;
-    size_t bytes;
+    size_t bytes, bytes_max;
 };
 
 /* Whether the slot for this inode number is free. It is for consecutive numbers, up to MADE_FILES_MAX of them. */
 bool made_files_has_room(const struct made_files *files, uint64_t node);
+
+/* Then Python gets the LOOKUP before a CREATE, and makes room. */
+bool made_files_are_crowded(const struct made_files *files);
 
 /* Adds an open file; NULL: there is no memory. The caller fills in the rest. */
 struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length);

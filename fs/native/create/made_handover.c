@@ -52,16 +52,21 @@ static PyObject *attributes_of(const struct made_file *file)
                          number_or_none(file->reported, made_file_ctime_ns(file)));
 }
 
+PyObject *made_tuple(const struct made_file *file)
+{
+    return Py_BuildValue("Ky#KKIIIIINLLy#NL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+                         (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
+                         (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid,
+                         (unsigned int)file->gid, PyBool_FromLong(file->closed), (long long)file->made_ns,
+                         (long long)file->written_ns, file->data ? file->data : "", (Py_ssize_t)file->size,
+                         attributes_of(file), (long long)file->directory_ns);
+}
+
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
 static bool hand_over(struct makes *makes, PyObject *list, struct made_file *file)
 {
     struct grant *grant = granted_find(&makes->grants, file->parent);
-    PyObject *one = Py_BuildValue(
-        "Ky#KKIIIIINLLy#NL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
-        (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
-        (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
-        PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
-        file->data ? file->data : "", (Py_ssize_t)file->size, attributes_of(file), (long long)file->directory_ns);
+    PyObject *one = made_tuple(file);
     bool is_appended = one && !PyList_Append(list, one);
 
     Py_XDECREF(one);
@@ -73,6 +78,7 @@ static bool hand_over(struct makes *makes, PyObject *list, struct made_file *fil
         granted_forget(grant, file->entry);
     else if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
+    makes->kept.is_behind = true;
     made_files_remove(&makes->files, file);
     return true;
 }

@@ -22,6 +22,8 @@ bool describe_made(struct session *session, struct request *request)
         return false;
     made_file_describe(file, &attr);
     file->reported = true;
+    if (!keep_file(&session->makes.kept, file))
+        return false;
     reply_attributes(request, &session->leases, &attr);
     /* The kernel must not cache a reply that is not tracked, nor the attributes of a file that is being written. */
     if ((is_setattr && !asker_gets(&session->askers, request, file->node)) || file->size)
@@ -39,13 +41,15 @@ bool write_made(struct session *session, struct request *request)
     if (asked.fh != file->handle || asked.write_flags & FUSE_WRITE_CACHE || asked.offset != file->size ||
         asked.size != request->size - sizeof asked || (file->flags & O_ACCMODE) == O_RDONLY)
         return false;
-    if (!made_files_write(&session->makes.files, file, request->body + sizeof asked, asked.size))
+    if (!keep_bytes(&session->makes.kept, file, request->body + sizeof asked, asked.size) ||
+        !made_files_write(&session->makes.files, file, request->body + sizeof asked, asked.size))
         return false;
     file->written_ns = present_ns();
     file->set &= ~(uint32_t)FATTR_MTIME;
     file->reported = false;
     request->reply.write.size = asked.size;
-    return reply_with(request, &request->reply.write, sizeof request->reply.write);
+    return keep_file(&session->makes.kept, file) &&
+           reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
 
 static bool can_count(uint64_t seconds, uint32_t nanoseconds)
@@ -118,7 +122,11 @@ bool close_made(struct session *session, struct request *request)
         return false;
     if (handle != file->handle || file->closed)
         return false;
-    if (request->header.opcode == FUSE_RELEASE)
+    if (request->header.opcode == FUSE_RELEASE) {
+        file->closed = true;
+        if (!keep_file(&session->makes.kept, file))
+            return file->closed = false;
         made_files_close(&session->makes.files, file);
+    }
     return reply_with(request, NULL, 0);
 }

@@ -5,12 +5,12 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include "cache/kept_opens.h"
 #include "core/session.h"
 #include "create/made_requests.h"
 
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
 #define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
-#define CROWDED_BYTES (MADE_BYTES_ALL_MAX / 4 * 3) /* then Python gets the LOOKUP before a CREATE, and makes room */
 
 /* The request's directory, if files may be created in it now. */
 static struct grant *grant_of(struct session *session, const struct request *request)
@@ -35,7 +35,7 @@ bool deny_here(struct session *session, struct request *request)
     const struct grant *grant = grant_of(session, request);
     size_t length;
 
-    if (!grant || session->makes.files.bytes >= CROWDED_BYTES)
+    if (!grant || made_files_are_crowded(&session->makes.files))
         return false;
     if (!granted_parse(request->body, request->size, &length))
         return false;
@@ -123,6 +123,21 @@ static uint64_t number_for(const struct makes *makes, const struct grant *grant,
     return !name && makes->next < makes->end ? makes->next : 0;
 }
 
+static void begin_file(struct made_file *file, const struct fuse_in_header *header, const struct fuse_create_in *asked,
+                       const struct grant *grant)
+{
+    file->parent = header->nodeid;
+    file->unique = header->unique;
+    file->mode = asked->mode & 07777;
+    file->umask = asked->umask;
+    file->flags = asked->flags | (grant->small_files >= SMALL_FILES_MIN && asked->flags & O_WRONLY ? O_DIRECT : 0);
+    file->uid = header->uid;
+    file->gid = header->gid;
+    file->first_mode = file->mode & (grant->permitted < 0 ? ~asked->umask : (uint32_t)grant->permitted | S_ISVTX);
+    file->first_gid = grant->gid < 0 ? header->gid : (uint32_t)grant->gid;
+    file->directory_ns = file->made_ns = present_ns();
+}
+
 bool make_here(struct session *session, struct request *request)
 {
     const struct fuse_in_header *header = &request->header;
@@ -137,6 +152,8 @@ bool make_here(struct session *session, struct request *request)
 
     if (!grant || !request_argument(request, &asked, sizeof asked) || !is_plain(&asked))
         return false;
+    if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
+        return false;
     bytes = request->body + sizeof asked;
     node = granted_parse(bytes, request->size - sizeof asked, &length) ? number_for(makes, grant, bytes, length) : 0;
     if (!node || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
@@ -145,19 +162,16 @@ bool make_here(struct session *session, struct request *request)
     file = name ? made_files_add(&makes->files, node, bytes, length) : NULL;
     if (!file)
         return false; /* the name stays without a file, and Python answers for it */
+    begin_file(file, header, &asked, grant);
+    file->handle = MADE_HERE | (makes->first_handle + makes->handles + 1);
+    if (!keep_file(&makes->kept, file)) {
+        made_files_remove(&makes->files, file);
+        return false;
+    }
     name->file = file;
     name->claimed = 0;
     file->entry = name;
-    file->parent = header->nodeid;
-    file->handle = MADE_HERE | ++makes->handles;
-    file->mode = asked.mode & 07777;
-    file->umask = asked.umask;
-    file->flags = asked.flags | (grant->small_files >= SMALL_FILES_MIN && asked.flags & O_WRONLY ? O_DIRECT : 0);
-    file->uid = header->uid;
-    file->gid = header->gid;
-    file->first_mode = file->mode & (grant->permitted < 0 ? ~asked.umask : (uint32_t)grant->permitted | S_ISVTX);
-    file->first_gid = grant->gid < 0 ? header->gid : (uint32_t)grant->gid;
-    file->made_ns = present_ns();
+    makes->handles++;
     makes->next += !grant->is_shared;
     show_in_directory(session, file);
     return reply_created(session, request, file, !grant->is_shared);
@@ -166,6 +180,7 @@ bool make_here(struct session *session, struct request *request)
 void makes_init(struct makes *makes)
 {
     makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
+    makes->files.bytes_max = MADE_BYTES_ALL_MAX;
     TAILQ_INIT(&makes->files.open);
     TAILQ_INIT(&makes->files.closed);
 }
@@ -178,6 +193,7 @@ void makes_end(struct session *session)
         granted_end(session, node_table_next(&makes->grants, NULL));
     node_table_clear(&makes->grants);
     makes->end = makes->next;
+    makes->kept.is_on = false;
     Py_CLEAR(makes->taker);
 }
 
@@ -215,6 +231,7 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     grant = session->makes.taker ? granted_add(session, node) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
+    session->makes.kept.is_behind = true;
     grant->gid = gid;
     grant->permitted = permitted;
     grant->acl_size = (size_t)acl_size;

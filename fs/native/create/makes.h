@@ -20,13 +20,16 @@
 #include "core/request.h"
 #include "create/callers.h"
 #include "create/granted.h"
+#include "create/kept_files.h"
 
 /* Only for Python's thread, so there is no lock. */
 struct makes {
     struct node_table grants;
     struct made_files files;
+    struct kept_files kept;
     struct caller callers[CALLERS_MAX];
     uint64_t next, end; /* reserved inode numbers */
+    unsigned long long first_handle;
     uint64_t handles; /* also the number of files created */
     PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
 };

@@ -220,7 +220,37 @@ def _loader(directory: Path, scratch: Path) -> Iterator[bool]:
             yield True
 
 
-WORKLOADS = {"writer": _writer, "clone": _clone, "loader": _loader}
+def _maker(directory: Path, scratch: Path) -> Iterator[bool]:
+    """Small files, which the native extension creates: a name that is made twice fails, and so does a lost lock."""
+    chance, place = random.Random(5), directory / f"made-{os.getpid()}"
+    while True:
+        place.mkdir()
+        made = {}
+        for _ in range(150):
+            path, data = place / chance.randbytes(8).hex(), chance.randbytes(chance.choice((0, 900, 9_000, 110_000)))
+            with open(path, "xb", buffering=0) as file:
+                for start in range(0, len(data), 5_000):
+                    file.write(data[start : start + 5_000])
+                os.utime(file.fileno(), ns=(1, len(data)))
+                if chance.random() < 0.1:
+                    _lock_and_remove(path, file)
+                    continue
+            made[path.rename(path.with_suffix(".done")) if chance.random() < 0.2 else path] = data
+            yield False
+        assert {path: path.read_bytes() for path in place.iterdir()} == made
+        assert all(path.stat().st_mtime_ns == len(data) for path, data in made.items())
+        shutil.rmtree(place)
+        yield True
+
+
+def _lock_and_remove(path: Path, file) -> None:
+    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with open(path, "rb") as other, pytest.raises(BlockingIOError):
+        fcntl.flock(other, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    path.unlink()
+
+
+WORKLOADS = {"writer": _writer, "maker": _maker, "clone": _clone, "loader": _loader}
 
 
 def main(name: str, directory: str, stop: str) -> None:

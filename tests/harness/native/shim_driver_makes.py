@@ -8,6 +8,7 @@ import struct
 import time
 
 from shoalfs.fs.native.interface import Made, Part
+from shoalfs.process.system import memory_file
 
 LOOKUP, FORGET, GETATTR, SETATTR, SYMLINK = 1, 2, 3, 4, 6
 MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, OPEN, READ, WRITE, STATFS, RELEASE = 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18
@@ -146,6 +147,7 @@ def check_makes(shim, session) -> None:
     shim.make_no_more(DIRECTORY)
     _check_history(maker)
     _check_shared(maker)
+    _check_copies(maker)
     shim.give_numbers(0, 0)
     shim.keep_names(0.0, 0.0)
 
@@ -163,6 +165,30 @@ def _check_names(maker: Maker) -> None:
     maker.shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001)
     assert maker.ask(LOOKUP, b"new\0") is None, "the lease may be over"
     maker.shim.believe_until(_FOREVER_S)
+
+
+def _check_copies(maker: Maker) -> None:
+    """Under a holder a successor finds each file as the last reply has left it, until Python has recorded it."""
+    shim, fd = maker.shim, memory_file("copies")
+    shim.take_made(ALL)
+    shim.make_no_more(DIRECTORY)
+    assert shim.keep_made(fd, 4096, 0) == []
+    shim.make_in(DIRECTORY, [], -1, -1, b"")
+    shim.give_numbers(FIRST + COUNT, COUNT)
+    assert maker.create(b"early") is None, "the directory is not recorded"
+    shim.made_recorded()
+    for name, data, closes in (b"n" * 255, bytes(range(250)) * 40, True), (b"open", b"short", False):
+        node, handle, _ = maker.create(name)
+        assert maker.ask(WRITE, write_body(handle, 0, data), node)
+        assert maker.ask(SETATTR, set_body(mode=0o600), node)
+        assert not closes or maker.ask(RELEASE, close_body(handle), node)
+    taken = shim.take_made(ALL)
+    assert maker.create(b"late") is None, "their slots are still needed"
+    assert shim.keep_made(fd, 4096, 0) == [(4000, file) for file in taken]
+    shim.made_recorded()
+    assert shim.keep_made(fd, 4096, 0) == []
+    shim.make_no_more(DIRECTORY)
+    os.close(fd)
 
 
 def _check_one_file(maker: Maker) -> None:

@@ -1,0 +1,32 @@
+/*
+ * Under a holder: a copy of each file of made_files.h, in a memfd that outlives the process.
+ *
+ * A file is copied before each reply that changes it. The copy stays until Python has taken the file over and has
+ * committed its own records of it (fs/handover/made.py). From the moment when Python takes a file or grants a directory
+ * until that commit, no file is created here: it might get the slot of a copy that is still needed, or be in a
+ * directory that a successor would not know.
+ */
+#pragma once
+
+#include <Python.h>
+
+#include "create/made_files.h"
+
+#define KEPT_BYTES_ALL_MAX (MADE_BYTES_ALL_MAX / 4) /* each byte is there twice, and a holder's memory is limited */
+
+struct kept_files {
+    bool is_on;
+    bool is_behind; /* Python has yet to commit its records */
+    int fd;
+    off_t start; /* of the part of the memfd that is used here */
+    struct {
+        bool has_copy;
+        uint32_t size; /* of the data that was ever written to the slot */
+    } slots[MADE_FILES_MAX];
+};
+
+/* These two return false if there is no memory. The bytes count once the file is copied with its new size. */
+bool keep_file(struct kept_files *kept, const struct made_file *file);
+bool keep_bytes(struct kept_files *kept, const struct made_file *file, const void *data, size_t size);
+
+extern PyMethodDef kept_files_methods[];
