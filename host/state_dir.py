@@ -38,7 +38,7 @@ from shoalfs.process.new_file import new_file
 KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier", "ui")  # in the order in which they are started
 
 _PARTS: Final = ("run", "conf", "data", "sock", "log")
-_OF_UI: Final = "ui.record"  # 0.2.0, to which a cluster may go back, fails on a .json of a kind that it does not know
+_OF_UI: Final = "ui.record"  # not a .json like the others: earlier releases have written this name
 _OF_ROOT: Final = "/var/lib/shoalfs-root"
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
 """Communication between the processes of the system: messages, connections, and the carriers that move bytes.
 
-This is the bottom layer: it imports no other package of shoalfs.
+Of the other packages of shoalfs it imports only ``base``.
 """

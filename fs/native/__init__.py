@@ -1,1 +1,1 @@
-"""The native extension of the mount: what pyfuse3 lacks."""
+"""The native extension of the mount: it answers frequent requests itself, and passes on those that pyfuse3 lacks."""

@@ -85,7 +85,6 @@ _READ = struct.Struct("=QQI")
 _READ_TAIL = struct.Struct("=20xI12xI")  # read_flags, and the padding
 _READ_LOCKOWNER = 2  # the kernel sets it on direct reads only
 _COPY = struct.Struct("=QQQQQQQ")
-_STATX = struct.Struct("=IIQII")
 _CREATE = struct.Struct("=IIII")
 _LOCK = struct.Struct("=QQQQIIII")
 _SETATTR_VALID = struct.Struct("=I")
@@ -336,17 +335,13 @@ def entry_bytes(name: bytes) -> int:
     return (_DIRENTPLUS_BYTES + len(name) + 7) & ~7
 
 
-def space(found: FsStat) -> tuple[int, int, int, int, int, int, int, int]:
-    """The fields of struct fuse_kstatfs, in its order."""
+def statfs(found: FsStat) -> bytes:
+    """The reply to STATFS: a struct fuse_kstatfs."""
     sizes_bytes = (found.capacity_bytes, found.free_bytes + found.withheld_bytes, found.free_bytes)
     blocks, free, available = (size_bytes // _FRAGMENT_BYTES for size_bytes in sizes_bytes)
     files = found.inodes + found.inodes_free
-    return blocks, free, available, files, found.inodes_free, BLOCK_SIZE_BYTES, NAME_BYTES_MAX, _FRAGMENT_BYTES
-
-
-def statfs(found: FsStat) -> bytes:
-    """The reply to STATFS."""
-    return _STATFS.pack(*space(found))
+    sizes = BLOCK_SIZE_BYTES, NAME_BYTES_MAX, _FRAGMENT_BYTES
+    return _STATFS.pack(blocks, free, available, files, found.inodes_free, *sizes)
 
 
 def offset(offset_bytes: int) -> bytes:

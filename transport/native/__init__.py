@@ -1,1 +1,1 @@
-"""The C that the native extensions of mount and chunkserver share, and how they are built."""
+"""The C that all native extensions share, and how they are built and loaded."""
