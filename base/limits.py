@@ -117,7 +117,6 @@ RANGES_PER_SESSION_MAX: Final = (
 )
 RANGE_AHEAD_BYTES_MAX: Final = 64 * MIB  # that such a lease reaches beyond the write which has requested it
 RANGE_REPEATS_MAX: Final = 256  # further ranges at a constant stride that one request gets
-PREDICTED_NAMES_MAX: Final = 64  # further names in a shared directory that one request claims
 NEW_FILE_MS: Final = 1_000  # a new file that is still open is committed after this time
 CLOSED_BYTES_MAX: Final = MIB  # a larger new file is committed before its close returns
 CLOSE_MS: Final = 10  # new files that are closed within this time are committed together

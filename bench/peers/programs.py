@@ -208,8 +208,9 @@ def crowd(me, directory, sessions, uid, hashed):
         parent = (await client.stat(path)).ino
         for number in me.within(numbers()):
             name = (w.hashed_name if hashed else str)(f"{prefix}-{number}").encode()
-            if not client.shared.pending.claims.rights_of(parent):  # else a mount's claim takes the lookup's place
-                assert await vfs.lookup_or_none(who, parent, name) is None
+            for _ in range(2):  # as Linux does for its permission checks
+                await vfs.attributes.getattr(parent)
+            assert await vfs.lookup_or_none(who, parent, name) is None
             _, handle, _ = await vfs.create(who, parent, name, 0o644, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             await vfs.files.write(handle, 0, BLOB[:SMALL_BYTES])
             await vfs.files.flush(handle)

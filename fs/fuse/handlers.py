@@ -182,7 +182,7 @@ class Operations(pyfuse3.Operations):
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         if name in _DOTS:
             return await self._by_handle(self._ino(parent), name)
-        inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name, ctx.pid)
+        inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name)
         if inode is None:
             return self._absent(parent, name)
         self._add_reference(inode)
@@ -218,7 +218,7 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         is_for_read = wire.is_of_a_handle(_current()[3])
-        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read, thread=ctx.pid)
+        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read)
         if self._known is not None:
             await self._known.before_open(found)
         self._vfs.files.native.missed(found.ino)

@@ -22,8 +22,6 @@ from shoalfs.fs.meta.step_records import MadeRecords, RecordedFile
 from shoalfs.fs.native.interface import Made, MadeCopies
 from shoalfs.mds import messages as m
 
-_Granted = tuple[m.Inode, bool]  # a directory, and whether it is shared
-
 
 class KeptMade(MadeRecords):
     """``fd``: the memfd for the copies. ``first_handle``: of this process."""
@@ -34,7 +32,7 @@ class KeptMade(MadeRecords):
         self._records = records
         self._files = files
         self._native = native
-        self._granted = Table[int, _Granted](records, "granted", int, _Granted)
+        self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
@@ -44,8 +42,8 @@ class KeptMade(MadeRecords):
     def has_room(self) -> bool:
         return self._files.journal.has_room
 
-    def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
-        self._granted.put(node, (directory, is_shared))
+    def granted(self, node: int, directory: m.Inode) -> None:
+        self._granted.put(node, directory)
         self._records.after_commit = self._committed
 
     def revoked(self, node: int) -> None:
@@ -81,10 +79,10 @@ class KeptMade(MadeRecords):
             for unique, made in sorted(self._left, key=lambda left: left[1].made_ns):
                 if made.ino in taken:
                     continue
-                directory, is_shared = granted[made.parent_node]
+                directory = granted[made.parent_node]
                 request, number = made.request(directory.ino), number + 1
                 inode = empty_file(directory, request, made.made_ns)
-                steps.put(number, RecordedFile(request, None if is_shared else made.directory_ns, made.is_closed))
+                steps.put(number, RecordedFile(request, made.directory_ns, made.is_closed))
                 steps.leasing((made.ino,))
                 self.filled(made, inode, unique)
                 if made.data and request.attributes is not None and request.attributes.mtime_ns is not None:

@@ -26,6 +26,7 @@ from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRI
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.base.snapshot_numbers import is_list
 from shoalfs.fs.meta.changing_files import ChangingFiles
+from shoalfs.fs.meta.contended_files import ContendedFiles
 from shoalfs.fs.meta.invalidation import Names, Recalls
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
@@ -118,8 +119,7 @@ class MetadataCache:
         self._clock = clock
         self._used: set[InodeId] = set()
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
-        # Until when writes to a contended file are committed without requesting the lease. Bounded by the open files.
-        self._through_until: dict[InodeId, float] = {}
+        self.contended = ContendedFiles(clock)
         self._asking_to_write: dict[InodeId, trio.Event] = {}
 
     @cached_property
@@ -247,8 +247,8 @@ class MetadataCache:
             cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
         return answer.items, payload
 
-    async def getattr(self, ino: InodeId, *, is_for_rights: bool = False) -> m.Inode:
-        """The attributes. ``is_for_rights``: as in the request. Raises ShoalError."""
+    async def getattr(self, ino: InodeId) -> m.Inode:
+        """The attributes. Raises ShoalError."""
         left = _OVERTAKEN_MAX
         while True:
             known = self.known(ino)
@@ -256,7 +256,7 @@ class MetadataCache:
                 self.hits += 1
                 return known
             with self._cache.asking() as asking:
-                entry = (await self.read_in_session(m.GETATTR, m.GetAttr(ino, self.session, is_for_rights))).body
+                entry = (await self.read_in_session(m.GETATTR, m.GetAttr(ino, self.session))).body
                 if entry.leased:
                     self._learn(asking, entry.inode)
             left -= 1
@@ -354,7 +354,8 @@ class MetadataCache:
         if known is not None and not known.nlink:
             self._cache.drop(inodes=(ino,))
         self._cache.drop_write(ino)
-        self._through_until.pop(ino, None)
+        if self._cache.has_quotas:  # the reason may have been a full one, and programs make room before they try again
+            self.contended.discard(ino)
 
     async def read_in_session(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request. If the session has ended meanwhile, the request is sent again under the new session,
@@ -383,7 +384,7 @@ class MetadataCache:
         ``wanted`` returns when the request is sent. Raises ShoalError."""
         while (asked := self._asking_to_write.get(ino)) is not None:
             await asked.wait()  # another write has requested it; concurrent requests would disturb each other
-        if self.has_write_lease(ino) or self._clock() < self._through_until.get(ino, 0.0):
+        if self.has_write_lease(ino) or ino in self.contended:
             return
         self._asking_to_write[ino] = answered = trio.Event()
         try:
@@ -398,7 +399,7 @@ class MetadataCache:
                 elif answer.end_bytes and asking.may_learn_write(ino):
                     on_range(answer)
                 elif answer.through_ms:
-                    self._through_until[ino] = self._clock() + answer.through_ms / 1000
+                    self.contended.add(ino, answer.through_ms)
         finally:
             del self._asking_to_write[ino]
             answered.set()
@@ -510,7 +511,7 @@ class MetadataCache:
         """There is a new session, which has no leases."""
         self.drop_everything()
         self._cache.writes = set()
-        self._through_until.clear()
+        self.contended.clear()
 
     async def meet_new_leader(self) -> None:
         """The new leader does not know what an earlier one has leased."""

@@ -46,7 +46,7 @@ class MadeRecords:
         """Whether the extension may go on creating files."""
         return True
 
-    def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
+    def granted(self, node: int, directory: m.Inode) -> None:
         """The extension may create files there, after the next commit of the records."""
 
     def revoked(self, node: int) -> None:

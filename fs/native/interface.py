@@ -251,19 +251,6 @@ class Creates(Protocol):
         which replace the umask. Either may be NOT_INHERITED. acl: the directory's own list, which the kernel requests
         before each create. False if the table is full, or the directory is granted already."""
 
-    def share_in(self, node: int, attributes: bytes, /) -> None:
-        """The directory, which was just granted without names, is shared: only :meth:`claimed` names are created there.
-        attributes: a struct fuse_attr, for the kernel's permission checks."""
-
-    def is_creating(self, node: int, thread: int, /) -> bool:
-        """Whether the thread's lookup in a shared directory precedes a create. Only once for each lookup."""
-
-    def checks_rights(self, node: int, thread: int, /) -> bool:
-        """Whether the thread opens or renames, so that it gets none of the directory's attributes that it requests."""
-
-    def claimed(self, node: int, name: bytes, ino: int, /) -> None:
-        """The name does not exist, and a file with this number may get it, until a request for it reaches Python."""
-
     def may_exist(self, node: int, name: bytes, /) -> None:
         """Record that the name may exist in this directory, if that is granted."""
 

@@ -92,7 +92,6 @@ class CacheListener:
         with self._view.changing(names):
             for name in names:
                 self._native.may_exist(*name)
-                self._cache.shared.use(*name)
             try:
                 yield
             finally:

@@ -12,7 +12,7 @@ bottom up:
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the list
 `closed_steps`      makes complete steps of small new files
-`claimed_names`     puts new files there in shared directories; `name_pattern` predicts their names
+`claimed_names`     puts new files there in shared directories
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
 `write_recalls`     commits when the leader recalls a write lease
@@ -135,7 +135,6 @@ class PendingChanges:
             make_pending=lambda *file: self._creates.add(*file),
         )
         self.make_room = self._native.make_room
-        self.checks_rights = self._native.checks_rights
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories: DirectoryLeases = DirectoryLeases(
             core, steps, self._native, self._commits, on_page, is_eager=is_ordered and modes.ordered_close

@@ -123,7 +123,6 @@ class DeferredCloses:
         self._filling_bytes = 0
         self._work = trio.Event()
         self._hurry = trio.Event()
-        self.before_batch: Callable[[], None] = lambda: None  # may add files
         self.ended = False
         """No more commits here: each close waits for its own, and the end of the mount commits the rest."""
         # A commit failed, and none has succeeded since. Closes wait for their commits, so that they can return the
@@ -304,7 +303,6 @@ class DeferredCloses:
                 await self._commit_waiting()
 
     async def _commit_waiting(self) -> None:
-        self.before_batch()
         self._hurry = trio.Event()
         if self._waiting_bytes <= PUT_MANY_BYTES_MAX:  # else programs are quick, and will fill the last request soon
             self._filling, self._filling_bytes = {}, 0

@@ -15,7 +15,7 @@ import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 import trio
@@ -160,6 +160,17 @@ class DirectoryLeases:
         # Before it had the lease, the mount could not be fast.
         is_new = self._newest[0] == directory and self._newest[1] > since_s
         return is_new or self.changes_per_s() * _BUSY_S >= _MADE
+
+    def recalled(self, directory: InodeId) -> None:
+        """Another mount wants the directory, and probably those beside it: release these, if they are idle."""
+        if directory not in self._own or (wanted := self._cache.inode(directory)) is None:
+            return
+        since_s = trio.current_time() - _BUSY_S
+        for other in list(takewhile(lambda one: self._own[one] <= since_s, self._own)):
+            known = self._cache.inode(other)
+            is_beside = known is not None and known.parent == wanted.parent and other not in (directory, wanted.parent)
+            if is_beside and other in self._own and other not in self._asking and other not in self._steps:
+                self._give_back(other)
 
     def keep(self, directory: InodeId) -> None:
         """Names in the directory will be changed soon, so its lease is not idle."""

@@ -182,8 +182,6 @@ class LocalCreates:
         self._steps.add_file(request, directory_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
         self._cache.own_name(request.parent, request.name, ino)
         self._cache.born(inode)
-        if directory_ns is None:
-            self._cache.shared.use(request.parent, request.name)
-        else:
+        if directory_ns is not None:
             self._directories.made(request.parent)
         return inode

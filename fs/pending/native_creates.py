@@ -12,7 +12,6 @@ as it knows what they concern. For recalls, a new leader and a new session `fs/p
 """
 
 import logging
-import math
 import os
 import stat
 import sys
@@ -25,13 +24,13 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
+from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NOT_INHERITED, Creates, Made, Part
-from shoalfs.fs.pending.deferred_close import CLOSED_FILES_MAX, DeferredCloses
+from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.step_list import StepList
@@ -43,9 +42,6 @@ log = logging.getLogger("shoal.fs.native_creates")
 _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
-_BATCH_S: Final = 0.25  # a longer one does not keep open files from being taken over
-_SHARED_IDLE_S: Final = 2.0
-_CLAIMS_TOGETHER: Final = 16  # so many of its largest files fit into the native extension
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
@@ -98,14 +94,11 @@ class NativeCreates:
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
-        self._shared: dict[int, float] = {}  # those of them that are shared, with the time of the last claim
-        self._claims = 0  # that it has got since room was last made for them
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
-            closes.before_batch = self._fill_batch
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
@@ -113,33 +106,18 @@ class NativeCreates:
             await self._work.wait()
             self._work = trio.Event()
             while self._granted:
-                await self._pause()
+                await trio.sleep(_TICK_S)
                 await self._give_numbers()
-                self._revoke_shared(trio.current_time() - _SHARED_IDLE_S)
                 if self._must_pause:
                     self.revoke(None)
                 else:
                     self._take_due()
-                    self._keep_within_bound()
                 self._commit_records()
 
     @property
     def _must_pause(self) -> bool:
         """Whether Python has to create the files: a close has to return an error, or a write has to make room."""
         return self._closes.is_failing or not self._records.has_room
-
-    async def _pause(self) -> None:
-        """Each claim makes room for its files, so between two batches of them there is nothing to wake up for."""
-        is_batch_due = self._closes.room < CLOSED_FILES_MAX
-        if len(self._shared) < len(self._granted) or not is_batch_due:
-            await trio.sleep(_TICK_S)
-        else:
-            with trio.move_on_after(_BATCH_S):
-                await self._closes.landed.wait()
-
-    def _fill_batch(self) -> None:
-        if self._shared and not self._closes.is_failing:
-            self._take_due()
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
@@ -155,10 +133,6 @@ class NativeCreates:
         node = self._handles.node_of(directory)
         if node not in self._granted or self._closes.is_failing:
             return False
-        if node in self._shared:  # each create may come here, and files are cheaper to take over together
-            if self._claims < _CLAIMS_TOGETHER and self._closes.room:
-                return False
-            self._claims = 0
         waits = not self._closes.room and self._awaited is not self._closes.landed
         if waits:
             landed = self._closes.landed
@@ -192,43 +166,9 @@ class NativeCreates:
         names = self._view.names_in(directory)
         if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl):
             self._granted[node] = inode
-            self._records.granted(node, inode, is_shared=False)
+            self._records.granted(node, inode)
             self.describe(inode)
             self._work.set()
-
-    def share(self, directory: m.Inode) -> None:
-        """This mount has got a claim in the directory, which came with these attributes. Let the native extension check
-        permissions there, and create files under :meth:`claimed` names."""
-        node = self._handles.node_of(directory.ino)
-        if self._is_enabled and node not in self._granted and len(self._granted) < _GRANTS_MAX:
-            may_make = not self._must_pause and can_be_made(directory, 0, self._session.map)
-            if not may_make or not self._native.make_in(node, (), *_inherited(directory), directory.acl):
-                return
-            self._native.share_in(node, wire.attributes(directory))
-            self._granted[node] = directory
-            self._records.granted(node, directory, is_shared=True)
-            self._work.set()
-        elif node not in self._shared:
-            return
-        self._shared[node] = trio.current_time()
-
-    def is_creating(self, directory: InodeId, thread: int) -> bool:
-        """As :meth:`Creates.is_creating`."""
-        node = self._handles.node_of(directory)
-        return node in self._shared and self._native.is_creating(node, thread)
-
-    def checks_rights(self, directory: InodeId, thread: int) -> bool:
-        """As :meth:`Creates.checks_rights`."""
-        return self._is_enabled and self._native.checks_rights(self._handles.node_of(directory), thread)
-
-    def claimed(self, directory: InodeId, name: bytes, ino: InodeId) -> None:
-        if (node := self._handles.node_of(directory)) in self._shared:
-            self._native.claimed(node, name, ino)
-            self._claims += 1
-
-    def _revoke_shared(self, before_s: float) -> None:
-        for node in [node for node, claimed_s in self._shared.items() if claimed_s < before_s]:
-            self.revoke(self._granted[node].ino)
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
@@ -249,7 +189,6 @@ class NativeCreates:
                 self._native.make_no_more(node)
                 del self._granted[node]
                 self._records.revoked(node)
-                self._shared.pop(node, None)
         if not self._granted:
             self._native.give_numbers(0, 0)
             self._range = 0
@@ -265,8 +204,6 @@ class NativeCreates:
         except ShoalError as error:
             log.debug("there are no inode numbers for new files: %s", error)
             return
-        if self._range not in (0, session.inode_range):
-            self._revoke_shared(math.inf)  # with the numbers of their unused claims
         if self._granted:
             self._native.give_numbers(*session.take_inode_numbers(_NUMBERS))
             self._range = session.inode_range
@@ -320,13 +257,7 @@ class NativeCreates:
             self.revoke(self._granted[node].ino)
         else:
             self._take_node(node)
-        self._keep_within_bound()
         self._commit_records()
-
-    def _keep_within_bound(self) -> None:
-        """Predicted claims must not let the pending files grow beyond what a new leader restores."""
-        if len(self._steps.files) >= NEW_FILES_MAX:
-            self._revoke_shared(math.inf)
 
     def _take_node(self, node: int) -> None:
         """Take over a file, those of a directory, or (0) all."""
@@ -340,12 +271,11 @@ class NativeCreates:
 
     def _adopt_all(self, files: list[Made], in_use: int) -> None:
         """``in_use``: the inode that a program asks for. It is not done with that file: rsync opens each again to set
-        its mode, which a pending file takes without a request, and a step does not. In a shared directory that says
-        nothing: the kernel caches no name there, so it asks also before a rename."""
+        its mode, which a pending file takes without a request, and a step does not."""
 
         def may_be_step(made: Made) -> bool:
             fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
-            return fits_inode and made.is_closed and made.ino != in_use and made.parent_node not in self._shared
+            return fits_inode and made.is_closed and made.ino != in_use
 
         for may_be_steps, group in groupby(files, may_be_step):
             some = list(group)
@@ -355,7 +285,7 @@ class NativeCreates:
                 _log_loss(some, error)
                 continue
             for made in some:
-                is_done = made.is_closed and (made.ino != in_use or made.parent_node in self._shared)
+                is_done = made.is_closed and made.ino != in_use
                 try:
                     self._adopt_one(made, self._granted[made.parent_node], is_done=is_done)
                 except Exception as error:
@@ -372,8 +302,7 @@ class NativeCreates:
         return len(inodes)
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
-        parent, data = directory.ino, made.data
-        directory_ns = None if made.parent_node in self._shared else made.directory_ns
+        parent, data, directory_ns = directory.ino, made.data, made.directory_ns
         is_plain = is_done and 0 < len(data) <= directory.chunk_bytes
         if is_plain and not (self._closes.is_failing or self._records.is_kept):
             inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, directory_ns)

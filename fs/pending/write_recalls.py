@@ -101,6 +101,7 @@ class WriteRecalls:
         if request.look is not None:
             return await self._look(ino, request.look.name)
         if ino != m.ALL_WRITES:
+            self._directories.recalled(ino)
             for one in (ino, *others):
                 self._end_leases(one)
         await self._running.wait()

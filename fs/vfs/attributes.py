@@ -55,11 +55,8 @@ class Attributes:
         await self._metadata.read_in_session(m.GETATTR, m.GetAttr(ino, self._metadata.session, is_by_handle=True))
         return await self.getattr(ino)
 
-    async def stat(self, ino: InodeId, *, is_for_read: bool = False, thread: int = 0) -> m.Inode:
-        """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`. ``thread``: that of its
-        request."""
-        if thread and ino in self._cache.shared and self._pending.checks_rights(ino, thread):
-            return self.seen(await self._metadata.getattr(ino, is_for_rights=True))
+    async def stat(self, ino: InodeId, *, is_for_read: bool = False) -> m.Inode:
+        """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`."""
         if ino in self._plain.dirty:
             return self._metadata.shown(self._plain.shown(ino))
         found = await self.getattr(ino)

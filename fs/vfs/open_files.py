@@ -95,7 +95,9 @@ class OpenFiles:
             self.native.missed(ino)
             # The leader takes no steps from a client whose ids it maps. Only it knows then who may write.
             may_know = self._session.takes_steps or flags & os.O_ACCMODE == os.O_RDONLY
-            inode, inline = self._open_here(ino) if may_know else None, None
+            only_appends = flags & (os.O_ACCMODE | os.O_APPEND | os.O_TRUNC) == os.O_WRONLY | os.O_APPEND
+            needs_bytes = not (only_appends and ino in self._metadata.contended)  # else the leader finds the end
+            inode, inline = self._open_here(ino, needs_bytes=needs_bytes) if may_know else None, None
             if inode is None and may_know and (coming := self._scans.coming(ino)) is not None:
                 await coming.wait()
                 inode = self._open_here(ino)
@@ -168,7 +170,7 @@ class OpenFiles:
             await self._pending.ranges.give_up(ino)
             await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
 
-    def _open_here(self, ino: InodeId) -> m.Inode | None:
+    def _open_here(self, ino: InodeId, *, needs_bytes: bool = True) -> m.Inode | None:
         """The inode, if everything that the leader would return is cached under a lease. The leader need not know of
         the open: before the inode's last name is removed it recalls all leases on the inode, and the mount then reports
         that it is open.
@@ -176,7 +178,7 @@ class OpenFiles:
         The kernel has checked the permission, with leased attributes and access control lists.
         """
         inode = self._metadata.known(ino)
-        if inode is None or ino in self._handles.unlinking or not self._has_bytes(inode):
+        if inode is None or ino in self._handles.unlinking or (needs_bytes and not self._has_bytes(inode)):
             return None
         taken_back = self._releases.take_back(ino)
         if taken_back is None:

@@ -70,10 +70,8 @@ class Vfs:
             raise PosixError(errno.ENOENT)
         return inode
 
-    async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes, thread: int = 0) -> m.Inode | None:
-        """As :meth:`lookup`, but None if there is no such name. ``thread``: that of the kernel's request."""
-        if thread and parent in self._cache.shared and await self._pending.claims.ahead(who, parent, name, thread):
-            return None
+    async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
+        """As :meth:`lookup`, but None if there is no such name."""
         inode = await self._metadata.lookup(who, parent, name)
         if inode is None and await self._pending.make_room(parent):
             inode = await self._metadata.lookup(who, parent, name)

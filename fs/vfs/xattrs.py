@@ -56,8 +56,7 @@ class Xattrs:
         """As getxattr(2). The cached inode is enough for attributes that it cannot have, and for access control lists,
         which the kernel requests before it checks permissions."""
         if name in m.ACL_NAMES:
-            inode = self._pending.claims.rights_of(ino)
-            inode = inode or await self._metadata.getattr(ino, is_for_rights=self._pending.claims.is_shared(ino))
+            inode = self._pending.claims.rights_of(ino) or await self._metadata.getattr(ino)
             try:
                 return inode.access_lists[name]
             except KeyError:

@@ -7,7 +7,6 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * A lease does not say for which users it will be used. So a session that creates something for a tight user or group
   gets no such lease at all: for BARRED_MS, and beyond that while the account is full.
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
-* All that holds for predicted claims in shared directories, too.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
 
@@ -166,21 +165,18 @@ class QuotaLeases:
                 self._look_at(txn, session, set(_made(txn, commands, outcomes)))
 
     def _look_at(self, txn: ReadTxn, session: SessionId, made: set[tuple[InodeId, int, int]]) -> None:
-        room, table, sharing = _Room(txn), self._coherence.table, self._coherence.sharing
+        room, table = _Room(txn), self._coherence.table
         owners = {key for _, uid, gid in made for key in usage.of_owners(uid, gid) if room.is_tight(key)}
         is_barred_now = not owners.issubset(self._barred.get(session, ()))
         if owners:
             if session not in self._barred:
                 self._barred = {one: why for one, why in self._barred.items() if self._state.sessions.knows(one)}
             self._barred.setdefault(session, {}).update(dict.fromkeys(owners, self._now_ms()))
-        leased = (ino for ino, _, _ in made if table.writer(ino) == session or session in sharing.predictors(ino))
+        leased = (ino for ino, _, _ in made if table.writer(ino) == session)
         if is_barred_now or any(owners or room.is_tight_in(parent) for parent in leased):
             for directory in self._written_directories(txn, session):
                 if owners or room.is_tight_in(directory):
                     self._coherence.recall_write(session, directory)
-            for directory, shared in sharing.inodes.items():
-                if session in sharing.predictors(directory) and (owners or room.is_tight_in(directory)):
-                    sharing.recall(shared, session)
 
     def _written_directories(self, txn: ReadTxn, session: SessionId) -> set[InodeId]:
         """Also those whose names are not leased yet: one lookup would let the session create files there."""
@@ -205,12 +201,6 @@ class QuotaLeases:
                 coherence.recall_write(session, directory)
                 for session in (coherence.table.sessions() if takes_all or tight else ())
                 for directory in self._written_directories(txn, session)
-                if takes_all or room.is_tight_in(directory)
-            ]
-            recalls += [
-                coherence.sharing.recall(shared, session)
-                for directory, shared in coherence.sharing.inodes.items()
-                for session in coherence.sharing.predictors(directory)
                 if takes_all or room.is_tight_in(directory)
             ]
         with trio.move_on_after(_RECALLS_S):

@@ -38,7 +38,7 @@ from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leader.turns import BULK_ITEMS, Turns
 from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
-from shoalfs.mds.leases.sharing import ATTRIBUTES, RIGHTS
+from shoalfs.mds.leases.sharing import ATTRIBUTES
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
@@ -95,8 +95,6 @@ def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[
         return SessionId(0), _names_of(store, request.path)
     if type(request) not in _SETTLING:
         return SessionId(0), ()
-    if type(request) is m.GetAttr and request.is_for_rights:
-        return request.session, ((request.ino, RIGHTS),)
     return request.session, ((request.ino, None if type(request) is m.ReadDir and not request.cookie else ATTRIBUTES),)
 
 
@@ -358,7 +356,7 @@ class MdsService:
         inode = reads.getattr_(txn, request).inode
         coherence = self._coherence
         if coherence.sharing.used(request.session, inode.ino):
-            return m.Entry(inode if request.is_for_rights else coherence.sharing.shown(txn, inode))
+            return m.Entry(coherence.sharing.shown(txn, inode))
         return m.Entry(inode, coherence.lease(request.session, inode))
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:

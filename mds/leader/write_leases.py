@@ -2,7 +2,7 @@
 
 import errno
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Final
 
@@ -14,7 +14,6 @@ from shoalfs.base.limits import (
     CLOSED_BYTES_MAX,
     FILE_SIZE_BYTES_MAX,
     LEASED_ENTRIES_MAX,
-    PREDICTED_NAMES_MAX,
     RANGE_AHEAD_BYTES_MAX,
     RANGE_REPEATS_MAX,
     RANGES_PER_SESSION_MAX,
@@ -88,28 +87,13 @@ class WriteLeases:
         directory = _to_create_in(txn, request.who, wanted.parent)
         if directory is None or not self._is_free(txn, directory, wanted.name):
             return m.Claimed(None)
-        times = self._now_ms(), time.time_ns()
-        if not claims.add(session, wanted.ino, wanted.name, *times, is_rename=request.is_rename):
+        if not claims.add(
+            session, wanted.ino, wanted.name, self._now_ms(), time.time_ns(), is_rename=request.is_rename
+        ):
             return m.Claimed(None)
-        name = request.next_name
-        is_free = bool(name) and not claims.holders(name) and self._is_free(txn, directory, name)
-        has_next_name = is_free and claims.add(session, wanted.ino, name, *times, is_rename=True)
-        predicted = request.predicted[:PREDICTED_NAMES_MAX] if shared.may_predict(self._now_ms()) else ()
-        count = self._predict(txn, session, directory, claims, predicted)
         if directory.size_bytes < LEASED_ENTRIES_MAX and not request.is_rename:
-            shared.lately.claims += 1 + count
-        return m.Claimed(directory, has_next_name=has_next_name, predicted=count)
-
-    def _predict(
-        self, txn: ReadTxn, session: SessionId, directory: m.Inode, claims: Claims, predicted: Sequence[m.PredictedName]
-    ) -> int:
-        """Grant claims up to the first name that is taken. Returns how many."""
-        now_ms = self._now_ms()
-        for count, one in enumerate(predicted):
-            for name in (one.name, one.next_name) if one.next_name else (one.name,):
-                if not self._is_free(txn, directory, name) or not claims.predict(session, one.ino, name, now_ms):
-                    return count
-        return len(predicted)
+            shared.lately.claims += 1
+        return m.Claimed(directory)
 
     def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
         """Whether a file could get the name, unless it is claimed."""

@@ -3,9 +3,6 @@
 A **claim** is one session's right to a name that does not exist. The session has created a file of that name, and has
 not committed it yet. A rename adds the new name to the file's claim and keeps the old one, because the leader cannot
 know under which of them the file will come.
-
-A **predicted** claim is for a file that the session may or may not have created since. So it cannot be counted, and
-the directory's size and times are unknown until its holder has committed.
 """
 
 from collections.abc import Callable, Collection
@@ -28,7 +25,7 @@ class _Claim:
     ino: InodeId
     names: list[bytes]
     at_ms: int
-    is_counted: bool  # its file exists, and the stored directory lacks it
+    is_counted: bool = True  # the stored directory lacks its file
 
 
 class Claims:
@@ -37,7 +34,6 @@ class Claims:
 
     def __init__(self) -> None:
         self.members: set[SessionId] = set()
-        self.predictors: set[SessionId] = set()  # the holders that may have predicted claims
         self.committing: set[bytes] = set()
         self.version_seen = 0  # of the directory, when ``committing`` was last compared with the store
         self._by_name: dict[bytes, _Claim] = {}
@@ -59,20 +55,6 @@ class Claims:
     def add(self, session: SessionId, ino: InodeId, name: bytes, now_ms: int, now_ns: int, *, is_rename: bool) -> bool:
         """Claim a name that the store does not have. False: another session has it, a bound is reached, or the file to
         rename has no claim any more."""
-        is_added = self._add(_Claim(session, ino, [], now_ms, is_counted=True), name, is_rename=is_rename)
-        if is_added:
-            self._dated_ns = max(self._dated_ns, now_ns)
-        return is_added
-
-    def predict(self, session: SessionId, ino: InodeId, name: bytes, now_ms: int) -> bool:
-        """As :meth:`add`, for a predicted claim."""
-        is_added = self._add(_Claim(session, ino, [], now_ms, is_counted=False), name, is_rename=False)
-        if is_added:
-            self.predictors.add(session)
-        return is_added
-
-    def _add(self, new: _Claim, name: bytes, *, is_rename: bool) -> bool:
-        session, ino = new.session, new.ino
         own = self._by_session.get(session, {})
         claim, earlier = own.get(ino), self._by_name.get(name)
         if (earlier is not None and earlier.session != session) or (is_rename and claim is None):
@@ -80,14 +62,15 @@ class Claims:
         if len(own) >= CLAIMS_PER_SESSION_MAX or (claim is not None and len(claim.names) >= NAMES_PER_CLAIM_MAX):
             return False
         if claim is None:
-            claim = self._by_session.setdefault(session, own)[ino] = new
-            self._count += new.is_counted
+            claim = self._by_session.setdefault(session, own)[ino] = _Claim(session, ino, [], now_ms)
+            self._count += 1
         if earlier is not claim:
             if earlier is not None:
                 self._free(earlier, name)
             claim.names.append(name)
             self._by_name[name] = claim
         self.members.add(session)
+        self._dated_ns = max(self._dated_ns, now_ns)
         return True
 
     def note_stored(self, find: Callable[[bytes], InodeId | None]) -> None:
@@ -131,4 +114,3 @@ class Claims:
             del own[claim.ino]
             if not own:
                 del self._by_session[claim.session]
-                self.predictors.discard(claim.session)

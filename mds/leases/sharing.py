@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from typing import Final, Protocol
 
 import msgspec
@@ -39,14 +38,10 @@ SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a w
 LOOKS_PER_S_MAX: Final = 1_000  # into one directory; more would keep its holder busy, so it is shared instead
 ATTRIBUTES: Final = b""
 """In place of a name: the request is for the inode itself."""
-RIGHTS: Final = b"."
-"""Likewise, but only for a directory's owner, mode and access control lists. No session has a claim on this name."""
 
 View = Callable[[], AbstractContextManager[ReadTxn]]
 
 _LOOK_S: Final = CONTENDED_MS / 2000
-_PAUSE_MS_MIN: Final = 30  # without predicted claims after a read; the reads of one program come closer together
-_PAUSE_MS_MAX: Final = 1_000
 _BUSY_CLAIMS_PER_S: Final = 80  # from this rate on, a holder keeps its lease beside readers
 _UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
@@ -86,18 +81,13 @@ class _Use:
 
 @dataclass(slots=True, eq=False)
 class Shared:
-    """``until_ms``: it is shared so long; ``changed_ms`` and ``user``: its last change, and who used it last.
-    ``watched_ms``: when a request last came that would have to wait for predicted claims, and ``waited_ms``: when one
-    did. None is granted for ``pause_ms`` after the first of these."""
+    """``until_ms``: it is shared so long; ``changed_ms`` and ``user``: its last change, and who used it last."""
 
     ino: InodeId
     parts: Claims | ByteRanges
     until_ms: int
     changed_ms: int
     user: SessionId | None = None
-    watched_ms: float = -inf
-    waited_ms: float = -inf
-    pause_ms: int = 0
     altering: int = 0  # mutations
     is_ending: bool = False
     lately: _Use = field(default_factory=_Use)
@@ -113,16 +103,6 @@ class Shared:
             self.lately.reads += 1
         if session != self.user and now_ms - self.changed_ms < CONTENDED_MS:
             self.user, self.until_ms = session, now_ms + CONTENDED_MS
-
-    def watched(self, now_ms: int, *, waits: bool = False) -> None:
-        """The pause doubles while readers keep meeting predicted claims."""
-        if waits and now_ms - self.waited_ms >= self.pause_ms:
-            self.pause_ms = 2 * self.pause_ms if now_ms - self.waited_ms < 2 * _PAUSE_MS_MAX else 0
-            self.waited_ms = now_ms
-        self.watched_ms, self.pause_ms = now_ms, min(max(self.pause_ms, _PAUSE_MS_MIN), _PAUSE_MS_MAX)
-
-    def may_predict(self, now_ms: int) -> bool:
-        return now_ms >= self.watched_ms + self.pause_ms
 
     def may_grant(self, session: SessionId) -> bool:
         return self.ready.is_set() and not (self.altering or self.is_ending or session in self.recalling)
@@ -186,7 +166,6 @@ class Sharing:
         shared = self.inodes.get(inode.ino)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return inode
-        shared.watched(self._now_ms())
         if claims.version_seen != inode.version:
             claims.note_stored(partial(child_of, txn, inode.ino))
             claims.version_seen = inode.version
@@ -195,17 +174,9 @@ class Sharing:
     # --- waiting for holders -----------------------------------------------------------------------------------------
 
     def others(self, session: SessionId, ino: InodeId, name: bytes | None) -> list[SessionId]:
-        """The sessions that have to commit before this one reads the name (None: all names), or ATTRIBUTES. It is
-        among them itself only for its predicted claims."""
-        if name == ATTRIBUTES and (predictors := self.predictors(ino)):
-            return list(predictors)
+        """The sessions that have to commit before this one reads the name (None: all names), or ATTRIBUTES."""
         shared = self.inodes.get(ino)
         return [] if shared is None else [holder for holder in shared.parts.holders(name) if holder != session]
-
-    def predictors(self, ino: InodeId) -> Collection[SessionId]:
-        """The sessions that may create files in the directory without a further request."""
-        shared = self.inodes.get(ino)
-        return shared.parts.predictors if shared is not None and isinstance(shared.parts, Claims) else ()
 
     def claimed(self, session: SessionId, touched: WriteSet) -> tuple[InodeId, bytes] | None:
         """A name in ``touched`` that another session has claimed."""
@@ -226,7 +197,6 @@ class Sharing:
 
     async def wait_for(self, session: SessionId, shared: Shared, holders: Iterable[SessionId]) -> None:
         """Recall the parts of all these holders at the same time."""
-        shared.watched(self._now_ms(), waits=bool(self.predictors(shared.ino)))
         for holder, recalled in [(holder, self.recall(shared, holder)) for holder in holders]:
             with self._leases.holdups.waiting(session, holder, "write", shared.ino):
                 await recalled.wait()

@@ -86,7 +86,7 @@ class FetchedMany(Message, frozen=True):
 class GetAttr(Message, frozen=True):
     ino: InodeId
     session: SessionId = SessionId(0)  # set: the reply grants a lease on the inode
-    is_for_rights: bool = False  # of a directory: unless it is leased, its size and times may be outdated
+    is_for_rights: bool = False  # mounts of 0.4.0 set it; it has no effect
     is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
 
 

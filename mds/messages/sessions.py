@@ -220,40 +220,26 @@ class WriteLeased(Message, frozen=True):
     repeats: int = 0
 
 
-class PredictedName(Message, frozen=True):
-    """For a file that the session will probably create soon. ``next_name``: as in Claim."""
-
-    name: bytes
-    ino: InodeId
-    next_name: bytes = b""
-
-
 class Claim(Message, frozen=True):
     """Request the right to a name that does not exist in a shared directory, for a file that the session creates
     locally or, with ``is_rename``, has created under another claim there. The leader never waits for this. The claim
-    ends when the file is committed, or with a WRITE_BACK of the directory. ``next_name``: the file will probably be
-    renamed to it, so it is claimed too if it is free. ``unused``: no file will get that number, so its claim in the
-    directory ends first. If it is the number in ``claimed``, that is all. ``predicted``: up to PREDICTED_NAMES_MAX
-    further claims, on names that no file of the session has."""
+    ends when the file is committed, or with a WRITE_BACK of the directory. ``unused``: no file will get that number,
+    so its claim in the directory ends first. If it is the number in ``claimed``, that is all."""
 
     who: Credentials
     session: SessionId
     claimed: ClaimedName
     is_rename: bool = False
-    next_name: bytes = b""
+    next_name: bytes = b""  # that mounts of 0.4.0 would like to have too; it is never granted
     unused: InodeId = InodeId(0)
-    predicted: tuple[PredictedName, ...] = ()
 
 
 class Claimed(Message, frozen=True):
     """``directory`` None: refused; the mutation has to be sent, and gets the error if there is one. Otherwise its
-    owner, mode and access control lists stay as they are until such a WRITE_BACK. ``is_shared``: as in LookedUp.
-    ``predicted``: how many of the first of these are granted, each with its next name."""
+    owner, mode and access control lists stay as they are until such a WRITE_BACK. ``is_shared``: as in LookedUp."""
 
     directory: Inode | None
     is_shared: bool = True
-    has_next_name: bool = False
-    predicted: int = 0
 
 
 LEASED_TOGETHER_MAX: Final = 2_048

@@ -51,12 +51,6 @@ def test_races_of_writers_on_both_mounts(cluster, mnt, surroundings):
     race(cluster, mnt, 2.5, options, own_pids, [*words, "Ranks", "Stripes"])
 
 
-@pytest.mark.parametrize("surroundings", ["eight receivers", "expiring names"])
-def test_races_with_predicted_names(cluster, mnt, surroundings):
-    options, own_pids, words = SURROUNDINGS[surroundings]
-    race(cluster, mnt, 4, options, own_pids, [*words, "PredictedRanks"])
-
-
 @pytest.mark.parametrize("size", [100, 3000, 300_000])
 def test_sendfile_from_an_open_file_follows_its_size(mnt, there, size):
     """It requests no attributes."""

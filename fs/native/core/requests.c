@@ -44,7 +44,7 @@ static bool accept_write(struct session *session, struct request *request)
 static const struct request_kind kinds[] = {
     [FUSE_LOOKUP] = {.cached = answer_lookup, .for_new_files = deny_here, .concerns = ITS_NAME, WAITED_FOR},
     [FUSE_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
-    [FUSE_GETATTR] = {.cached = answer_getattr, .for_new_files = describe_here, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_GETATTR] = {.cached = answer_getattr, .for_new_files = describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
     [FUSE_SETATTR] = {.for_new_files = set_made, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SYMLINK] = {.concerns = ITS_NEW_NAME, CHANGES, WAITED_FOR},

@@ -7,11 +7,7 @@ static void may_appear(struct session *session, struct grant *grant, const char 
 {
     size_t length;
 
-    if (!grant || grant->over || !granted_parse(bytes, size, &length))
-        return;
-    if (grant->is_shared)
-        granted_end_claim(grant, bytes, length);
-    else
+    if (grant && !grant->over && granted_parse(bytes, size, &length))
         granted_note(session, grant, bytes, length);
 }
 
@@ -24,8 +20,6 @@ static bool about_name(struct session *session, struct grant *grant, const char 
 
     if (!grant || !granted_parse(bytes, size, &length))
         return false;
-    if (grant->is_shared)
-        granted_end_claim(grant, bytes, length);
     name = granted_name(grant, bytes, length);
     if (!name && appears)
         may_appear(session, grant, bytes, size);

@@ -79,20 +79,6 @@ struct made_name *granted_note(struct session *session, struct grant *grant, con
     return NULL;
 }
 
-void granted_forget(struct grant *grant, struct made_name *name)
-{
-    hash_table_remove(&grant->names, &name->link, name_hash, NULL);
-    free_name(name);
-}
-
-void granted_end_claim(struct grant *grant, const char *bytes, size_t length)
-{
-    struct made_name *name = granted_name(grant, bytes, length);
-
-    if (name && !name->file)
-        granted_forget(grant, name);
-}
-
 bool granted_parse(const char *bytes, size_t size, size_t *length)
 {
     const char *end = memchr(bytes, 0, size);

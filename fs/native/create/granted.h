@@ -11,7 +11,6 @@ struct session;
 struct made_name {
     struct hash_link link;
     struct made_file *file; /* the file of this name; NULL: it is not here, ask Python */
-    uint64_t claimed; /* in a shared directory: the number of the file that may be created with it; 0: none */
     size_t length;
     char bytes[];
 };
@@ -24,8 +23,6 @@ struct grant {
     size_t acl_size;
     uint32_t small_files; /* that were closed here since Python last took over an open one */
     bool over; /* no more creates or negative lookups are answered */
-    bool is_shared; /* ``names`` has only claimed names, and all others may exist */
-    struct fuse_attr rights; /* of a shared directory, for permission checks; its size and times are outdated */
     struct hash_table names;
 };
 
@@ -42,12 +39,6 @@ bool granted_parse(const char *bytes, size_t size, size_t *length);
 
 /* NULL: there is no such name in the directory. */
 struct made_name *granted_name(const struct grant *grant, const char *bytes, size_t length);
-
-/* Python has taken over the file of a claimed name. */
-void granted_forget(struct grant *grant, struct made_name *name);
-
-/* Python may use a claimed name for something else. */
-void granted_end_claim(struct grant *grant, const char *bytes, size_t length);
 
 /* Records that the name exists or may exist. NULL: there is no memory or the table is full, which stops the grant. */
 struct made_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length);

@@ -20,16 +20,6 @@ static struct grant *grant_of(struct session *session, const struct request *req
     return grant && !grant->over && request->left_s > 0 ? grant : NULL;
 }
 
-static bool deny_claimed(struct session *session, struct request *request, const struct made_name *name)
-{
-    if (!name || !name->claimed)
-        return false;
-    caller_creates(session->makes.callers, request->header.pid, request->header.nodeid); /* its checks end here */
-    reply_entry(request, &session->leases, NULL);
-    request->reply.entry.entry_valid = request->reply.entry.entry_valid_nsec = 0;
-    return true;
-}
-
 bool deny_here(struct session *session, struct request *request)
 {
     const struct grant *grant = grant_of(session, request);
@@ -39,23 +29,9 @@ bool deny_here(struct session *session, struct request *request)
         return false;
     if (!granted_parse(request->body, request->size, &length))
         return false;
-    if (grant->is_shared)
-        return deny_claimed(session, request, granted_name(grant, request->body, length));
     if (length == strlen(SNAPSHOTS_NAME) && !memcmp(request->body, SNAPSHOTS_NAME, length))
         return false; /* no listing has it */
     return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
-}
-
-bool describe_here(struct session *session, struct request *request)
-{
-    const struct grant *grant = grant_of(session, request);
-
-    if (!grant || !grant->is_shared)
-        return describe_made(session, request);
-    if (!caller_checks_rights(session->makes.callers, request->header.pid, grant->node))
-        return false;
-    request->reply.attr = (struct fuse_attr_out){.attr = grant->rights};
-    return reply_with(request, &request->reply.attr, sizeof request->reply.attr);
 }
 
 /* The kernel forgets a directory's list with its attributes, so after each create. */
@@ -98,29 +74,16 @@ static void show_in_directory(struct session *session, struct made_file *file)
     notify_attributes(&session->device, file->parent);
 }
 
-static bool reply_created(struct session *session, struct request *request, const struct made_file *file,
-                          bool is_name_leased)
+static bool reply_created(struct session *session, struct request *request, const struct made_file *file)
 {
     struct reply *reply = &request->reply;
     struct fuse_attr attr = {0};
 
     made_file_describe(file, &attr);
     reply_entry(request, &session->leases, &attr);
-    if (!is_name_leased)
-        reply->entry.entry_valid = reply->entry.entry_valid_nsec = 0;
     reply->open.fh = file->handle;
     reply->open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
-}
-
-/* The number of a new file with this name; 0: Python has to decide. */
-static uint64_t number_for(const struct makes *makes, const struct grant *grant, const char *bytes, size_t length)
-{
-    const struct made_name *name = granted_name(grant, bytes, length);
-
-    if (grant->is_shared)
-        return name ? name->claimed : 0;
-    return !name && makes->next < makes->end ? makes->next : 0;
 }
 
 static void begin_file(struct made_file *file, const struct fuse_in_header *header, const struct fuse_create_in *asked,
@@ -155,8 +118,10 @@ bool make_here(struct session *session, struct request *request)
     if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
         return false;
     bytes = request->body + sizeof asked;
-    node = granted_parse(bytes, request->size - sizeof asked, &length) ? number_for(makes, grant, bytes, length) : 0;
-    if (!node || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
+    if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
+        return false;
+    node = makes->next;
+    if (node >= makes->end || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
         return false;
     name = granted_note(session, grant, bytes, length);
     file = name ? made_files_add(&makes->files, node, bytes, length) : NULL;
@@ -169,12 +134,11 @@ bool make_here(struct session *session, struct request *request)
         return false;
     }
     name->file = file;
-    name->claimed = 0;
     file->entry = name;
     makes->handles++;
-    makes->next += !grant->is_shared;
+    makes->next++;
     show_in_directory(session, file);
-    return reply_created(session, request, file, !grant->is_shared);
+    return reply_created(session, request, file);
 }
 
 void makes_init(struct makes *makes)
@@ -244,66 +208,6 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
-static PyObject *share_in(PyObject *module, PyObject *args)
-{
-    unsigned long long node;
-    const char *attributes;
-    Py_ssize_t size;
-    struct grant *grant;
-
-    if (!PyArg_ParseTuple(args, "Ky#", &node, &attributes, &size))
-        return NULL;
-    if (size != sizeof grant->rights)
-        return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
-    grant = granted_find(&session_of(module)->makes.grants, node);
-    if (!grant)
-        Py_RETURN_NONE;
-    grant->is_shared = true;
-    memcpy(&grant->rights, attributes, sizeof grant->rights);
-    if (!callers_are_visible())
-        grant->over = true;
-    Py_RETURN_NONE;
-}
-
-static PyObject *is_creating(PyObject *module, PyObject *args)
-{
-    unsigned long long node;
-    unsigned int thread;
-
-    if (!PyArg_ParseTuple(args, "KI", &node, &thread))
-        return NULL;
-    return PyBool_FromLong(caller_creates(session_of(module)->makes.callers, thread, node));
-}
-
-static PyObject *checks_rights(PyObject *module, PyObject *args)
-{
-    unsigned long long node;
-    unsigned int thread;
-
-    if (!PyArg_ParseTuple(args, "KI", &node, &thread))
-        return NULL;
-    return PyBool_FromLong(callers_are_visible() &&
-                           caller_checks_rights(session_of(module)->makes.callers, thread, node));
-}
-
-static PyObject *claimed(PyObject *module, PyObject *args)
-{
-    struct session *session = session_of(module);
-    unsigned long long node, number;
-    const char *bytes;
-    Py_ssize_t length;
-    struct grant *grant;
-    struct made_name *name;
-
-    if (!PyArg_ParseTuple(args, "Ky#K", &node, &bytes, &length, &number))
-        return NULL;
-    grant = granted_find(&session->makes.grants, node);
-    name = grant && grant->is_shared ? granted_note(session, grant, bytes, (size_t)length) : NULL;
-    if (name && !name->file)
-        name->claimed = number;
-    Py_RETURN_NONE;
-}
-
 static PyObject *may_exist(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -315,9 +219,7 @@ static PyObject *may_exist(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
     grant = granted_find(&session->makes.grants, node);
-    if (grant && grant->is_shared)
-        granted_end_claim(grant, bytes, (size_t)length);
-    else if (grant)
+    if (grant)
         granted_note(session, grant, bytes, (size_t)length); /* a full table ends the grant */
     Py_RETURN_NONE;
 }
@@ -384,10 +286,6 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 
 PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
-    {"share_in", share_in, METH_VARARGS, NULL},
-    {"is_creating", is_creating, METH_VARARGS, NULL},
-    {"checks_rights", checks_rights, METH_VARARGS, NULL},
-    {"claimed", claimed, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},

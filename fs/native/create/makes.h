@@ -7,9 +7,6 @@
  * (made_handover.h): shortly after the close, when the file stays open for long, and before any other request that
  * concerns it. From then on Python handles the file as if it had created it.
  *
- * In a shared directory (fs/pending/claimed_names.py) Python provides each name with its number: at the LOOKUP before
- * the CREATE, or earlier if it can predict the name. The kernel may cache no name there.
- *
  * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and
  * Python takes them over before it sees the request.
  */
@@ -18,7 +15,6 @@
 #include <Python.h>
 
 #include "core/request.h"
-#include "create/callers.h"
 #include "create/granted.h"
 #include "create/kept_files.h"
 
@@ -27,7 +23,6 @@ struct makes {
     struct node_table grants;
     struct made_files files;
     struct kept_files kept;
-    struct caller callers[CALLERS_MAX];
     uint64_t next, end; /* reserved inode numbers */
     unsigned long long first_handle;
     uint64_t handles; /* also the number of files created */
@@ -36,7 +31,6 @@ struct makes {
 
 handler deny_here; /* LOOKUP of a name that does not exist */
 handler make_here; /* CREATE */
-handler describe_here; /* GETATTR of a new file, or for a permission check in a shared directory */
 handler answer_attribute_here; /* GETXATTR of such a directory, or of a file in it */
 
 void makes_init(struct makes *makes);

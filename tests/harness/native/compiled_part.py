@@ -42,9 +42,6 @@ def with_one_more(directory: bytes, made_ns: int) -> tuple[bytes, int]:
     return _ATTRIBUTES.pack(*fields), at_ns
 
 
-CREATING_THREAD = 7
-
-
 @dataclass
 class Grant:
     """A directory in which files are made."""
@@ -52,7 +49,6 @@ class Grant:
     names: set[bytes]
     attributes: bytes | None = None
     is_over: bool = False
-    claims: dict[bytes, int] | None = None  # in a shared directory
 
 
 @dataclass
@@ -340,22 +336,9 @@ class CompiledPart:
         self.granted[node] = Grant(set(names))
         return True
 
-    def share_in(self, node: int, attributes: bytes, /) -> None:
-        self.granted[node].claims = {}
-
-    def is_creating(self, node: int, thread: int, /) -> bool:
-        return thread == CREATING_THREAD
-
-    def checks_rights(self, node: int, thread: int, /) -> bool:
-        return thread == CREATING_THREAD
-
-    def claimed(self, node: int, name: bytes, ino: int, /) -> None:
-        self.granted[node].claims[name] = ino
-
     def may_exist(self, node: int, name: bytes, /) -> None:
         if node in self.granted:
             self.granted[node].names.add(name)
-            (self.granted[node].claims or {}).pop(name, None)
 
     def make_no_more(self, node: int, /) -> None:
         self.granted.pop(node, None)
@@ -388,8 +371,6 @@ class CompiledPart:
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
         numbers = [] if grant is None or name in grant.names else self.inodes
-        if grant is not None and grant.claims is not None:
-            numbers = [grant.claims.pop(name)] if name in grant.claims else []
         if not numbers or grant.is_over or not self.believes() or len(self.made) >= MADE_FILES_MAX:
             self.give_name(parent, name, appears=True)
             return None
@@ -425,7 +406,7 @@ class CompiledPart:
     def denies(self, parent: int, name: bytes) -> bool:
         """There is no such name. False: Python has to be asked."""
         grant = self.granted.get(parent)
-        is_free = grant is not None and (name not in grant.names if grant.claims is None else name in grant.claims)
+        is_free = grant is not None and name not in grant.names
         if not is_free or grant.is_over or not self.believes():
             self.give_name(parent, name)
             return False
@@ -446,8 +427,6 @@ class CompiledPart:
         for made in list(self.made.values()):
             if (made.parent, made.name) == (parent, name):
                 self.give(made.node)
-        if grant is not None and grant.claims:
-            grant.claims.pop(name, None)
         if grant is not None and appears:
             grant.names.add(name)
 
@@ -464,7 +443,7 @@ class Programs:
     async def create(self, parent: InodeId, name: bytes, flags: int) -> tuple[InodeId, int]:
         """The inode and the handle. Raises ShoalError, as all do."""
         if parent in self._vfs._cache.shared and not self._compiled.denies(parent, name):
-            await self._vfs.lookup_or_none(ROOT_CREDENTIALS, parent, name, CREATING_THREAD)
+            await self._vfs.lookup_or_none(ROOT_CREDENTIALS, parent, name)
         made = self._compiled.create(parent, name, flags=flags)
         if made is not None:
             self._nodes[made.handle] = InodeId(made.node)

@@ -146,7 +146,6 @@ def check_makes(shim, session) -> None:
     _check_bounds(maker)
     shim.make_no_more(DIRECTORY)
     _check_history(maker)
-    _check_shared(maker)
     _check_copies(maker)
     shim.give_numbers(0, 0)
     shim.keep_names(0.0, 0.0)
@@ -556,35 +555,3 @@ def _check_history(maker: Maker) -> None:
     assert not files
     for parent in granted:
         shim.make_no_more(parent)
-
-
-def _check_shared(maker: Maker) -> None:
-    """The requests come from no thread that could be looked at, so permission checks go to Python."""
-    shim = maker.shim
-    shim.take_made(ALL)
-    shim.make_no_more(DIRECTORY)
-    shim.give_numbers(FIRST, COUNT)
-    shim.make_in(DIRECTORY, [], -1, -1, b"")
-    shim.share_in(DIRECTORY, directory_attributes(3))
-    assert maker.ask(GETATTR, bytes(16)) is None
-    assert not shim.is_creating(DIRECTORY, os.getpid())
-    assert not shim.checks_rights(DIRECTORY, os.getpid())
-    assert maker.ask(LOOKUP, b"any\0") is None, "another mount may have made it"
-    assert maker.create(b"any") is None, "not claimed"
-    for opcode, body in ((UNLINK, b"ended\0"), (MKDIR, bytes(8) + b"ended\0"), (LINK, bytes(8) + b"ended\0")):
-        shim.claimed(DIRECTORY, b"ended", 900)
-        assert maker.ask(opcode, body) is None
-        assert maker.create(b"ended") is None
-    for number in (901, 902):
-        shim.claimed(DIRECTORY, b"mine", number)
-        error, answer = maker.ask(LOOKUP, b"mine\0")
-        node, _, entry_s, _, entry_ns, _ = ENTRY.unpack_from(answer)
-        assert (error, node, entry_s, entry_ns) == (0, 0, 0, 0), "it does not exist, which the kernel must not cache"
-        error, answer = maker.ask(CREATE, create_body(b"mine"))
-        node, _, entry_s, _, entry_ns, _ = ENTRY.unpack_from(answer)
-        assert (error, node, entry_s, entry_ns) == (0, number, 0, 0)
-        assert maker.asks_for(LOOKUP, b"mine\0") == [(number, False)]
-        assert maker.create(b"mine") is None, "a claim is used once"
-    assert shim.numbers_left() == COUNT
-    shim.claimed(DIRECTORY, b"unused", 903)
-    shim.make_no_more(DIRECTORY)

@@ -96,7 +96,6 @@ class Fuzzer:
             lambda: shim.make_in(node, [name], -1, -1, b""),
             lambda: shim.make_no_more(node) or shim.make_in(node, [], -1, -1, b""),
             lambda: shim.make_no_more(node),
-            lambda: shim.make_in(node, [], -1, -1, b"") and shim.share_in(node, attributes(node)),
             lambda: shim.describe(node, attributes(node)),
             lambda: shim.give_numbers(self.next_number, 1_000),
             lambda: self._check(shim.take_closed(3, 0)),

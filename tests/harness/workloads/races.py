@@ -202,29 +202,6 @@ class Ranks:
         return sum(name.isdigit() for name in os.listdir(top)) - 1 if confirmed % 4 == 0 else confirmed
 
 
-class PredictedRanks(Ranks):
-    """The readers come so seldom that names are claimed ahead in between, and then all at once."""
-
-    period_s = 0.7
-
-    def change(self, top, state):
-        path = self.sides[state % 2] / str(state)
-        first = path.with_suffix(".new") if state % 2 else path
-        with first.open("xb") as file:
-            file.write(record(state))
-        if first != path:
-            first.rename(path)
-
-    def observe(self, top, confirmed, reader):
-        top, found = self.sides[reader % 2], confirmed
-        if reader < 4:
-            found = top.stat().st_size - 1
-        else:
-            assert (top / str(confirmed)).read_bytes() == record(confirmed)
-        time.sleep(-time.monotonic() % self.period_s)
-        return found
-
-
 class Stripes:
     """The writer adds records to one file on both mounts in turn, and overwrites the first one.
 
@@ -265,7 +242,6 @@ RACES = {
         Names,
         SharedNames,
         Ranks,
-        PredictedRanks,
         Stripes,
     )
 }
@@ -328,7 +304,7 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
 
 def main(here: str, there: str, seconds: str, *words: str) -> bool:
     results = []
-    usual = [name for name in RACES if name not in ("SharedNames", "Ranks", "PredictedRanks", "Stripes")]
+    usual = [name for name in RACES if name not in ("SharedNames", "Ranks", "Stripes")]
     for name in [word for word in words if word != "starved"] or usual:
         top = Path(tempfile.mkdtemp(dir=here))
         results.append(run(RACES[name](), top, Path(there, top.name), float(seconds), starved="starved" in words))

@@ -1,11 +1,10 @@
 """Mistakes that can be planted into the rules for shared directories and files, each with a history that finds it."""
 
-from functools import partial
+from unittest import mock
 
 import trio
 
 from shoalfs.fs.meta.lease_table import Asking
-from shoalfs.fs.meta.shared_directories import SharedDirectories
 from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
@@ -31,17 +30,12 @@ def mistake(world, history):
 # --- claims ----------------------------------------------------------------------------------------------------------
 
 
-async def _make_unpredictable(program):
-    number = next(program.world.numbers)
-    await program.make(f"fresh{number}-{number}")
-
-
 async def _claimed(world):
     """Two programs on different mounts. The first has a claim on "a"."""
     one, two = (SharingProgram(mount, world) for mount in world.mounts[:2])
     for _ in range(200):
         for program in (one, two):
-            await _make_unpredictable(program)
+            await program.make(f"fresh{next(world.numbers)}")
         if one.mount.steps.claimed and two.mount.steps.claimed:
             break
     await one.make("a", may_close=False)
@@ -56,7 +50,10 @@ async def _look(world):
 
 
 async def _create_again(world):
-    await (await _claimed(world))[1].make("a", may_close=False)
+    """The lookup of the second came before the claim of the first, so it has not recalled that."""
+    _, two = await _claimed(world)
+    with mock.patch.object(two.mount.programs._vfs, "lookup_or_none", mock.AsyncMock(return_value=None)):
+        await two.make("a", may_close=False)
 
 
 async def _create_without_a_claim(world):
@@ -104,20 +101,6 @@ async def _recall_overtakes_a_claim(world):
     assert recalled.is_set()
 
 
-async def _take_the_name_that_a_rename_will_want(world):
-    """Several times: a batch may commit a file before its rename, which then needs no claim."""
-    one, two = await _claimed(world)
-    for number in range(6):
-        await one.publish(f"b{number}")
-        await one.publish(f"c{number}", meanwhile=partial(two.make, f"c{number}", may_close=False))
-
-
-@mistake(SharedNameWorld, _take_the_name_that_a_rename_will_want)
-def the_next_name_is_not_claimed(patch):
-    real = Claims.add
-    patch.setattr(Claims, "add", lambda self, *rest, is_rename: is_rename or real(self, *rest, is_rename=False))
-
-
 @mistake(SharedNameWorld, _look)
 def a_lookup_does_not_wait_for_a_claim(patch):
     patch.setattr(Sharing, "others", lambda self, session, ino, name: [])
@@ -163,54 +146,6 @@ def claims_are_not_reported_to_a_new_leader(patch):
 @mistake(SharedNameWorld, _recall_overtakes_a_claim)
 def a_recalled_claim_is_used(patch):
     patch.setattr(Asking, "may_learn_write", lambda self, ino: True)
-
-
-# --- predicted claims ------------------------------------------------------------------------------------------------
-
-
-async def _predicted(world):
-    """As `_claimed`. The first has made "p3" without a request, and has a claim on "p4"."""
-    one, two = await _claimed(world)
-    for _ in range(5):  # until the leader has not seen a reader for long enough
-        for program in (one, two):
-            await _make_unpredictable(program)
-            await trio.sleep(0.012)
-    for number in range(4):
-        await one.make(f"p{number}", may_close=False)
-    assert one.mount.cache.shared.unused(world.directory, b"p4")
-    await trio.sleep(0.001)
-    return one, two
-
-
-async def _stat_elsewhere(world):
-    await (await _predicted(world))[1].count()
-
-
-async def _stat_here(world):
-    await (await _predicted(world))[0].count()
-
-
-async def _take_a_predicted_name(world):
-    one, two = await _predicted(world)
-    for program in (two, one):
-        await program.make("p4", may_close=False)
-        await trio.sleep(0.001)
-
-
-@mistake(SharedNameWorld, _stat_elsewhere)
-def a_stat_does_not_wait_for_predicted_claims(patch):
-    patch.setattr(Sharing, "predictors", lambda self, ino: ())
-
-
-@mistake(SharedNameWorld, _stat_here)
-def a_stat_does_not_wait_for_the_own_predicted_claims(patch):
-    real = Sharing.others
-    patch.setattr(Sharing, "others", lambda self, session, *rest: list(set(real(self, session, *rest)) - {session}))
-
-
-@mistake(SharedNameWorld, _take_a_predicted_name)
-def a_recalled_prediction_is_used(patch):
-    patch.setattr(SharedDirectories, "recalled", lambda self, directory: None)
 
 
 # --- looks -----------------------------------------------------------------------------------------------------------

@@ -10,7 +10,6 @@ from collections import defaultdict
 
 import trio
 
-from harness.native.compiled_part import CREATING_THREAD
 from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -92,7 +91,7 @@ class SharingProgram(NameProgram):
         world.added[0] -= 1
         for one in (own, name.encode()):
             self.mount.compiled.give_name(world.directory, one)
-            await vfs.lookup_or_none(ROOT, world.directory, one, CREATING_THREAD + 1)
+            await vfs.lookup_or_none(ROOT, world.directory, one)
         self.mount.compiled.give()
         self.mount.compiled.may_exist(world.directory, name.encode())
         try:
@@ -122,36 +121,6 @@ class SharingProgram(NameProgram):
         world.counts["counted"] += 1
         if found < least or (found > most and not by_listing):
             raise Broken(f"mount {self.mount.number} found {found} entries, of {least} to {most}")
-
-
-class NumberedNameWorld(SharedNameWorld):
-    """Each mount numbers files at its own stride, so that the names which it predicts are also those of others."""
-
-    def program(self, mount: FileMount) -> Running:
-        return NumberingProgram(mount, self)
-
-
-class NumberingProgram(SharingProgram):
-    async def _step(self) -> None:
-        series, stride = int(trio.current_time() / _NAME_S), 1 + self.mount.number
-        draw, first = self.chance.random(), self.chance.randrange(40)
-        if draw < 0.5:
-            async with self.world.locks[self.mount, "numbers"]:
-                for number in range(first, first + 6 * stride, stride):
-                    await self.make_numbered(f"s{series}-{number}")
-        elif draw < 0.7:
-            await self.see(self.world.untold.popitem()[0] if self.world.untold else f"s{series}-{first}")
-        elif draw < 0.8:
-            async with self.world.locks[self.mount, "numbers"]:
-                await self._remove(f"s{series}-{first}")
-        elif draw < 0.9 and self.world.is_exact:
-            await self.count(by_listing=draw > 0.88)
-        while len(self._open) > 4:
-            await self._close()
-
-    async def make_numbered(self, name: str) -> None:
-        self.world.counts["predicted"] += bool(self.mount.cache.shared.unused(self.world.directory, name.encode()))
-        await self.make(name, may_close=False)
 
 
 class SharedFileWorld(FileWorld):

@@ -2,12 +2,11 @@
 
 import pytest
 
-from shoalfs.mds.leases import sharing
 from sim.broken import Broken
 from sim.leases.file_world import CAUSES, play
 from sim.seeds import seeds
 from sim.shared.planted_sharing import MISTAKES
-from sim.shared.shared_worlds import NumberedNameWorld, SharedFileWorld, SharedNameWorld, simulate
+from sim.shared.shared_worlds import SharedFileWorld, SharedNameWorld, simulate
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
@@ -22,16 +21,6 @@ def test_without_faults_its_size_is_exact_and_most_files_are_claimed(seed):
     assert counts["made here"] > counts["made there"], counts
     assert min(counts[what] for what in ("claimed", "counted", "renamed under a claim", "exists")) > 0, counts
     assert not [what for what in counts if what.startswith("excused") or what.endswith("Error")], counts
-
-
-@pytest.mark.parametrize("causes", [(), CAUSES], ids=["without faults", "whatever breaks"])
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
-def test_predicted_names_are_those_of_one_directory(seed, causes, monkeypatch):
-    monkeypatch.setattr(
-        sharing.Shared, "may_predict", lambda *_: True
-    )  # else the readers would prevent all predictions
-    counts = simulate(NumberedNameWorld, seed, 4.0 if causes else 2.0, causes, calm_s=2.0).counts
-    assert min(counts["predicted"], counts["exists"]) > 10, counts
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))

@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
-from harness.native.compiled_part import CREATING_THREAD
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import step_list
@@ -21,8 +20,6 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_directory_leases import changes, listed
 from unit.fs.pending.test_write_leases import counted
-
-RENAMING_THREAD = CREATING_THREAD + 1
 
 
 @pytest.fixture
@@ -116,60 +113,25 @@ async def test_a_claimed_file_is_renamed_without_a_commit(cluster, monkeypatch):
         assert [(await two.vfs.lookup(ROOT, directory, name)).ino for name in (b"a", b"b")] == inos
 
 
-async def published(client, directory, name):
-    """As the kernel does it. Returns the file."""
-    ino, _ = await client.make(name + b".tmp", directory)
-    found = [await client.vfs.lookup_or_none(ROOT, directory, one, RENAMING_THREAD) for one in (name + b".tmp", name)]
-    await client.vfs.rename(ROOT, directory, name + b".tmp", directory, name, 0)
-    return ino, found[1]
-
-
-async def test_a_program_that_keeps_renaming_claims_both_names_at_once(cluster, monkeypatch):
-    async with shared(cluster, monkeypatch) as (one, two, directory):
-        await published(one, directory, b"first")
-        sent = counted(one)
-        made = [await published(one, directory, b"%c" % letter) for letter in b"abcde"]
-        assert (sent.count("mds.claim"), sent.count("mds.lookup"), changes(sent)) == (5, 0, [])
-        for letter, (ino, before) in zip(b"abcde", made, strict=True):
-            assert (before, (await two.vfs.lookup(ROOT, directory, b"%c" % letter)).ino) == (None, ino)
-
-
-@pytest.mark.parametrize("is_ahead", [False, True], ids=["at the create", "at the lookup"])
-@pytest.mark.parametrize("usable", [(True, True), (False, True), (True, False), (False, False)])
-async def test_a_claim_that_no_file_uses_is_not_counted(cluster, monkeypatch, is_ahead, usable):
-    async with shared(cluster, monkeypatch) as (one, two, directory):
-        await published(one, directory, b"first")
-        size, claims = (await two.vfs.attributes.getattr(directory)).size_bytes, one.pending.claims
-        monkeypatch.setattr(claims._native, "is_creating", lambda *_: True)
-        monkeypatch.setattr(claims, "_has_room", lambda _: usable[0])
-        if is_ahead:
-            assert await one.vfs.lookup_or_none(ROOT, directory, b"next.tmp", CREATING_THREAD) is None
-        monkeypatch.setattr(claims, "_has_room", lambda _: usable[1])
-        await one.make(b"next.tmp", directory)
-        assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 1
-        assert len(await listed(two, directory)) == size + 1
-
-
 @pytest.mark.parametrize("holder", [0, 1], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("is_committed", [False, True])
-async def test_a_name_that_exists_is_not_claimed_ahead(cluster, monkeypatch, holder, is_committed):
+async def test_a_rename_replaces_a_claimed_file(cluster, monkeypatch, holder, is_committed):
     async with shared(cluster, monkeypatch) as (*clients, directory):
-        await published(clients[0], directory, b"first")
-        older, number = await clients[holder].make(b"taken", directory)
+        _, number = await clients[holder].make(b"taken", directory)
         if is_committed:
             await clients[holder].vfs.files.fsync(number)
-        newer, before = await published(clients[0], directory, b"taken")
-        assert before.ino == older
+        newer, _ = await clients[0].make(b"taken.tmp", directory)
+        await clients[0].vfs.rename(ROOT, directory, b"taken.tmp", directory, b"taken", 0)
         assert (await clients[1].vfs.lookup(ROOT, directory, b"taken")).ino == newer
 
 
-async def test_a_name_that_was_claimed_ahead_is_lost_to_who_creates_it_first(cluster, monkeypatch):
+async def test_a_claim_that_no_file_uses_is_not_counted(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
-        await published(one, directory, b"first")
-        await one.make(b"next.tmp", directory)
-        theirs, _ = await two.make(b"next", directory, os.O_RDWR | os.O_EXCL)
-        await one.vfs.lookup_or_none(ROOT, directory, b"next.tmp", RENAMING_THREAD)
-        assert (await one.vfs.lookup_or_none(ROOT, directory, b"next", RENAMING_THREAD)).ino == theirs
+        size = (await two.vfs.attributes.getattr(directory)).size_bytes
+        monkeypatch.setattr(one.pending.claims._commits, "is_usable", lambda _: False)
+        await one.make(b"next", directory)
+        assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 1
+        assert len(await listed(two, directory)) == size + 1
 
 
 async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monkeypatch):

@@ -239,3 +239,30 @@ async def test_files_that_another_mount_has_cached_are_recalled_together(mounts,
         assert is_silent or (sent.count(m.LEASE_FREE.name), changes(sent)) == (1, [])
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"19") is None
         assert not (await two.vfs.attributes.getattr(ROOT_INODE)).size_bytes - 1
+
+
+async def test_a_recall_of_one_idle_directory_releases_those_beside_it(mounts, monkeypatch):
+    async with mounts() as (one, two):
+        await one.write_file(b"first", b"")
+        made = [(await one.vfs.mkdir(ROOT, ROOT_INODE, name, 0o755)).ino for name in (b"a", b"b", b"c")]
+        await one.pending.commit_closed()
+        await one.make(b"open", made[2])
+        monkeypatch.setattr(directory_leases, "_BUSY_S", -1.0)
+        await two.vfs.attributes.getattr(made[0])
+        assert not one.metadata.has_write_lease(made[1])
+        assert made[1] in one.releases
+        assert (await two.vfs.attributes.getattr(made[2])).size_bytes == 1
+
+
+async def test_an_append_to_a_contended_file_neither_fetches_it_nor_asks_for_its_lease(mounts):
+    async with mounts() as (one, two):
+        ino = await two.write_file(b"log", b"two")
+        await one.vfs.lookup(ROOT, ROOT_INODE, b"log")
+        await one.vfs.attributes.getattr(ino)
+        one.metadata.contended.add(ino, 3_600_000)
+        sent = counted(one)
+        await write(one, b"log", APPEND, b" one")
+        assert [what for what in sent if what not in ("mds.renew", "mds.release")] == [m.Op.COMMIT_INLINE]
+        for client in (one, two):
+            number, _ = await client.open(b"log", os.O_RDONLY)
+            assert await client.vfs.files.read(number, 0, 99) == b"two one"
