@@ -33,10 +33,11 @@ class KeptMade(MadeRecords):
         self._files = files
         self._native = native
         self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
+        self._creators = Table[int, m.Credentials](records, "creator", int, m.Credentials)
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
-        self._left = [(unique, Made._make(file)) for unique, file in native.keep_made(fd, OPENS_BYTES, first_handle)]
+        self._left = [(unique, Made(*file)) for unique, file in native.keep_made(fd, OPENS_BYTES, first_handle)]
 
     @property
     def has_room(self) -> bool:
@@ -46,7 +47,12 @@ class KeptMade(MadeRecords):
         self._granted.put(node, directory)
         self._records.after_commit = self._committed
 
+    def creator(self, node: int, mapped: m.Credentials) -> None:
+        self._creators.put(node, mapped)
+        self._records.after_commit = self._committed
+
     def revoked(self, node: int) -> None:
+        self._creators.remove(node)
         self._granted.remove(node)
 
     @contextmanager
@@ -74,13 +80,14 @@ class KeptMade(MadeRecords):
     def take_left(self, steps: KeptSteps) -> None:
         """Record the files that the predecessor had not taken over, as if it had."""
         taken, granted = self._last_taken.read().get(0, ()), self._granted.read()
-        number = steps.last_number()
+        number, creators = steps.last_number(), self._creators.read()
         with self.taking([made.ino for _, made in self._left]):
             for unique, made in sorted(self._left, key=lambda left: left[1].made_ns):
                 if made.ino in taken:
                     continue
                 directory = granted[made.parent_node]
-                request, number = made.request(directory.ino), number + 1
+                number += 1
+                request = made._replace(mapped=creators.get(made.parent_node)).request(directory.ino)
                 inode = empty_file(directory, request, made.made_ns)
                 steps.put(number, RecordedFile(request, made.directory_ns, made.is_closed))
                 steps.leasing((made.ino,))

@@ -49,6 +49,9 @@ class MadeRecords:
     def granted(self, node: int, directory: m.Inode) -> None:
         """The extension may create files there, after the next commit of the records."""
 
+    def creator(self, node: int, mapped: m.Credentials) -> None:
+        """Likewise: ids are mapped there, and its files are committed with these credentials."""
+
     def revoked(self, node: int) -> None:
         """It has none there any more."""
 

@@ -33,6 +33,7 @@ Copies: TypeAlias = tuple[list[tuple[int, int, bytes, int]], list[tuple[int, byt
 the name, its node or 0, and whether that is loaded with it."""
 
 NOT_INHERITED: Final = -1
+NO_USER: Final = -1
 
 _NOTHING_SET = (None,) * 6
 
@@ -67,10 +68,11 @@ class Made(NamedTuple):
     data: bytes
     attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
     directory_ns: int
+    mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
 
     def request(self, parent: InodeId) -> m.Create:
         """What a program asked for. The kernel has allowed it, so the leader need not know the user's groups."""
-        who = m.Credentials(self.uid, self.gid, (), self.uid != 0)
+        who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(
             who,
             parent,
@@ -95,7 +97,7 @@ class Made(NamedTuple):
             written_ns if ctime_ns is None else ctime_ns,
             directory_ns,
         )
-        who = m.Credentials(self.uid, self.gid, (), self.uid != 0)
+        who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
 
 
@@ -170,6 +172,10 @@ class Loading(Protocol):
     def not_loaded(self, names: bytes, with_data: bool, /) -> tuple[list[InodeId], int, int]:
         """Of the payload of a Listing: the inodes that are not loaded, the number of names, and the last
         cookie. ``with_data``: an inline file is loaded only if its bytes are still there. Raises ValueError."""
+
+    def check_opens(self, root_uid: int | None, /) -> None:
+        """Ids are mapped, unless ``root_uid`` is None: leave those opens of loaded files to Python for which the
+        kernel's check may not be the leader's. ``root_uid``: the owner of root's files, or NO_USER."""
 
     def load_fetched(
         self,
@@ -250,6 +256,10 @@ class Creates(Protocol):
         exist. gid: the group that they inherit. permitted: the permission bits of the default access control list,
         which replace the umask. Either may be NOT_INHERITED. acl: the directory's own list, which the kernel requests
         before each create. False if the table is full, or the directory is granted already."""
+
+    def make_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
+        """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with
+        this owner and group, which only Python changes."""
 
     def may_exist(self, node: int, name: bytes, /) -> None:
         """Record that the name may exist in this directory, if that is granted."""

@@ -58,9 +58,10 @@ class ClaimedNames:
         if directory is None:
             return None
         has_room = self._commits.is_usable(wanted.ino) and len(self._steps.files) < NEW_FILES_MAX
-        if is_valid and has_room and can_be_made(directory, request.mode, self._session.map):
+        allowed = self._view.allowed(request) if is_valid and has_room else None
+        if allowed is not None and can_be_made(directory, request.mode, self._session.map):
             self._native.may_exist(request.parent, request.name)
-            return self._creates.add_asked(directory, replace(request, ino=wanted.ino), time.time_ns(), None)
+            return self._creates.add_asked(directory, replace(allowed, ino=wanted.ino), time.time_ns(), None)
         await self._metadata.read_in_session(m.CLAIM, replace(claim, unused=wanted.ino))
         return None
 
@@ -76,7 +77,7 @@ class ClaimedNames:
         directory, is_valid = await self._claim(claim)
         if directory is None or not is_valid or self.name(*old) != ino:
             return None
-        if not self._steps.rename_file(ino, request.new_name, None):
+        if self._view.allowed(request) is None or not self._steps.rename_file(ino, request.new_name, None):
             return None
         self._cache.own_name(*old, None)
         self._cache.own_name(*new, ino)

@@ -292,10 +292,10 @@ class DirectoryLeases:
             with cache.asking() as asking:
                 cache.learn_all(asking, directory)
             return
-        async for page in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, LEASED_ENTRIES_MAX):
+        async for page in self._metadata.list_all(m.MOUNT_CREDENTIALS, directory, LEASED_ENTRIES_MAX):
             self._on_page(directory, page.entries)
         for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
-            await self._metadata.lookup(m.ROOT_CREDENTIALS, directory, name)
+            await self._metadata.lookup(m.MOUNT_CREDENTIALS, directory, name)
 
     async def _entries(self, directory: InodeId) -> int:
         """The number of entries in the directory. Raises ShoalError."""

@@ -7,14 +7,18 @@ are taken over (`fs/pending/native_creates.py`).
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import TypeVar
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILES_MAX
+from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import Name
+from shoalfs.fs.meta.lease_table import Name, Unknown
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
+
+R = TypeVar("R", bound=Message)
 
 
 class LeasedView:
@@ -22,6 +26,7 @@ class LeasedView:
         self._cache = core.cache
         self._metadata = core.metadata
         self._steps = steps
+        self._ids = core.session.ids
         # Names that mutations of this mount are changing. Invariant: no zero entries.
         self._changing: Counter[Name] = Counter()
 
@@ -40,6 +45,18 @@ class LeasedView:
         """The inode as steps have left it, if it is cached and this mount has its write lease."""
         inode = self._cache.inode(ino) if ino in self._cache.writes and self._metadata.left_s() else None
         return None if inode is None else self._steps.shown(inode)
+
+    def allowed(self, request: R, maker: m.Credentials | None = None) -> R | None:
+        """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""
+        return self._ids.allowed(request, self._rights_of, self._child, maker) if self._ids.maps_ids else request
+
+    def _rights_of(self, ino: InodeId) -> m.Inode | None:
+        inode = self._cache.inode(ino) or self._cache.shared.rights_of(ino)
+        return None if inode is None else self._steps.shown(inode)
+
+    def _child(self, name: Name) -> InodeId | None:
+        ino = self._cache.name(*name)
+        return self._steps.named.get(name) if isinstance(ino, Unknown) else ino
 
     def names_in(self, directory: InodeId) -> list[bytes] | None:
         """All names that are or may be in the directory; None if they are not all known."""

@@ -55,13 +55,14 @@ class LocalCreates:
         await self._steps.few_files()
         await self._commits.prepare()
         self._native.take(request.parent)  # keeps the order in which files were created
-        if not self._view.may_make(request):
-            return None  # the directory changed while this waited for a number
+        if not self._view.may_make(request) or (allowed := self._view.allowed(request)) is None:
+            return None  # the directory changed while this waited for a number, or the grant decides
+        self._native.admit(request.parent, request.who)
         directory = self._view.under_lease(request.parent)
         assert directory is not None
         self._native.changed(request.parent)
         self._native.may_exist(request.parent, request.name)
-        numbered, now_ns = msgspec.structs.replace(request, ino=self._commits.number()), time.time_ns()
+        numbered, now_ns = msgspec.structs.replace(allowed, ino=self._commits.number()), time.time_ns()
         return self.add_asked(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
 
     def add_asked(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
@@ -79,8 +80,8 @@ class LocalCreates:
         file = self._steps.files.get(request.ino)
         if file is None or self._steps.has_steps_behind(file):
             return None  # they would be set before these steps
-        now_ns = time.time_ns()
-        asked = file.set_attributes(request, now_ns)
+        now_ns, allowed = time.time_ns(), self._view.allowed(request, file.request.who)
+        asked = None if allowed is None else file.set_attributes(allowed, now_ns)
         if asked is None:
             return None
         file.record(self._records)
@@ -138,6 +139,8 @@ class LocalCreates:
             return None
         ino = self._cache.name(*old)
         if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
+            return None
+        if self._view.allowed(request) is None:
             return None
         if not self._steps.rename_file(InodeId(ino), request.new_name, self._directory_ns(directory, time.time_ns())):
             return None

@@ -92,7 +92,9 @@ class LocalNames:
             return None
         if parent.nlink >= LINK_COUNT_MAX or not can_be_made(parent, 0, self._session.map):
             return None
-        ino, at_ns = self._commits.number(), _now_ns(parent)
+        if (allowed := self._view.allowed(request)) is None:
+            return None
+        request, ino, at_ns = allowed, self._commits.number(), _now_ns(parent)
         if isinstance(request, m.Mkdir):
             op, inode = m.Op.MKDIR, effects.new_directory(parent, request, ino, at_ns)
         else:
@@ -149,7 +151,9 @@ class LocalNames:
             return None
         if self._cache.has_quotas or inode.realm != parent.realm:
             return None  # only the leader knows whether it fits; or it says EXDEV
-        at_ns = _now_ns(parent, inode)
+        if (allowed := self._view.allowed(request)) is None:
+            return None
+        request, at_ns = allowed, _now_ns(parent, inode)
         linked = effects.linked(inode, at_ns)
         self._add(
             step_of(m.Op.LINK, request, ino, at_ns), (linked, effects.with_entries(parent, at_ns, 1)), {name: ino}
@@ -163,9 +167,9 @@ class LocalNames:
         if parent not in self._cache.writes or not self._takes(who) or self._directories.is_wanted(parent):
             return None
         self._native.take_closed()
-        if (directory := self._held(parent)) is None:
+        if (directory := self._held(parent)) is None or not (allowed := self._view.allowed(m.Unlink(who, parent, b""))):
             return None
-        return UnlinkRun(self._core, self._steps, who, directory, self._at_leader, self._unlinked)
+        return UnlinkRun(self._core, self._steps, allowed.who, directory, self._at_leader, self._unlinked)
 
     def _unlinked(self, directory: m.Inode, count: int) -> None:
         self.made += count
@@ -189,7 +193,9 @@ class LocalNames:
         return self._remove(request, name) if self._takes(request.who) and self._has_leases(name) else None
 
     def _remove(self, request: m.Unlink | m.Rmdir, name: Name) -> m.Inode | None:
-        is_new = self._place_removed(name)
+        if (allowed := self._view.allowed(request)) is None:
+            return None
+        request, is_new = allowed, self._place_removed(name)
         parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
@@ -242,7 +248,9 @@ class LocalNames:
             replaced = self._held_at(new)
             if replaced is None or request.flags or not self._may_replace(moved, replaced):
                 return None
-        at_ns = _now_ns(source, target, moved, replaced or moved)
+        if (allowed := self._view.allowed(request)) is None:
+            return None
+        request, at_ns = allowed, _now_ns(source, target, moved, replaced or moved)
         changed = effects.renamed(source, target, moved, replaced, at_ns)
         step = step_of(m.Op.RENAME, request, moved.ino, at_ns, InodeId(0) if replaced is None else replaced.ino)
         self._add(step, changed, {old: None, new: moved.ino})
@@ -288,11 +296,11 @@ class LocalNames:
             return None  # files that are still open were created under the old ones
         at_ns = _now_ns(inode)
         changed = effects.with_attributes(inode, request, at_ns)
-        if changed is None:
+        if changed is None or (allowed := self._view.allowed(request)) is None:
             return None
         if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
             return None  # only the leader knows whether it fits
-        self._add(step_of(m.Op.SETATTR, request, ino, at_ns), (changed,), {})
+        self._add(step_of(m.Op.SETATTR, allowed, ino, at_ns), (changed,), {})
         return self._native.view(changed)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
@@ -305,11 +313,15 @@ class LocalNames:
         if known is not None and not self._xattrs.can_predict(self._steps.shown(known), request):
             return None  # its lease would be of no use
         inode = self._held(request.ino) if await self._lease_inode(request.ino) else None
-        if inode is None or not self._xattrs.can_predict(inode, request):
+        if (
+            inode is None
+            or not self._xattrs.can_predict(inode, request)
+            or not (allowed := self._view.allowed(request))
+        ):
             return None
         at_ns = _now_ns(inode)
         changed = self._xattrs.set(inode, request, at_ns)
-        self._add(step_of(m.Op.SETXATTR, request, inode.ino, at_ns), (changed,), {})
+        self._add(step_of(m.Op.SETXATTR, allowed, inode.ino, at_ns), (changed,), {})
         return changed
 
     async def _lease_inode(self, ino: InodeId) -> bool:

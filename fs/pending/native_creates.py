@@ -29,7 +29,7 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import NOT_INHERITED, Creates, Made, Part
+from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Made, Part
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
@@ -59,6 +59,49 @@ def _log_loss(files: list[Made], error: Exception) -> None:
     errno_of("taking over a new file", f"inode {files[0].ino}", error)
     for made in files:
         log.error("inode %d, created in directory %d, may be lost", made.ino, made.parent_node)
+
+
+class _MappedCreators:
+    """Where ids are mapped, the kernel's permission check is not the leader's. So in each of the ``granted``
+    directories the native extension creates files for one user only, whom Python has checked. ``take`` takes over the
+    files of a directory."""
+
+    def __init__(self, native: Creates, core: Core, granted: dict[int, m.Inode], take: Callable[[int], None]) -> None:
+        self._native = native
+        self._ids = core.session.ids
+        self._handles = core.handles
+        self._records = core.records.made
+        self._granted = granted
+        self._take = take
+        self._last: m.Credentials | None = None  # for whom Python has created a file
+        self._admitted: dict[int, m.Credentials] = {}  # by node
+        self.mapped: dict[int, m.Credentials] = {}  # likewise: the credentials that the files are committed with
+
+    def admit(self, directory: InodeId, who: m.Credentials) -> None:
+        """This user creates a file in the directory, and probably the next ones, too."""
+        if self._ids.maps_ids:
+            self._last, node = who, self._handles.node_of(directory)
+            if node in self._granted and self._admitted.get(node) != who:
+                self._take(node)
+                self.restrict(node)
+
+    def restrict(self, node: int) -> None:
+        """The extension must have no files there."""
+        if not self._ids.maps_ids:
+            return
+        who = self._last
+        mapped = None if who is None else self._ids.creator(who, self._granted[node])
+        if who is not None and mapped is not None:
+            self._admitted[node], self.mapped[node] = who, mapped
+            self._records.creator(node, mapped)
+            self._native.make_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
+        else:
+            self._admitted.pop(node, None)
+            self._native.make_only_for(node, NO_USER, 0, 0, 0)
+
+    def forget(self, node: int) -> None:
+        self._admitted.pop(node, None)
+        self.mapped.pop(node, None)
 
 
 class NativeCreates:
@@ -94,6 +137,8 @@ class NativeCreates:
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
+        self._creators = _MappedCreators(self._native, core, self._granted, self._take_node)
+        self.admit = self._creators.admit
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
         self._work = trio.Event()
@@ -167,6 +212,7 @@ class NativeCreates:
         if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl):
             self._granted[node] = inode
             self._records.granted(node, inode)
+            self._creators.restrict(node)
             self.describe(inode)
             self._work.set()
 
@@ -189,6 +235,7 @@ class NativeCreates:
                 self._native.make_no_more(node)
                 del self._granted[node]
                 self._records.revoked(node)
+                self._creators.forget(node)
         if not self._granted:
             self._native.give_numbers(0, 0)
             self._range = 0
@@ -265,7 +312,7 @@ class NativeCreates:
             self._adopt(made, in_use=node)
 
     def _adopt(self, fields: list[tuple[Any, ...]], in_use: int = 0) -> None:
-        files = [*map(Made._make, fields)]
+        files = [Made._make((*one, self._creators.mapped.get(one[0]))) for one in fields]
         with self._records.taking([made.ino for made in files]):
             self._adopt_all(files, in_use)
 

@@ -177,7 +177,7 @@ class DirectoryLoader(FileScans):
         directory.misses = max(0, directory.misses - _PAGE_FILES // _FILES_PER_MISS)
         with self._core.cache.asking() as asking:
             request = m.ReadDir(
-                m.ROOT_CREDENTIALS, number, directory.cookie, _PAGE_FILES, metadata.session, names_only=True
+                m.MOUNT_CREDENTIALS, number, directory.cookie, _PAGE_FILES, metadata.session, names_only=True
             )
             page, payload = await metadata.read(m.READDIR, request)
             names = bytes(packed_replies.names_of(page, payload))

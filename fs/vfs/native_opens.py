@@ -13,6 +13,7 @@ _WRITTEN_PER_MISS: Final = 256
 class NativeOpens:
     def __init__(self, core: Core, pending: PendingChanges, repeats: RepeatedAnswers, *, durable_close: bool) -> None:
         self._repeats = repeats
+        self._ids = core.session.ids
         self._metadata = core.metadata
         self._file_table = core.files
         self._handles = core.handles
@@ -26,7 +27,7 @@ class NativeOpens:
         The conditions are those of :meth:`OpenFiles.open`."""
         file = self._file_table.find(ino)
         inode = self._metadata.known(ino) if file is not None or ino in self._file_table.written else None
-        if inode is None or not inode.is_file or not inode.nlink:
+        if inode is None or not inode.is_file or not inode.nlink or not self._ids.may_all_read(inode):
             return
         if ino in self._handles.unlinking or self._handles.holders(ino):
             return

@@ -93,14 +93,14 @@ class OpenFiles:
         self._opening[ino] += 1
         try:
             self.native.missed(ino)
-            # The leader takes no steps from a client whose ids it maps. Only it knows then who may write.
+            # Without steps the client does not know how its ids are mapped, and so who may write.
             may_know = self._session.takes_steps or flags & os.O_ACCMODE == os.O_RDONLY
             only_appends = flags & (os.O_ACCMODE | os.O_APPEND | os.O_TRUNC) == os.O_WRONLY | os.O_APPEND
             needs_bytes = not (only_appends and ino in self._metadata.contended)  # else the leader finds the end
-            inode, inline = self._open_here(ino, needs_bytes=needs_bytes) if may_know else None, None
+            inode, inline = self._open_here(who, ino, flags, needs_bytes=needs_bytes) if may_know else None, None
             if inode is None and may_know and (coming := self._scans.coming(ino)) is not None:
                 await coming.wait()
-                inode = self._open_here(ino)
+                inode = self._open_here(who, ino, flags)
             if inode is None:
                 if flags & os.O_ACCMODE != os.O_WRONLY:
                     self._scans.missed(ino)
@@ -170,15 +170,18 @@ class OpenFiles:
             await self._pending.ranges.give_up(ino)
             await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
 
-    def _open_here(self, ino: InodeId, *, needs_bytes: bool = True) -> m.Inode | None:
+    def _open_here(self, who: m.Credentials, ino: InodeId, flags: int, *, needs_bytes: bool = True) -> m.Inode | None:
         """The inode, if everything that the leader would return is cached under a lease. The leader need not know of
         the open: before the inode's last name is removed it recalls all leases on the inode, and the mount then reports
         that it is open.
 
-        The kernel has checked the permission, with leased attributes and access control lists.
+        The kernel has checked the permission, with leased attributes and access control lists, but without the grants.
         """
         inode = self._metadata.known(ino)
-        if inode is None or ino in self._handles.unlinking or (needs_bytes and not self._has_bytes(inode)):
+        access = flags & os.O_ACCMODE
+        if inode is None or not self._session.ids.may_open(who, inode, access != os.O_WRONLY, access != os.O_RDONLY):
+            return None
+        if ino in self._handles.unlinking or (needs_bytes and not self._has_bytes(inode)):
             return None
         taken_back = self._releases.take_back(ino)
         if taken_back is None:

@@ -104,6 +104,8 @@ class Parts:
         self._has_page_cache = options.has_page_cache
         self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
         core, budget = self.core, options.budget
+        if options.has_page_cache:  # clients without a kernel check the permissions of cached files with their own ids
+            session.ids.enable(lambda root_uid: None if native is None else native.check_opens(root_uid))
         self.pending: PendingChanges = PendingChanges(
             core,
             lambda ino, file: self._files.unhold(ino, file),

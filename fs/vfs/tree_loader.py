@@ -105,7 +105,7 @@ class TreeLoader:
         metadata, (first, cookie) = self._core.metadata, tree.left.popleft()
         if cookie or first.size_bytes > SMALL_ENTRIES:
             return [
-                (first, await metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, first.ino, cookie, READDIR_ENTRIES_MAX)))
+                (first, await metadata.readdir(m.ReadDir(m.MOUNT_CREDENTIALS, first.ino, cookie, READDIR_ENTRIES_MAX)))
             ]
         some, room = [first], min(tree.credit, _ENTRIES_TOGETHER) - first.size_bytes
         while tree.left and len(some) < self._together_max and room > 0:
@@ -114,7 +114,7 @@ class TreeLoader:
             some.append(tree.left.popleft()[0])
             room -= some[-1].size_bytes
         try:
-            pages = await metadata.readdir_many(m.ROOT_CREDENTIALS, [one.ino for one in some])
+            pages = await metadata.readdir_many(m.MOUNT_CREDENTIALS, [one.ino for one in some])
         except NotAllowed:
             if len(some) == 1:
                 raise

@@ -38,6 +38,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
+from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.permits import Permits
@@ -170,6 +171,7 @@ class MdsClient:
         self._reopening = trio.Lock()
         self._reserving = trio.Lock()
         self.permits = Permits()
+        self.ids = IdMapping()
         self.locks = LockClient(self, owner.on_locks_lost)
         self._adopt(opened)
 
@@ -423,6 +425,7 @@ class MdsClient:
                 map_epoch=self._map.epoch,
                 read_bytes=self._owner.read_bytes(),
                 slow=self._owner.slow(),
+                grants=self.ids.serials,
             )
             try:
                 reply = (await self._leader.call(RENEW, renew, min(2 * period_ms, REQUEST_TIMEOUT_MS_MAX))).body
@@ -433,6 +436,7 @@ class MdsClient:
                 await self._reopen(session)
             if session != self.session:
                 return
+            self.ids.learn(reply.grants)
             if reply.want_opens:
                 await self._owner.on_new_leader()
                 report = self._owner.report()
@@ -447,6 +451,8 @@ class MdsClient:
                 self._map = map_updates.updated(self._map, reply.map_update)
             if reply.map_epoch > self._map.epoch:
                 await self.refresh_map()
+            if self.ids.serials != renew.grants:
+                continue  # the leader holds leases back until it knows that
             pause_ms = reply.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
             with trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()

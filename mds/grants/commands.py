@@ -5,7 +5,7 @@ mapped. A refused command is not proposed: it recalls no lease of another client
 are not affected.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -15,9 +15,9 @@ from shoalfs.base.errors import BadMessage, ChunkNotReserved, NotAllowed, ShoalE
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import SLOTS_PER_SESSION
 from shoalfs.mds import messages as m
-from shoalfs.mds.grants import ids
 from shoalfs.mds.grants.reach import Reach
 from shoalfs.mds.messages.grants import Grant
+from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.model.permission import READ, WRITE
 from shoalfs.mds.model.step import request_of
@@ -31,7 +31,8 @@ def admitted(reach: Reach, session: SessionId, command: m.Command) -> m.Command 
     """What to propose, or the outcome with which it is refused."""
     try:
         request = _decoded(command)
-        mapped = _admitted(reach, session, request)
+        is_steps = isinstance(request, m.Steps)
+        mapped = _admitted_steps(reach, session, request) if is_steps else _admitted(reach, session, request, {})
     except ShoalError as error:
         return _recorded(reach, session, command) or m.Outcome(wire_code(error), str(error))
     return command if mapped is request else replace(command, body=msgspec.Raw(_encode(mapped)))
@@ -54,16 +55,16 @@ def _recorded(reach: Reach, session: SessionId, command: m.Command) -> m.Outcome
     return recorded.outcome if recorded is not None and recorded.seq == command.seq else None
 
 
-def _admitted(reach: Reach, session: SessionId, request: Any) -> Any:
-    if isinstance(request, m.Steps):
-        _check_steps(reach, session, request)
+def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[InodeId, Grant]) -> Any:
+    """``made``: inodes that exist whenever the request is tried, with their grants."""
     is_by_handle = not hasattr(request, "who") or (isinstance(request, m.SetAttr) and request.by_handle)
     grant = None
     for field in m.FOOTPRINT_OF[type(request)].changed:  # two are in one realm, or the operation refuses
-        grant = _covering(reach, session, getattr(request, field), needs=WRITE if is_by_handle else 0)
+        ino = getattr(request, field)
+        grant = made.get(ino) or _covering(reach, session, ino, needs=WRITE if is_by_handle else 0)
     if isinstance(request, m.Create) and reach.find(request.ino) is not None:
         reach.require(request.ino, writes=True, needs=WRITE)  # a retry sets contents and attributes of that file
-    if isinstance(request, m.CloneRange) and not reach.is_unborn(session, request.source):
+    if isinstance(request, m.CloneRange) and not _is_own(reach, session, request.source):
         reach.require(request.source, needs=READ)
     if isinstance(request, m.Create | m.CommitExtents):
         _check_chunks(reach, session, request.extents)
@@ -72,20 +73,44 @@ def _admitted(reach: Reach, session: SessionId, request: Any) -> Any:
     return _mapped(grant, request) if grant is not None and grant.maps_ids and hasattr(request, "who") else request
 
 
+def _is_own(reach: Reach, session: SessionId, ino: InodeId) -> bool:
+    """Whether the session may do anything to the inode, which it has yet to create. Not if ids are mapped, because it
+    is not known by which grant."""
+    return not reach.restricted.maps_ids and reach.is_unborn(session, ino)
+
+
 def _covering(reach: Reach, session: SessionId, ino: InodeId, needs: int = 0) -> Grant | None:
-    return None if reach.is_unborn(session, ino) else reach.require(ino, writes=True, needs=needs)
+    return None if _is_own(reach, session, ino) else reach.require(ino, writes=True, needs=needs)
 
 
-def _check_steps(reach: Reach, session: SessionId, request: m.Steps) -> None:
-    if reach.restricted.maps_ids:
-        raise NotAllowed("a client whose ids are mapped changes no names by itself")
+def _admitted_steps(reach: Reach, session: SessionId, request: m.Steps) -> m.Steps:
+    """Each step is checked and mapped as its own request would be.
+
+    What a step makes has the grant of its directory. A later step may rely on that only if it is not tried once the
+    first was refused, or the number could be that of an inode under another grant. New files are tried after a refused
+    file (`mds/ops/namespace/steps.py`), so they rely only on new directories.
+    """
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps are allowed in one request")
+    directories: dict[InodeId, Grant] = {}  # new ones, and those that have been checked
+    made: dict[InodeId, Grant] = {}
+    steps = []
     for step in request.steps:
-        _admitted(reach, session, request_of(step))
-        for ino in (step.ino, step.replaced):  # they are recalled, even if the step is then refused
-            if reach.find(ino) is not None:
-                reach.require(ino)
+        asked = request_of(step)
+        for parent, _ in m.names_of(asked):
+            if parent not in directories and (grant := _covering(reach, session, parent)) is not None:
+                directories[parent] = made[parent] = grant
+        mapped = _admitted(reach, session, asked, made)
+        steps.append(step if mapped is asked else replace(step, body=msgspec.Raw(_encode(mapped))))
+        if step.replaced and reach.find(step.replaced) is not None:
+            reach.require(step.replaced)  # both are recalled, even if the step is then refused
+        if reach.find(step.ino) is not None:
+            reach.require(step.ino)
+        elif isinstance(asked, m.Create | m.Mkdir | m.Symlink) and step.ino and asked.parent in directories:
+            made[step.ino] = directories[asked.parent]
+            if isinstance(asked, m.Mkdir):
+                directories[step.ino] = made[step.ino]
+    return m.Steps(tuple(steps)) if reach.restricted.maps_ids else request
 
 
 def _check_chunks(reach: Reach, session: SessionId, extents: Iterable[m.Extent]) -> None:
@@ -97,6 +122,8 @@ def _check_chunks(reach: Reach, session: SessionId, extents: Iterable[m.Extent])
 
 def _mapped(grant: Grant, request: Any) -> Any:
     request = replace(request, who=ids.caller(grant, request.who))
+    if isinstance(request, m.SetAttr) and _is_dated_truncation(request):
+        return replace(request, who=replace(request.who, is_checked=True))
     if isinstance(request, m.SetAttr):
         return _with_owner(grant, request)
     if isinstance(request, m.Create) and request.attributes is not None:
@@ -104,6 +131,12 @@ def _mapped(grant: Grant, request: Any) -> Any:
     if isinstance(request, m.SetXattr) and request.name in m.ACL_NAMES:
         return replace(request, value=ids.stored_list(grant, request.value))
     return request
+
+
+def _is_dated_truncation(request: m.SetAttr) -> bool:
+    """A mount has kept it under its write lease. Like a commit it is for no user, and has the time of the call."""
+    sets_more = (request.mode, request.uid, request.gid, request.atime_ns) != (None,) * 4
+    return request.by_handle and request.size_bytes == 0 and not sets_more
 
 
 def _with_owner(grant: Grant, asked: m.SetAttr | m.NewAttributes) -> Any:

@@ -21,6 +21,7 @@ from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
+from shoalfs.mds.query import reads
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
 
@@ -43,6 +44,7 @@ class Guard:
         self._leading = leading
         self._leads = leads
         self._used: dict[SessionId, set[int]] = {}
+        self._applied: dict[SessionId, tuple[int, ...] | None] = {}  # as in its last renewal; no keys but those above
         self._known: dict[str, RestrictedClient | None] = {}  # as of ``_changes``
         self._changes = 0
 
@@ -123,7 +125,10 @@ class Guard:
             session = SessionId(getattr(request, "session", 0))
             if session:
                 self._check_session(call, session)
-            reach_in = partial(Reach, restricted=restricted, version=call.peer.version)
+            applied = self._applied.get(session)
+            if method is m.RENEW and self._state.setting(txn, reads.takes_commit_times):
+                applied = request.grants  # in an older cluster the next leader might refuse the session's steps
+            reach_in = partial(Reach, restricted=restricted, version=call.peer.version, applied=applied)
             reach = reach_in(txn)
             if method is m.MUTATE:
                 admitted, finish = self._admit_commands(reach, reach_in, request)
@@ -133,6 +138,7 @@ class Guard:
                 finish = _same if is_unchanged else partial(self._adjusted, reach_in, method, admitted)
         if session:
             self._note_use(session, reach.used)
+            self._applied[session] = applied
         return admitted, finish
 
     def _check_session(self, call: Call, session: SessionId) -> None:
@@ -144,6 +150,7 @@ class Guard:
     def _note_use(self, session: SessionId, serials: set[int]) -> None:
         if len(self._used) > 2 * SESSIONS_MAX:
             self._used = {one: used for one, used in self._used.items() if self._sessions.knows(one)}
+            self._applied = {one: self._applied[one] for one in self._used}
         self._used.setdefault(session, set()).update(serials)
 
     def _admit_commands(self, reach: Reach, reach_in: ReachIn, request: m.Mutate) -> tuple[Any, Finish]:

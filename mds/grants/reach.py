@@ -5,17 +5,20 @@ holds when a request is admitted still holds when it is applied.
 """
 
 import errno
+from contextlib import suppress
 from typing import Final
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.versions import MAPPED_LEASES, NEWEST_VERSION
 from shoalfs.mds import messages as m
-from shoalfs.mds.grants import ids
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import permission
-from shoalfs.mds.model.access import realm
+from shoalfs.mds.model.access import ids, realm
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -23,19 +26,35 @@ _UNMAPPED: Final = m.Credentials(NOBODY, NOBODY)
 
 
 class RestrictedClient:
-    """The grants of one name, indexed. ``maps_ids``: any of them does."""
+    """The grants of one name, indexed. ``maps_ids``: any of them does; ``renumbers``: any has ranges of ids."""
 
     def __init__(self, name: str, held: Grants) -> None:
         self.name = name
         self.by_root = {grant.root: grant for grant in held.grants}
         self.maps_ids = any(grant.maps_ids for grant in held.grants)
+        self.renumbers = any(grant.uids or grant.gids for grant in held.grants)
+        self.terms = tuple(Raw(msgpack.encode(replace(grant, path=b""))) for grant in held.grants)  # for its mounts
+        self.serials = tuple(grant.serial for grant in held.grants)
 
 
 class Reach:
-    """``used``: the serials of the grants that have covered an inode so far. ``version``: of the connection."""
+    """``used``: the serials of the grants that have covered an inode so far. ``version``: of the connection.
+    ``applied``: the serials of the grants that the session applies, if it does (`mds/client/id_mapping.py`).
 
-    def __init__(self, txn: ReadTxn, restricted: RestrictedClient, version: int = NEWEST_VERSION) -> None:
-        self._asks_to_write = MAPPED_LEASES.is_in(version)
+    A session ``predicts`` what the leader decides if those are the present grants. Only then does it get the leases
+    under which it makes changes that depend on the caller.
+    """
+
+    def __init__(
+        self,
+        txn: ReadTxn,
+        restricted: RestrictedClient,
+        version: int = NEWEST_VERSION,
+        applied: tuple[int, ...] | None = None,
+    ) -> None:
+        self.applies_grants = applied is not None
+        self.predicts = applied == restricted.serials
+        self._checks_opens = self.predicts or (applied is None and MAPPED_LEASES.is_in(version))
         self.txn = txn
         self.restricted = restricted
         self.used: set[int] = set()
@@ -71,25 +90,37 @@ class Reach:
             raise PosixError(errno.EACCES)
         return grant
 
-    def may_write(self, ino: InodeId) -> bool:
-        try:
-            self.require(ino, writes=True, needs=permission.WRITE)
-        except PosixError:
-            return False
-        return True
+    def may_write(self, ino: InodeId, *, or_rename: bool = False) -> bool:
+        """Whether some user of the machine may change the inode or, with ``or_rename``, its name."""
+        with suppress(PosixError):
+            inode = inodes.load(self.txn, ino)
+            if (grant := self.covering(inode)) is None or grant.read_only:
+                return False
+            if not grant.maps_ids or ids.some_user_may(grant, inode, permission.WRITE):
+                return True
+            return or_rename and inode.parent != ino and self.may_write(inode.parent)
+        return False
+
+    @property
+    def may_step(self) -> bool:
+        """Whether the session gets write leases and claims for changes of names and attributes."""
+        return self.predicts or not self.restricted.maps_ids
 
     def may_lease(self, inode: m.Inode) -> bool:
         """A client opens a leased file without asking, and its kernel would let root open any. So where ids are mapped,
-        only files that all users may read are leased, and only to a client that asks before it opens one to write."""
+        a session that does not predict gets only files that all users may read, and only if it asks before it opens one
+        to write."""
         if not inode.is_file or (grant := self.covering(inode)) is None or not grant.maps_ids:
             return True
-        return self._asks_to_write and permission.permits(_UNMAPPED, inode, permission.READ)
+        if permission.permits(_UNMAPPED, inode, permission.READ):
+            return self._checks_opens
+        return self.predicts and ids.some_user_may(grant, inode, permission.READ) and ids.has_plain_list(grant, inode)
 
     def is_unborn(self, session: SessionId, ino: InodeId) -> bool:
         """Whether only this session can create the inode, and has not yet. It will be in a directory that the name may
-        write to. Any other number without an inode is refused, because it may have one by the time a command applies.
-        So is this one if ids are mapped, since it is not known by which grant."""
-        if self.restricted.maps_ids or not 0 < session <= keys.U64_MAX or self.find(ino) is not None:
+        write to. Any other number without an inode is refused, because it may have one by the time a command
+        applies."""
+        if not 0 < session <= keys.U64_MAX or self.find(ino) is not None:
             return False
         row = records.SESSION.load(self.txn, keys.session(session))
         return row is not None and any(first <= ino < end for first, end in row.inodes)

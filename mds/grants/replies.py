@@ -1,10 +1,11 @@
 """What the leader changes in a reply to a restricted client: it adds permits, and maps ids back. Pure.
 
-Under a grant that maps ids it takes away leases on files: see :meth:`Reach.may_lease`.
+Under a grant that maps ids it takes away leases on some files: see :meth:`Reach.may_lease`.
 """
 
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any, Final, get_type_hints
 
 import msgspec
 from msgspec.structs import replace
@@ -13,33 +14,39 @@ from shoalfs.base import permit
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
-from shoalfs.mds.grants import ids
 from shoalfs.mds.grants.reach import Reach
 from shoalfs.mds.messages.grants import Grant, PermittedChunks
+from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.access.grants import load_policy
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 
 _WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
+_LISTS: Final = frozenset({m.Listing, m.Listings, m.FoundMany, m.FetchedMany, m.XattrValue, m.XattrValues})
 _encode: Final = msgspec.msgpack.Encoder().encode
+_inodes: Final = msgspec.msgpack.Decoder(tuple[m.Inode, ...]).decode
+_created: Final = msgspec.msgpack.Decoder(m.Created).decode
 
 
 def is_unchanged(maps_ids: bool, method: AnyMethod) -> bool:
     """Whether :func:`adjusted` can be skipped."""
-    return not maps_ids and method not in _WITH_PERMITS
+    if method is m.RENEW or method in _WITH_PERMITS:
+        return False
+    return not maps_ids or not (method.reply in _LISTS or _inode_fields(method.reply))
 
 
 def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
     """``reply`` may have records as they are stored. Not for MUTATE."""
-    reply = msgspec.msgpack.decode(_encode(reply), type=method.reply)
+    if isinstance(reply, m.Renewed):
+        return _renewed(reach, reply)
+    if type(reply) is not method.reply:
+        reply = msgspec.msgpack.decode(_encode(reply), type=method.reply)
     if isinstance(reply, m.ExtentMap):
         reply = _with_permits(reach, reply)
     elif isinstance(reply, m.FetchedMany):
-        reply = m.FetchedMany(tuple(_with_permits(reach, item) for item in reply.items))
+        reply = m.FetchedMany(tuple([_with_permits(reach, item) for item in reply.items]))
     if not reach.restricted.maps_ids:
         return reply
-    if isinstance(reply, m.Renewed):
-        return replace(reply, takes_steps=False)
     if isinstance(reply, m.XattrValue):
         return _with_list(reach, request.ino, request.name, reply)
     if isinstance(reply, m.XattrValues):
@@ -47,20 +54,21 @@ def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
         return m.XattrValues(tuple(_with_list(reach, ino, request.name, item) for ino, item in pairs))
     if isinstance(reply, m.Listings):
         return m.Listings(tuple(listing and _listing(reach, listing) for listing in reply.items))
-    if isinstance(reply, m.FetchedMany):
-        return m.FetchedMany(tuple([_fetched(reach, item) for item in reply.items]))
+    if isinstance(reply, m.FetchedMany | m.FoundMany):
+        return replace(reply, items=tuple([_shown(reach, item, []) for item in reply.items]))
     return _listing(reach, reply) if isinstance(reply, m.Listing) else _shown(reach, reply, [])
+
+
+def _renewed(reach: Reach, reply: m.Renewed) -> m.Renewed:
+    if reach.applies_grants:
+        return replace(reply, grants=None if reach.predicts else reach.restricted.terms)
+    return replace(reply, takes_steps=reach.may_step)
 
 
 def _listing(reach: Reach, listing: m.Listing) -> m.Listing:
     files: list[InodeId] = []
-    entries = tuple([replace(entry, inode=_shown(reach, entry.inode, files)) for entry in listing.entries])
+    entries = tuple([_shown(reach, entry, files) for entry in listing.entries])
     return replace(listing, entries=entries, unleased=tuple({*listing.unleased, *files}))
-
-
-def _fetched(reach: Reach, item: m.Fetched) -> m.Fetched:
-    files: list[InodeId] = []
-    return replace(item, inode=_shown(reach, item.inode, files), leased=item.leased and not files)
 
 
 def mutated(reach: Reach, request: m.Mutate, admitted: Sequence[m.Command | m.Outcome], reply: Any) -> Any:
@@ -73,15 +81,16 @@ def mutated(reach: Reach, request: m.Mutate, admitted: Sequence[m.Command | m.Ou
         outcomes.append(outcome if outcome.code else _outcome(reach, request.session, command, outcome, files))
         leases.append(leased and not files)
     directories = reply.directories
-    if reach.restricted.maps_ids:
-        directories = _shown(reach, msgspec.msgpack.decode(_encode(directories), type=tuple[m.Inode, ...]), [])
+    if directories and reach.restricted.maps_ids:
+        directories = tuple([_inode(reach, one) for one in _inodes(_encode(directories)) if reach.may_lease(one)])
     return replace(reply, outcomes=tuple(outcomes), leased=tuple(leases), directories=directories)
 
 
 def _outcome(
     reach: Reach, session: SessionId, command: m.Command, outcome: m.Outcome, files: list[InodeId]
 ) -> m.Outcome:
-    if command.op != m.Op.RESERVE_CHUNKS and not reach.restricted.maps_ids:
+    is_mapped = reach.restricted.renumbers if command.op == m.Op.STEPS else reach.restricted.maps_ids
+    if command.op != m.Op.RESERVE_CHUNKS and not is_mapped:
         return outcome
     try:
         reply = msgspec.msgpack.decode(outcome.body, type=OPERATIONS[m.Op(command.op)].reply)
@@ -92,7 +101,16 @@ def _outcome(
             return outcome  # the same, with a reply of the same shape
         signed = permit.of_range(load_policy(reach.txn).key, reach.restricted.name, reply.first_sequence, reply.count)
         reply = PermittedChunks(reply.first_sequence, reply.count, signed)
+    elif isinstance(reply, m.Stepped):
+        reply = replace(reply, outcomes=tuple([_of_step(reach, one) for one in reply.outcomes]))
     return replace(outcome, body=msgspec.Raw(_encode(_shown(reach, reply, files))))
+
+
+def _of_step(reach: Reach, outcome: m.Outcome) -> m.Outcome:
+    """Only that of a new file has a body. Its lease comes with the request's ``directories``."""
+    if outcome.code or len(outcome.body) == 1:
+        return outcome
+    return m.Outcome(0, "", msgspec.Raw(_encode(_shown(reach, _created(outcome.body), []))))
 
 
 def _is_reserved(reach: Reach, session: SessionId, reply: m.ChunksReserved) -> bool:
@@ -119,18 +137,27 @@ def _with_list(reach: Reach, ino: InodeId, name: bytes, found: Any) -> Any:
     return found if grant is None else replace(found, value=ids.shown_list(grant, found.value))
 
 
-def _shown(reach: Reach, value: Any, files: list[InodeId]) -> Any:
-    """``value`` with the machine's ids in all its inodes. Adds to ``files`` those that must not be leased."""
-    if isinstance(value, m.Inode):
-        grant = _mapping(reach, value)
-        if grant is not None and not reach.may_lease(value):
-            files.append(value.ino)
-        return value if grant is None else ids.shown(grant, value)
-    if isinstance(value, tuple):
-        return tuple(_shown(reach, item, files) for item in value)
-    if not isinstance(value, msgspec.Struct):
-        return value
-    fields = {name: _shown(reach, getattr(value, name), files) for name in value.__struct_fields__}
-    if (inode := getattr(value, "inode", None)) is not None and not reach.may_lease(inode):
-        fields |= {name: False for name in ("leased", "write_leased") if name in fields}
-    return replace(value, **fields)
+def _inode(reach: Reach, inode: m.Inode) -> m.Inode:
+    grant = reach.covering(inode) if reach.restricted.renumbers else None
+    return inode if grant is None else ids.shown(grant, inode)
+
+
+def _find_inode_fields(kind: type) -> tuple[str, ...]:
+    return tuple(name for name, hint in get_type_hints(kind).items() if hint in (m.Inode, m.Inode | None))
+
+
+_inode_fields: Final[Callable[[type], tuple[str, ...]]] = cache(_find_inode_fields)
+
+
+def _shown(reach: Reach, message: Any, files: list[InodeId]) -> Any:
+    """``message`` with the machine's ids in its own inodes. Adds to ``files`` those that must not be leased."""
+    fields: dict[str, object] = {}
+    for name in _inode_fields(type(message)):
+        if (inode := getattr(message, name)) is None:
+            continue
+        if not reach.may_lease(inode):
+            files.append(inode.ino)
+            fields |= {flag: False for flag in ("leased", "write_leased") if hasattr(message, flag)}
+        if (shown := _inode(reach, inode)) is not inode:
+            fields[name] = shown
+    return replace(message, **fields) if fields else message

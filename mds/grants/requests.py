@@ -6,6 +6,7 @@ the reply, as :class:`Answered`, or raises the refusal. A method without a rule 
 
 import errno
 from collections.abc import Callable
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
@@ -17,15 +18,18 @@ from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.base.method import AnyMethod, Message
 from shoalfs.base.snapshot_numbers import original
 from shoalfs.mds import messages as m
-from shoalfs.mds.grants import above, ids
+from shoalfs.mds.grants import above
 from shoalfs.mds.grants.reach import Reach
+from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.messages.membership import WHO_LEADS
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model.permission import READ, WRITE
+from shoalfs.mds.model.access import ids
+from shoalfs.mds.model.permission import EXECUTE, READ, WRITE
 from shoalfs.mds.query.reads import LOOKUP_BATCH_MAX
 
 _NO_INODE: Final = InodeId(0)
+_ALLOWED: Final = m.Credentials(NOBODY, NOBODY, is_checked=True)
 
 
 class Answered(NamedTuple):
@@ -43,13 +47,22 @@ def _covered(reach: Reach, request: Any) -> Any:
     return _as_caller(reach, request.ino, request)
 
 
+def _is_for_cache(reach: Reach, grant: Grant, who: m.Credentials) -> bool:
+    """Whether names are read for all users of the machine."""
+    return grant.maps_ids and reach.predicts and who == m.MOUNT_CREDENTIALS
+
+
 def _covered_or_above(reach: Reach, request: above.Request) -> Any:
     inode = inodes.load(reach.txn, request.parent if isinstance(request, m.Lookup) else request.ino)
-    if reach.covering(inode) is None:
+    if (grant := reach.covering(inode)) is None:
         return Answered(above.answer(reach, inode, request))
     goes_up = isinstance(request, m.Lookup) and request.name == b".." and inode.is_dir
     if goes_up and (parent := above.parent_of(reach, inode)) is not None:
         return Answered(parent)
+    if isinstance(request, m.Lookup | m.ReadDir) and _is_for_cache(reach, grant, request.who):
+        if not ids.some_user_may(grant, inode, EXECUTE if isinstance(request, m.Lookup) else READ):
+            raise PosixError(errno.EACCES)
+        return replace(request, who=_ALLOWED)
     return _as_caller(reach, inode.ino, request, writes=isinstance(request, m.Access) and bool(request.mask & WRITE))
 
 
@@ -105,11 +118,16 @@ def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
 def _readdir_many(reach: Reach, request: m.ReadDirMany) -> m.ReadDirMany:
     """Where ids are mapped, the credentials are right for one grant only: that of the first directory."""
     inos = request.inos[: m.LISTED_TOGETHER_MAX]
-    grants = [reach.covering(reach.find(ino)) for ino in inos]
+    directories = [reach.find(ino) for ino in inos]
+    grants = [reach.covering(one) for one in directories]
     if reach.restricted.maps_ids and grants:
         first = grants[0]
         grants = [grant if grant is first else None for grant in grants]
-        if first is not None and first.maps_ids:
+        if first is not None and _is_for_cache(reach, first, request.who):
+            pairs = zip(grants, directories, strict=True)
+            grants = [grant if grant and one and ids.some_user_may(grant, one, READ) else None for grant, one in pairs]
+            request = replace(request, who=_ALLOWED)
+        elif first is not None and first.maps_ids:
             request = replace(request, who=ids.caller(first, request.who))
     return replace(request, inos=tuple(ino if grant else _NO_INODE for ino, grant in zip(inos, grants, strict=True)))
 
@@ -128,24 +146,25 @@ def _get_extents(reach: Reach, request: m.GetExtents) -> Any:
 
 def _lease_write(reach: Reach, request: m.LeaseWrite) -> Any:
     """With a directory's lease a mount creates files by itself, and so decides on permissions and owners."""
-    grant = reach.require(request.ino)
-    if not inodes.load(reach.txn, request.ino).is_file and (grant.read_only or reach.restricted.maps_ids):
+    reach.require(request.ino)
+    if not inodes.load(reach.txn, request.ino).is_file and not (reach.may_step and reach.may_write(request.ino)):
         return Answered(m.WriteLeased(granted=False))
     return _as_caller(reach, request.ino, request, writes=True, needs=WRITE)
 
 
 def _lease_free(reach: Reach, request: m.LeaseFree) -> Any:
     is_too_long = len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX
-    if is_too_long or reach.restricted.maps_ids or not all(map(reach.may_write, request.needed)):
+    may_change = partial(reach.may_write, or_rename=True)
+    if is_too_long or not reach.may_step or not all(map(may_change, request.needed)):
         return Answered(m.FreeLeased(()))
-    return replace(request, wanted=tuple(filter(reach.may_write, request.wanted)))
+    return replace(request, wanted=tuple(filter(may_change, request.wanted)))
 
 
 def _claim(reach: Reach, request: m.Claim) -> Any:
     """As for a directory's lease."""
-    if reach.restricted.maps_ids or not reach.may_write(request.claimed.parent):
+    if not reach.may_step or not reach.may_write(request.claimed.parent):
         return Answered(m.Claimed(None, is_shared=False))
-    return request
+    return _as_caller(reach, request.claimed.parent, request)
 
 
 def _renew(reach: Reach, request: m.Renew) -> m.Renew:
@@ -153,8 +172,9 @@ def _renew(reach: Reach, request: m.Renew) -> m.Renew:
     if request.opens is None:
         return request
     opens = (ino for ino in request.opens if reach.covering(reach.find(ino)) or reach.is_unborn(request.session, ino))
-    writes = (ino for ino in request.writes if reach.may_write(ino) or reach.is_unborn(request.session, ino))
-    claims = () if reach.restricted.maps_ids else (one for one in request.claims if reach.may_write(one.parent))
+    may_change = partial(reach.may_write, or_rename=True)
+    writes = (ino for ino in request.writes if may_change(ino) or reach.is_unborn(request.session, ino))
+    claims = (one for one in request.claims if reach.may_write(one.parent))
     files = set(filter(reach.may_write, {one.ino for one in request.ranges}))
     ranges = (one for one in request.ranges if one.ino in files)
     return replace(request, opens=tuple(opens), writes=tuple(writes), claims=tuple(claims), ranges=tuple(ranges))

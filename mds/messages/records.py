@@ -68,7 +68,8 @@ class Inode(Message, frozen=True, gc=False):
     realm: InodeId = InodeId(
         0
     )  # the nearest directory above, or this one, that can be granted: mds/model/access/realm.py
-    is_marked: bool = False  # the root of a realm only: all below it has its realm
+    # The root of a realm only: all below it has its realm. Where a reply maps users: see mds/model/access/ids.py
+    is_marked: bool = False
     is_scratch: bool = False  # the top of a scratch tree, or a file that was removed from one: mds/model/scratch.py
     in_cache: bool = False  # created in a cache directory, so every read sets the access time; inherited
     is_sealed: bool = False  # a regular file whose bytes and size can never change again
@@ -315,3 +316,5 @@ class Credentials(Message, frozen=True):
 
 
 ROOT_CREDENTIALS: Final = Credentials(0, 0)
+MOUNT_CREDENTIALS: Final = Credentials(0, 0, is_checked=True)
+"""A mount reads names for its cache. Where ids are mapped, it gets what any user of its machine may read."""

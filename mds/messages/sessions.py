@@ -3,6 +3,8 @@
 import enum
 from typing import Final
 
+import msgspec
+
 from shoalfs.base.ids import InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
@@ -52,6 +54,7 @@ class Renew(Message, frozen=True):
     slow: tuple[SlowTarget, ...] = ()  # at most SLOW_REPORTED_MAX
     claims: tuple[ClaimedName, ...] = ()  # reported like ``writes``
     ranges: tuple[LeasedRange, ...] = ()  # likewise
+    grants: tuple[int, ...] | None = None  # the serials of those that the client applies; None: it applies none
 
 
 class Renewed(Message, frozen=True):
@@ -68,6 +71,7 @@ class Renewed(Message, frozen=True):
     takes_shared_writes: bool = False  # the cluster knows CLAIM, byte ranges and ``CommitInline.replaces``
     takes_commit_times: bool = False  # it knows ``CommitInline.changed_ns``; a step may remove an open new file
     takes_xattrs: bool = False  # a step may be a SETXATTR; not while the metadata store is full
+    grants: tuple[msgspec.Raw, ...] | None = ()  # each a Grant, for a client that applies them; None: those it named
 
 
 LOCK_END: Final = (1 << 63) - 1

@@ -105,6 +105,9 @@
 /* fs/pending/native_creates.py */
 #define GRANTS_MAX 320
 
+/* mds/messages/grants.py */
+#define UNMAPPED_ID 65534
+
 /* mds/messages/reads.py */
 #define FETCHED_FIELD_INODE 0
 #define FETCHED_FIELD_DATA_BYTES 1
@@ -161,6 +164,9 @@
 #define EXTENT_FIELD_FRAGMENTS 6
 #define EXTENT_FIELD_DATA 7
 #define EXTENT_FIELD_COUNT 8
+
+/* mds/model/access/ids.py */
+#define ALL_READ 292
 
 /* process/config.py */
 #define RECEIVERS_MAX 64

@@ -1,6 +1,7 @@
 #include "core/session.h"
 
 #include <fcntl.h>
+#include <sys/stat.h>
 
 #include "cache/loaded.h"
 #include "core/lists.h"
@@ -15,6 +16,17 @@ static void list_as_opened(struct opens *opens, struct inode_record *file)
     }
 }
 
+/* Whether the leader would let the caller read a loaded file, as the kernel has. The kernel takes root, and the ids
+ * that a grant may have replaced, for what they are on this machine. Python offers only what all may read. */
+static bool may_read(const struct opens *opens, const struct fuse_attr *attr, uint32_t uid)
+{
+    if (!opens->maps_ids || (attr->mode & ALL_READ) == ALL_READ)
+        return true;
+    if (!uid)
+        return attr->uid == opens->root_uid && attr->mode & S_IRUSR;
+    return uid != UNMAPPED_ID && (uid == attr->uid || (attr->gid && attr->gid != UNMAPPED_ID));
+}
+
 bool answer_open(struct session *session, struct request *request)
 {
     struct inode_record *file = inode_with(&session->records, request->header.nodeid, PART_OPENS);
@@ -26,6 +38,8 @@ bool answer_open(struct session *session, struct request *request)
     if (!file || file->opens == UINT_MAX || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
+        return false;
+    if (file->loaded_as && !may_read(opens, &file->attr, request->header.uid))
         return false;
     if (opens->kept.buf) {
         handle = OPENED_NATIVELY | request->header.unique;
@@ -132,6 +146,7 @@ void opens_end(struct opens *opens)
     PyBuffer_Release(&opens->kept);
     opens->kept.buf = NULL;
     opens->are_refused = false;
+    opens->maps_ids = false;
     opens->held = 0;
     opens->lists[opens->filling].count = 0;
 }
@@ -192,8 +207,26 @@ static PyObject *refuse_opens(PyObject *module, PyObject *Py_UNUSED(args))
     Py_RETURN_NONE;
 }
 
+static PyObject *check_opens(PyObject *module, PyObject *root_uid)
+{
+    struct session *session = session_of(module);
+    long long uid = root_uid == Py_None ? 0 : PyLong_AsLongLong(root_uid);
+
+    if (PyErr_Occurred())
+        return NULL;
+    mutex_lock(&session->records.lock);
+    session->opens.maps_ids = root_uid != Py_None;
+    session->opens.root_uid = uid;
+    mutex_unlock(&session->records.lock);
+    Py_RETURN_NONE;
+}
+
 PyMethodDef opens_methods[] = {
-    {"just_opened", just_opened, METH_NOARGS, NULL},   {"keep_opens", keep_opens, METH_VARARGS, NULL},
-    {"any_open", any_open, METH_NOARGS, NULL},         {"opened", opened, METH_NOARGS, NULL},
-    {"refuse_opens", refuse_opens, METH_NOARGS, NULL}, {0},
+    {"just_opened", just_opened, METH_NOARGS, NULL},
+    {"keep_opens", keep_opens, METH_VARARGS, NULL},
+    {"any_open", any_open, METH_NOARGS, NULL},
+    {"opened", opened, METH_NOARGS, NULL},
+    {"refuse_opens", refuse_opens, METH_NOARGS, NULL},
+    {"check_opens", check_opens, METH_O, NULL},
+    {0},
 };

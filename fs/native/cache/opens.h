@@ -20,6 +20,8 @@ struct opens {
     atomic_ullong opened; /* opens so far; the next handle is derived from it */
     atomic_ullong held; /* Invariant: the sum of the records' opens, unless opens are refused */
     atomic_bool are_refused;
+    bool maps_ids; /* the leader does not accept the kernel's permission checks */
+    int64_t root_uid; /* then the owner of root's files; negative: unknown */
     Py_buffer kept; /* kept_opens.h; buf NULL: handles are not recorded */
     struct opened_list {
         size_t count;

@@ -19,6 +19,9 @@ struct grant {
     uint64_t node;
     int64_t gid; /* of new files; negative: that of their creator */
     int32_t permitted; /* the permission bits that its default access control list allows; negative: it has none */
+    bool is_mapped; /* files are created for one caller only, and get another owner */
+    int64_t caller_uid; /* negative: none */
+    uint32_t caller_gid, owner_uid, owner_gid;
     char *acl; /* its own list; owned */
     size_t acl_size;
     uint32_t small_files; /* that were closed here since Python last took over an open one */

@@ -117,7 +117,7 @@ void made_file_describe(const struct made_file *file, struct fuse_attr *attr)
     set_time(made_file_ctime_ns(file), &attr->ctime, &attr->ctimensec);
     attr->mode = S_IFREG | (file->set & FATTR_MODE ? file->set_mode : file->first_mode);
     attr->nlink = 1;
-    attr->uid = file->set & FATTR_UID ? file->set_uid : file->uid;
+    attr->uid = file->set & FATTR_UID ? file->set_uid : file->first_uid;
     attr->gid = file->set & FATTR_GID ? file->set_gid : file->first_gid;
     attr->blksize = BLOCK_SIZE_BYTES;
 }

@@ -22,6 +22,8 @@ struct made_file {
     char *data;
     size_t room;
     struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
+    bool is_mapped; /* as its directory was */
+    uint32_t first_uid;
     /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;
     uint64_t unique; /* the kernel's number of its CREATE */

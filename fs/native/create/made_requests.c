@@ -70,6 +70,8 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
         return false;
     if (asked->valid & FATTR_MODE && asked->mode & (S_ISUID | S_ISGID))
         return false;
+    if (file->is_mapped && asked->valid & (FATTR_UID | FATTR_GID))
+        return false;
     if (file->uid && ((asked->valid & FATTR_UID && asked->uid != file->uid) ||
                       (asked->valid & FATTR_GID && asked->gid != file->gid)))
         return false;

@@ -86,6 +86,11 @@ static bool reply_created(struct session *session, struct request *request, cons
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
 }
 
+static bool admits(const struct grant *grant, const struct fuse_in_header *header)
+{
+    return !grant->is_mapped || (header->uid == grant->caller_uid && header->gid == grant->caller_gid);
+}
+
 static void begin_file(struct made_file *file, const struct fuse_in_header *header, const struct fuse_create_in *asked,
                        const struct grant *grant)
 {
@@ -97,7 +102,11 @@ static void begin_file(struct made_file *file, const struct fuse_in_header *head
     file->uid = header->uid;
     file->gid = header->gid;
     file->first_mode = file->mode & (grant->permitted < 0 ? ~asked->umask : (uint32_t)grant->permitted | S_ISVTX);
-    file->first_gid = grant->gid < 0 ? header->gid : (uint32_t)grant->gid;
+    file->is_mapped = grant->is_mapped;
+    file->first_uid = grant->is_mapped ? grant->owner_uid : header->uid;
+    file->first_gid = grant->is_mapped ? grant->owner_gid : header->gid;
+    if (grant->gid >= 0)
+        file->first_gid = (uint32_t)grant->gid;
     file->directory_ns = file->made_ns = present_ns();
 }
 
@@ -113,7 +122,7 @@ bool make_here(struct session *session, struct request *request)
     size_t length;
     uint64_t node;
 
-    if (!grant || !request_argument(request, &asked, sizeof asked) || !is_plain(&asked))
+    if (!grant || !admits(grant, header) || !request_argument(request, &asked, sizeof asked) || !is_plain(&asked))
         return false;
     if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
         return false;
@@ -224,6 +233,28 @@ static PyObject *may_exist(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
+static PyObject *make_only_for(PyObject *module, PyObject *args)
+{
+    struct makes *makes = &session_of(module)->makes;
+    unsigned long long node;
+    long long uid;
+    unsigned int gid, owner, group;
+    struct grant *grant;
+
+    if (!PyArg_ParseTuple(args, "KLIII", &node, &uid, &gid, &owner, &group))
+        return NULL;
+    grant = granted_find(&makes->grants, node);
+    if (!grant)
+        Py_RETURN_NONE;
+    makes->kept.is_behind |= uid >= 0;
+    grant->is_mapped = true;
+    grant->caller_uid = uid;
+    grant->caller_gid = gid;
+    grant->owner_uid = owner;
+    grant->owner_gid = group;
+    Py_RETURN_NONE;
+}
+
 static PyObject *make_no_more(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -287,6 +318,7 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
+    {"make_only_for", make_only_for, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},
     {"give_numbers", give_numbers, METH_VARARGS, NULL},

@@ -11,6 +11,8 @@ import time
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import trio
+
 import shoalfs
 from harness.cluster import COMMAND_S, shoal, wait_until
 from harness.commands import start_server
@@ -20,6 +22,7 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.host import mountinfo, mountpoint
 from shoalfs.host.connection import locate
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.transport.carriers import signing
@@ -185,6 +188,15 @@ class Certified:
 
     def allow(self, name, path, *options):
         return json.loads(self.run("client", "allow", name, "--path", path, "--json", *options))
+
+    def counters(self):
+        """What the leader has counted."""
+
+        async def ask():
+            async with self.network("admin", m.ADMIN) as network:
+                return (await LeaderFinder(network, [self.node], 30_000).call(m.STATUS, m.GetStatus())).body.counters
+
+        return trio.run(ask)
 
     def connect(self, name, root=""):
         return shoalfs.connect(config=self.config(name), root=root)

@@ -300,7 +300,7 @@ def _check_what_is_not_made(maker: Maker) -> None:
         assert maker.ask(WRITE, write_body(handle, 0, b"ab"), node) is not None
         maker.taken.clear()
         assert maker.asks_for(opcode, body(handle), node) == [(node, False)], (opcode, number)
-        (made,) = map(Made._make, maker.taken)
+        (made,) = (Made(*one) for one in maker.taken)
         assert (made.name, made.is_closed, made.data) == (b"once%d" % number, False, b"ab")
     node, handle, _ = maker.create(b"reader", flags=os.O_RDONLY)
     assert maker.asks_for(WRITE, write_body(handle, 0, b"x"), node) == [(node, False)]

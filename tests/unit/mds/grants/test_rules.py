@@ -10,12 +10,13 @@ from shoalfs.base import permit
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_id
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
-from shoalfs.mds.grants import commands, ids, replies, requests
+from shoalfs.mds.grants import commands, replies, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.model import permission
+from shoalfs.mds.model.access import ids
 from shoalfs.mds.ops.table import OPERATIONS
 
 KEY = bytes(range(32))

@@ -2,10 +2,15 @@
 
 An id that a grant does not map is NOBODY, in both directions. A machine's root can claim any of its users, so the ids
 that a grant maps are what it confines the machine to.
+
+So an owner that is shown as NOBODY may be the user that the machine's NOBODY is stored as, or any user that the grant
+does not map. A shown inode ``is_marked`` in the second case.
 """
 
 import errno
 from collections.abc import Callable, Iterator
+from itertools import chain, count, islice, product
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,6 +22,7 @@ from shoalfs.mds.model import permission
 from shoalfs.mds.model.access.grants import last_stored
 
 Ranges = tuple[IdRange, ...]
+ALL_READ: Final = 0o444
 
 
 def _stored(grant: Grant, ranges: Ranges, number: int) -> int | None:
@@ -82,13 +88,61 @@ def _each_id(grant: Grant, value: bytes, convert: Callable[[Ranges, int], int]) 
 def shown(grant: Grant, inode: m.Inode) -> m.Inode:
     if not grant.uids and not grant.gids:
         return inode
+    uid = _shown(grant.uids, inode.uid)
     return replace(
         inode,
-        uid=_shown(grant.uids, inode.uid),
+        uid=uid,
+        is_marked=uid == NOBODY and inode.uid != _unshown(grant.uids, NOBODY),
         gid=_shown(grant.gids, inode.gid),
         acl=shown_list(grant, inode.acl),
         default_acl=shown_list(grant, inode.default_acl),
     )
+
+
+def _unshown(ranges: Ranges, number: int) -> int:
+    if not ranges:
+        return number
+    return next((one.stored + number - one.first for one in ranges if one.first <= number <= one.last), NOBODY)
+
+
+def shown_caller(grant: Grant, who: m.Credentials) -> tuple[int, int] | None:
+    """The owner and group that the machine sees on the caller's new files. None: a request with these ids would be
+    that of another caller."""
+    stored = caller(grant, m.Credentials(who.uid, who.gid))
+    uid, gid = _shown(grant.uids, stored.uid), _shown(grant.gids, stored.gid)
+    return (uid, gid) if caller(grant, m.Credentials(uid, gid)) == stored else None
+
+
+def unshown(grant: Grant, who: m.Credentials, inode: m.Inode) -> tuple[m.Inode, ...]:
+    """The stored inodes that may be shown so, as far as they differ for this stored caller. Empty if there are too
+    many."""
+    if not grant.uids and not grant.gids:
+        return (inode,)
+    own = {who.uid, who.gid, *who.groups}
+    other = next(number for number in count(1) if number not in own)
+
+    def candidates(ranges: Ranges, number: int) -> tuple[int, ...]:
+        stored = _unshown(ranges, number)
+        return (other, stored) if ranges and number == NOBODY and stored in own else (stored,)
+
+    ranges = {acl.Tag.USER: grant.uids, acl.Tag.GROUP: grant.gids}
+    if any(len(candidates(ranges[one.tag], one.id)) > 1 for one in named_entries(inode)):
+        return ()
+    uid = other if grant.uids and inode.is_marked else _unshown(grant.uids, inode.uid)
+    listed = _each_id(grant, inode.acl, _unshown)
+    return tuple([replace(inode, uid=uid, gid=gid, acl=listed) for gid in candidates(grant.gids, inode.gid)])
+
+
+def named_entries(inode: m.Inode) -> list[acl.AclEntry]:
+    """Those of its access control list that name a user or a group."""
+    return [one for one in acl.decode(inode.acl) if one.tag in (acl.Tag.USER, acl.Tag.GROUP)] if inode.acl else []
+
+
+def has_plain_list(grant: Grant, inode: m.Inode) -> bool:
+    """Whether a mount can decide who may read the file without looking at its access control list: the list takes
+    nothing from what the mode gives to all, and the kernel does not mistake a group in it."""
+    groups = {_shown(grant.gids, one.id) for one in named_entries(inode) if one.tag is acl.Tag.GROUP}
+    return not inode.acl or (inode.mode & ALL_READ != ALL_READ and groups.isdisjoint((0, NOBODY)))
 
 
 def some_user_may(grant: Grant, inode: m.Inode, mask: int) -> bool:
@@ -104,12 +158,19 @@ def _can_claim(grant: Grant, ranges: Ranges, stored: int) -> bool:
 
 
 def _claims(grant: Grant, inode: m.Inode) -> Iterator[m.Credentials]:
-    """One caller for each class of the inode's permissions that the machine can get into."""
-    entries = acl.decode(inode.acl) if inode.acl else ()
+    """A caller for each class of the inode's permissions that the machine can get into."""
     yield m.Credentials(NOBODY, NOBODY)
-    for uid in (0, *(one.id for one in entries if one.tag is acl.Tag.USER)):
-        if _can_claim(grant, grant.uids, uid):
-            yield m.Credentials(uid, NOBODY)
-    for gid in (inode.gid, *(one.id for one in entries if one.tag is acl.Tag.GROUP)):
-        if _can_claim(grant, grant.gids, gid):
-            yield m.Credentials(NOBODY, gid)
+    entries = named_entries(inode)
+    users = {0, *(one.id for one in entries if one.tag is acl.Tag.USER)}
+    groups = {inode.gid, *(one.id for one in entries if one.tag is acl.Tag.GROUP)}
+    any_users, any_groups = _unnamed(grant, grant.uids, users), _unnamed(grant, grant.gids, groups)
+    for uid, gid in (*product(any_users, (*groups, *any_groups)), *product(users, (inode.gid, *any_groups))):
+        if _can_claim(grant, grant.uids, uid) and _can_claim(grant, grant.gids, gid):
+            yield m.Credentials(uid, gid)
+
+
+def _unnamed(grant: Grant, ranges: Ranges, named_ones: set[int]) -> tuple[int, ...]:
+    """NOBODY and, because the inode may name that, another id of the machine that it does not name."""
+    stored = chain.from_iterable(range(one.stored, last_stored(one) + 1) for one in ranges) if ranges else count(1)
+    others = (one for one in stored if one not in named_ones and one != NOBODY and _can_claim(grant, ranges, one))
+    return NOBODY, *islice(others, 1)
