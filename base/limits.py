@@ -125,6 +125,7 @@ INODE_RANGES_KEPT: Final = 2  # of a session: the one in use, and the one before
 READDIR_ENTRIES_MAX: Final = 1_000
 READDIR_NAMES_MAX: Final = 16_384  # in a page without attributes
 FETCH_BATCH_MAX: Final = 256  # files in one FETCH_FILES; large inline files take more than one answer
+FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer
 LISTING_BYTES_MAX: Final = 768 * KIB  # a page of a listing ends here, so that it fits CONTROL_BYTES_MAX
 REAP_EXTENTS_MAX: Final = 1_000  # removed by one command, so that deleting a huge file does not delay other commands
 HEARTBEAT_MS: Final = 1_000

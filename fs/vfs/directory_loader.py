@@ -1,272 +1,271 @@
-"""DirectoryLoader: loads the files of directories that programs read into the native extension, in bulk.
+"""DirectoryLoader: loads the names and files of the directories and trees that programs read, in bulk.
 
-From then on the extension looks them up, opens and reads them without Python (fs/native/cache/loaded.h), and Python
-keeps nothing of them. The leader keeps one bit for the lease on each (`mds/leases/compact_leases.py`), and recalls it
-as any other. A file is unloaded in the step in which Python invalidates or uses it (`fs/meta/invalidation.py`).
-The extension parses the replies. Python decodes only the files of which it knows something, and those with holes,
-fragments or times before 1970.
+`fs/vfs/scan_misses.py` decides what. A mount loads files into its extension (`fs/vfs/loaded_files.py`), and the Python
+client into memory of its own (`fs/vfs/prefetched_files.py`). All of this is a hint: after a failure, the next lookup or
+open sends its own request, and gets the error.
 
-Directories that are too small for this are loaded as a tree (`fs/vfs/tree_loader.py`).
-
-**Waste is bounded.** Each open that needs Python pays for _FILES_PER_MISS files of its directory, rounded up to a
-page, which cost a few times as much as that open. A directory that was loaded to its end is loaded again only after
-many more such opens, and less and less often if that adds little. When memory is short, directories that are in use
-stay: evicting the least recently used would leave a shuffled epoch with no hits at all.
+Files are loaded for all users: permissions are checked before a name is looked up, and nothing else shows these names.
 """
 
 import logging
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Final, Never
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Final
 
-import msgspec
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FETCH_BATCH_MAX
+from shoalfs.base.limits import FETCH_EXTENTS_MAX, LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import Asking
-from shoalfs.fs.native.interface import Loading
+from shoalfs.fs.meta.lease_table import UNKNOWN
+from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.fs.pending.changes import PendingChanges
-from shoalfs.fs.vfs import packed_replies
-from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.loaded_files import LoadedFiles, Waiting
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
-from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_prefetch import FileScans
-from shoalfs.fs.vfs.tree_loader import TreeLoader
+from shoalfs.fs.vfs.prefetched_files import PrefetchedFiles
+from shoalfs.fs.vfs.scan_misses import (
+    FEW_ENTRIES,
+    MISSES_PER_PAGE,
+    SMALL_ENTRIES,
+    Directory,
+    ScanMisses,
+    Tree,
+)
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.directory_loader")
 
-_FIRST_MISSES: Final = 2
-_FILES_PER_MISS: Final = 256
-_PAGE_FILES: Final = 2 * _FILES_PER_MISS  # the same for all mounts, so that the leader builds a page once
-_AGAIN_SHARE: Final = 64  # one in this many files must miss before a directory is loaded again
-_IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
-_DIRECTORIES_MAX: Final = 65_536
-_FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
-_AT_ONCE: Final = 4  # so that the leader, the network and this mount all have work
+_AT_ONCE: Final = 6  # so that the leader, the network and this mount all have work, also beside a long listing
+_QUEUED_MAX: Final = 1_024
+_WAIT_S: Final = 1.0  # of a lookup for its directory; then it sends its own request
+_MISSES_PER_HIT: Final = 1 / 8  # for the Python client, whose pages are small: a scan stays ahead of its program
+_TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tree stay in the lease cache
+_LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
+_ENTRIES_TOGETHER: Final = 512  # of one request for a tree
+_WITHOUT_SUBDIRECTORIES: Final = 2  # links
 
 
-@dataclass(slots=True)
-class _Directory:
-    """A pass goes through it once. ``misses``: those that have not paid for a page yet."""
-
-    misses: int = 0
-    threshold: int = _FIRST_MISSES  # to begin a pass
-    missed_s: float = 0.0
-    lacks_data: bool = False  # the kernel has dropped pages of a loaded file
-    is_queued: bool = False
-    cookie: int = 0
-    listed: int = 0  # in this pass
-    added: int = 0
-
-
-class DirectoryLoader(FileScans):
-    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: of the extension's table. ``admit``: where the kernel
-    reports no opens, decides in their place whether a file may be loaded. :meth:`run` must be running."""
+class DirectoryLoader:
+    """``on_page`` gets each page of a directory that is listed for its names. :meth:`run` must be running."""
 
     def __init__(
         self,
         core: Core,
         pending: PendingChanges,
-        attributes: Attributes,
-        native: Loading,
-        pack: Callable[[Iterable[m.Extent], int, int], bytes],
-        bytes_max: int,
-        admit: Callable[[m.Inode], bool] | None,
+        files: LoadedFiles | PrefetchedFiles,
+        on_page: Callable[[InodeId, Sequence[m.DirEntry]], None],
     ) -> None:
-        self._admit = admit
         self._core = core
         self._pending = pending
-        self._access_times = attributes.access_times
-        self._repeats = RepeatedAnswers(core.handles, attributes)
-        self._native = native
-        self._pack = pack
-        self._bytes_max = bytes_max
-        self._directories: OrderedDict[InodeId, _Directory] = OrderedDict()  # the one that missed last at the end
-        self._queued = trio.lowlevel.ParkingLot()
-        self._queue: dict[InodeId, _Directory] = {}
-        self._trees = TreeLoader(
-            core, self._load_named, self._offer_directory, lambda: self._make_room(bytes_max * 15 // 16)
-        )
+        self._files = files
+        self._native = files if isinstance(files, LoadedFiles) else None  # others cost too much to load whole trees
+        self._on_page = on_page
+        self._misses = ScanMisses(core.cache.inode, files.FIRST_MISSES, core.cache.share)
+        self._waiting: dict[Directory, Waiting] = {}  # of those that are being loaded
+        self._together_max = m.LISTED_TOGETHER_MAX
+        self._send, self._receive = trio.open_memory_channel[Callable[[], Awaitable[None]]](_QUEUED_MAX)
 
-    def brings_names(self, directory: InodeId) -> bool:
-        found = self._directories.get(directory)
-        return found is not None and (found.is_queued or trio.current_time() < found.missed_s + 1)
+    # --- what programs do --------------------------------------------------------------------------------------------
 
-    def missed(self, ino: InodeId, *, is_open: bool = False) -> None:
-        inode = self._core.cache.inode(ino)
-        if inode is None or not inode.parent or not inode.nlink:
+    async def before_lookup(self, parent: InodeId, name: bytes) -> None:
+        """Wait for the file, if it comes with its whole directory."""
+        inode = self._core.cache.inode(parent)
+        if inode is None or inode.size_bytes <= FEW_ENTRIES or self._core.cache.name(parent, name) is not UNKNOWN:
             return
-        directory = self._directories.get(inode.parent) or self._directories.setdefault(inode.parent, _Directory())
-        self._directories.move_to_end(inode.parent)
-        if len(self._directories) > _DIRECTORIES_MAX * self._core.cache.share:
-            self._queue.pop(self._directories.popitem(last=False)[0], None)
+        if self._load_whole(inode):
+            self._pay_tree(inode)
+        directory = self._misses.find(parent)
+        if directory is not None and directory.is_awaited and directory.is_loading:
+            with trio.move_on_after(_WAIT_S):
+                await self._waiting[directory].setdefault(name, trio.Event()).wait()
+
+    def _load_whole(self, inode: m.Inode) -> bool:
+        """Returns whether that has begun now."""
+        cache, ino, now_s = self._core.cache, inode.ino, trio.current_time()
+        if self._native is None or ino in cache.shared or ino in cache.writes or self._pending.has_changed(ino):
+            return False
+        if self._native.is_full() or not self._misses.may_await(inode, self._native.opens(), now_s):
+            return False
+        directory = self._misses.directory(ino, now_s)
+        directory.is_awaited = True
+        self._begin(ino, directory)
+        return True
+
+    def looked_up(self, who: m.Credentials, parent: InodeId, inode: m.Inode | None) -> None:
+        """A name had to be requested; None if it does not exist."""
+        if inode is not None and not inode.is_file:
+            return
+        before, now_s = self._misses.find(parent), trio.current_time()
+        is_read = before is not None and (before.is_loading or now_s < before.opened_s + 1)
+        if inode is not None and is_read and self._native is not None:
+            return  # its names come with its files
+        if self._misses.directory(parent, now_s).name_missed(exists=inode is not None):
+            self._ask(partial(self._list, who, parent))
+
+    def missed(self, ino: InodeId, *, is_open: bool = False) -> bool:
+        """An open needs a request. ``is_open``: it did not, but a read does. Returns whether a job reads many files
+        there."""
+        inode, now_s = self._core.cache.inode(ino), trio.current_time()
+        if inode is None or not inode.parent or not inode.nlink:
+            return False
+        directory, parent = self._misses.directory(inode.parent, now_s), self._core.cache.inode(inode.parent)
+        if parent is not None and not is_open:
+            self._load_whole(parent)
         directory.misses += 1
-        directory.missed_s = trio.current_time()
+        directory.all_misses += 1
+        directory.opened_s = now_s
         directory.lacks_data |= is_open and not inode.extents
-        if not directory.lacks_data and self._trees.missed(inode.parent) and directory.misses <= _FIRST_MISSES:
-            return  # the tree will probably bring the rest
-        if not directory.is_queued and (directory.cookie or directory.misses >= directory.threshold):
-            directory.is_queued = True
-            self._queue[inode.parent] = directory
-            self._queued.unpark()
+        if parent is None:
+            self._begin(inode.parent, directory)
+            return False
+        comes_with_tree = not directory.lacks_data and self._pay_tree(parent) and parent.size_bytes <= FEW_ENTRIES
+        if not comes_with_tree or directory.misses > MISSES_PER_PAGE:
+            self._begin(inode.parent, directory)
+        is_scanned = parent.size_bytes > FEW_ENTRIES and (directory.all_misses > 1 or directory.has_pass)
+        return is_scanned or self._misses.is_in_a_tree(parent, now_s)
+
+    async def fetch_alone(self, ino: InodeId) -> None:
+        """For :meth:`take`. This one request replaces OPEN, GET_EXTENTS and RELEASE. Raises ShoalError."""
+        core, inode = self._core, self._core.metadata.known(ino)
+        is_written = ino in core.cache.writes or core.files.is_dirty(ino)
+        if inode is not None and inode.extents <= FETCH_EXTENTS_MAX and not is_written:
+            for file in await core.metadata.fetch_files((ino,)):
+                if file.inode is not None:
+                    core.fetched.put(ino, file)
+
+    def take(self, inode: m.Inode) -> FetchedFile | None:
+        """The content of ``inode``, which is leased, if Python has fetched it and it is still current. The next reader
+        gets it from the file or the kernel."""
+        file = self._core.fetched.get(inode)
+        self._core.fetched.drop(inode.ino)
+        if isinstance(self._files, PrefetchedFiles) and self._files.use(inode.ino) and file is not None:
+            self._core.files.counters["scanned_used"] += 1
+            if (directory := self._misses.find(inode.parent)) is not None and directory.cookie:
+                directory.misses += _MISSES_PER_HIT
+                self._begin(inode.parent, directory)
+        return file
+
+    def removed(self, ino: InodeId) -> None:
+        self._core.fetched.drop(ino)
+        if isinstance(self._files, PrefetchedFiles):
+            self._files.forget(ino)
 
     async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:
-        def prefetch(parent: InodeId, name: bytes) -> bool:
-            return self._native.prefetch_loaded(self._core.handles.node_of(parent), name)
+        """Fetch the files at these paths below ``directory`` into the extension, as far as there is memory. Raises
+        ShoalError."""
+        if self._native is not None:
+            files = await find_files(self._core.metadata, who, directory, paths, self._native.prefetch)
+            await self._native.load_named(files)
+            for file in files:
+                self._native.prefetch(file.directory, file.name)
 
-        files = await find_files(self._core.metadata, who, directory, paths, prefetch)
-        await self._load_named(files)
-        for file in files:
-            prefetch(file.directory, file.name)
-
-    async def _load_named(self, files: Sequence[NamedFile]) -> None:
-        leased = [one for one in files if self._core.metadata.keeps_name(one.directory, one.name, one.ino)]
-        node_of = self._core.handles.node_of
-        names = msgspec.msgpack.encode([(node_of(one.directory), one.name, one.ino) for one in leased])
-        directories = {node_of(one.directory): one.directory for one in leased}
-        with self._core.cache.asking() as asking:
-            await self._load(asking, directories, names, [one.ino for one in leased])
-
-    def _offer_directory(self, parent: InodeId, name: bytes, ino: InodeId) -> None:
-        """In a tree of small directories their lookups are as many as those of the files."""
-        if (directory := self._core.metadata.known(ino)) is not None:
-            access_times = self._access_times
-            self._repeats.name(parent, name, directory if access_times is None else access_times.shown(directory))
+    # --- in the background -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(_AT_ONCE):
                 nursery.start_soon(self._work)
-            nursery.start_soon(self._trees.run)
-            while True:
-                await trio.sleep(_IDLE_S)
-                self._make_room(self._bytes_max)
+            if self._native is not None:
+                await self._native.evict_idle()
 
-    async def _work(self) -> Never:
-        while True:
-            if not self._queue:
-                await self._queued.park()
-                continue
-            number = next(iter(self._queue))
-            directory = self._queue.pop(number)
-            try:
-                while directory.misses > 0 and self._make_room(self._bytes_max * 15 // 16):
-                    await self._load_page(number, directory)
-            except ShoalError as error:
-                log.debug("directory %d was not loaded: %s", number, error)  # the next open gets the error
-                _end_pass(directory)
-            except Exception as error:
-                errno_of("a prefetch", f"inode {number}", error)  # logs it; the next open sends its own request
-                _end_pass(directory)
-            directory.is_queued = False
-
-    def _make_room(self, bytes_max: int) -> bool:
-        """Evict idle files. Returns whether the rest fits."""
-        self._core.handles.invalidator.evict_loaded(self._native.idle_files(_IDLE_S, bytes_max))
-        return self._native.loaded_bytes() <= bytes_max
-
-    async def _load_page(self, number: InodeId, directory: _Directory) -> None:
-        """As root: the kernel checks permissions before it looks a name up, and nothing else shows these names."""
-        metadata = self._core.metadata
-        directory.misses = max(0, directory.misses - _PAGE_FILES // _FILES_PER_MISS)
-        with self._core.cache.asking() as asking:
-            request = m.ReadDir(
-                m.MOUNT_CREDENTIALS, number, directory.cookie, _PAGE_FILES, metadata.session, names_only=True
-            )
-            page, payload = await metadata.read(m.READDIR, request)
-            names = bytes(packed_replies.names_of(page, payload))
-            inos, listed, cookie = self._native.not_loaded(names, directory.lacks_data)
-            if page.leased:
-                directory.added += await self._load(asking, {self._core.handles.node_of(number): number}, names, inos)
-        directory.listed += listed
-        if page.eof or not page.leased or not listed:
-            _end_pass(directory)
-        else:
-            directory.cookie = cookie
-
-    async def _load(self, asking: Asking, directories: dict[int, InodeId], names: bytes, inos: list[InodeId]) -> int:
-        """``directories``: by the kernel's numbers. The names must have been leased since ``asking`` began. Returns
-        how many files were added."""
-        metadata, counters, added = self._core.metadata, self._core.files.counters, 0
-        parent = min(directories) if len(directories) == 1 else 0
-        while inos and self._make_room(self._bytes_max):
-            request = m.FetchFiles(metadata.session, tuple(inos[:FETCH_BATCH_MAX]), is_compact=True)
-            fetched, payload = await metadata.read(packed_replies.FETCH_FILES, request)
-            counters["scanned_requests"] += 1
-            if asking.everything or not metadata.left_s():
-                break
-            self._core.handles.native.believe_until(self._core.session.leased_until)  # its timer may not have yet
-            recalled = asking.directories.union(directory for directory, _ in asking.names)
-            are_names_current = recalled.isdisjoint(directories.values())
-            left_out = {ino for ino in request.inos if not (are_names_current and self._is_unknown(asking, ino))}
-            count, others = self._native.load_fetched(
-                parent, names, request.inos, left_out, bytes(fetched.items), payload
-            )
-            added += count - len(others) + sum(self._add(asking, directories[one[0]], *one[1:]) for one in others)
-            counters["scanned_files"] += count
-            counters["scanned_decoded"] += len(others)
-            del inos[: max(1, count)]
-        return added
-
-    def _is_busy(self, asking: Asking, ino: InodeId) -> bool:
-        """Whether the inode has changed since the request, or an open needs Python."""
-        core, handles = self._core, self._core.handles
-        if ino in asking.inodes or ino in handles.registered or ino in handles.unlinking or ino in core.releases:
-            return True
-        return ino in self._pending or self._pending.has_changed(ino) or core.kernel.is_forgetting(ino)
-
-    def _is_unknown(self, asking: Asking, ino: InodeId) -> bool:
-        """Whether there is nothing here to compare the reply with."""
-        core = self._core
-        if ino in core.pages or core.cache.inode(ino) is not None or core.files.find(ino) is not None:
+    def _ask(self, work: Callable[[], Awaitable[None]]) -> bool:
+        try:
+            self._send.send_nowait(work)
+        except trio.WouldBlock:
             return False
-        if self._access_times is not None and self._access_times.is_unsent(ino):
-            return False
-        return not core.handles.is_held(ino) and not self._is_busy(asking, ino)
-
-    def _is_current(self, asking: Asking, inode: m.Inode) -> bool:
-        """Whether the reply is what programs here have to see, and an open needs nothing of Python."""
-        core, handles, ino = self._core, self._core.handles, inode.ino
-        if not inode.nlink or self._is_busy(asking, ino):
-            return False
-        known, file = core.cache.inode(ino), core.files.find(ino)
-        if file is not None and (file.is_dirty or file.is_mixed or file.is_lost):
-            return False
-        if known is not None and known.version != inode.version:
-            return False
-        if self._admit is None:
-            return not handles.is_held(ino)
-        return not core.pages.are_older(inode) and self._admit(inode)
-
-    def _add(self, asking: Asking, directory: InodeId, name: bytes, packed: bytes, data: bytes) -> bool:
-        item = _FETCHED.decode(packed)
-        inode, extents = item.inode, item.extents
-        if not (item.leased and inode and asking.may_learn_name(directory, name) and self._is_current(asking, inode)):
-            return False
-        self._core.session.permits.learn(m.FetchedMany((item,)))
-        self._native.load(
-            self._core.handles.node_of(directory),
-            name,
-            inode if self._access_times is None else self._access_times.shown(inode),
-            inode.data_version,
-            self._core.pages.still_good(inode),
-            inode.is_bare,
-            inode.in_cache,
-            data,
-            self._pack(extents, 0, inode.size_bytes) if extents else b"",
-        )
         return True
 
+    async def _work(self) -> None:
+        async for work in self._receive:
+            try:
+                await work()
+            except ShoalError as error:
+                log.debug("a directory was not loaded: %s", error)
+            except Exception as error:
+                errno_of("a prefetch", "a directory", error)  # logs it
 
-def _end_pass(directory: _Directory) -> None:
-    least = max(_FIRST_MISSES, directory.listed // _AGAIN_SHARE)
-    was_worth_it = directory.added > 2 * directory.threshold
-    directory.threshold = least if was_worth_it else min(max(least, 2 * directory.threshold), 16 * least)
-    directory.misses = directory.cookie = directory.listed = directory.added = 0
-    directory.lacks_data = False
+    async def _list(self, who: m.Credentials, directory: InodeId) -> None:
+        count_max = int(_LISTED_MAX * self._core.cache.share)
+        async with aclosing(self._core.metadata.list_all(who, directory, count_max)) as pages:
+            async for page in pages:
+                self._on_page(directory, page.entries)
+                self._core.files.counters["scanned_pages"] += 1
+
+    def _begin(self, ino: InodeId, directory: Directory) -> None:
+        if directory.is_due and not directory.is_loading and self._ask(partial(self._load_pages, ino, directory)):
+            directory.is_loading, self._waiting[directory] = True, {}
+
+    async def _load_pages(self, ino: InodeId, directory: Directory) -> None:
+        try:
+            while directory.is_due and await self._files.make_room():
+                directory.misses = max(0, directory.misses - MISSES_PER_PAGE)
+                if not await self._files.load_page(ino, directory, self._waiting[directory]):
+                    directory.end_pass()
+        except Exception:
+            directory.end_pass()
+            raise
+        finally:
+            directory.is_loading = directory.is_awaited = False
+            for came in self._waiting.pop(directory).values():
+                came.set()
+
+    # --- trees -------------------------------------------------------------------------------------------------------
+
+    def _pay_tree(self, directory: m.Inode) -> bool:
+        """Returns whether a tree has got credit for a miss in this directory."""
+        if self._native is None or len(self._core.cache) > _TREE_INODES_MAX * self._core.cache.share:
+            return False
+        tree = self._misses.tree(directory, trio.current_time())
+        if tree is not None and tree.credit > 0 and not tree.is_loading:
+            tree.is_loading = self._ask(partial(self._load_tree, self._native, tree))
+        return tree is not None
+
+    async def _load_tree(self, native: LoadedFiles, tree: Tree) -> None:
+        try:
+            while tree.left and tree.credit > 0 and await native.make_room():
+                await self._load_branches(native, tree)
+        finally:
+            tree.is_loading, tree.credit = False, min(0, tree.credit)
+
+    async def _load_branches(self, native: LoadedFiles, tree: Tree) -> None:
+        """Depth first, so that files come early."""
+        files: list[NamedFile] = []
+        found: list[tuple[m.Inode, int]] = []
+        tree.credit -= 1
+        for directory, page in await self._list_next(tree):
+            tree.credit -= len(page.entries)
+            for entry in page.entries:
+                inode = entry.inode
+                if inode.is_file and not entry.damaged:
+                    files.append(NamedFile(inode.ino, directory.ino, entry.name))
+                elif inode.is_dir and (0 < inode.size_bytes <= FEW_ENTRIES or inode.nlink > _WITHOUT_SUBDIRECTORIES):
+                    found.append((inode, 0))
+                    native.offer_directory(directory.ino, entry.name, inode.ino)
+            if page.entries and not page.eof:
+                found.append((directory, page.entries[-1].cookie))
+        tree.left.extendleft(reversed(found))
+        self._core.files.counters["scanned_pages"] += 1
+        await native.load_named(files)
+
+    async def _list_next(self, tree: Tree) -> list[tuple[m.Inode, m.Listing]]:
+        metadata, (first, cookie) = self._core.metadata, tree.left.popleft()
+        if cookie or first.size_bytes > SMALL_ENTRIES:
+            request = m.ReadDir(m.MOUNT_CREDENTIALS, first.ino, cookie, READDIR_ENTRIES_MAX)
+            return [(first, await metadata.readdir(request))]
+        some, room = [first], min(tree.credit, _ENTRIES_TOGETHER) - first.size_bytes
+        while tree.left and len(some) < self._together_max and room > 0:
+            if tree.left[0][1] or tree.left[0][0].size_bytes > SMALL_ENTRIES:
+                break
+            some.append(tree.left.popleft()[0])
+            room -= some[-1].size_bytes
+        try:
+            pages = await metadata.readdir_many(m.MOUNT_CREDENTIALS, [one.ino for one in some])
+        except NotAllowed:
+            if len(some) == 1:
+                raise
+            pages, self._together_max = (), 1
+        tree.left.extendleft((one, 0) for one in reversed(some[len(pages) :]))
+        return [(one, page) for one, page in zip(some, pages, strict=False) if page is not None]

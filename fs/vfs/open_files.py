@@ -25,9 +25,9 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.file_writes import FileWrites
 from shoalfs.fs.vfs.native_opens import NativeOpens
-from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.mds import messages as m
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -49,7 +49,7 @@ class OpenFiles:
     """The files of one mount."""
 
     def __init__(
-        self, core: Core, pending: PendingChanges, attributes: Attributes, scans: FileScans, native: NativeOpens
+        self, core: Core, pending: PendingChanges, attributes: Attributes, scans: DirectoryLoader, native: NativeOpens
     ) -> None:
         self._session = core.session
         self._cache = core.cache
@@ -98,12 +98,11 @@ class OpenFiles:
             only_appends = flags & (os.O_ACCMODE | os.O_APPEND | os.O_TRUNC) == os.O_WRONLY | os.O_APPEND
             needs_bytes = not (only_appends and ino in self._metadata.contended)  # else the leader finds the end
             inode, inline = self._open_here(who, ino, flags, needs_bytes=needs_bytes) if may_know else None, None
-            if inode is None and may_know and (coming := self._scans.coming(ino)) is not None:
-                await coming.wait()
+            is_scanned = inode is None and flags & os.O_ACCMODE != os.O_WRONLY and self._scans.missed(ino)
+            if is_scanned and not flags & (os.O_ACCMODE | os.O_TRUNC):
+                await self._scans.fetch_alone(ino)
                 inode = self._open_here(who, ino, flags)
             if inode is None:
-                if flags & os.O_ACCMODE != os.O_WRONLY:
-                    self._scans.missed(ino)
                 inode, inline = await self._ask_open(who, ino, flags & os.O_ACCMODE)
             file = self._file_table.file(inode)
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:

@@ -22,3 +22,9 @@ class PackedFiles(Message, frozen=True):
 
 
 FETCH_FILES: Final = replace(cast("Method[m.FetchFiles, PackedFiles]", m.FETCH_FILES), reply=PackedFiles)
+
+_ITEMS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
+
+
+def count_of(files: PackedFiles) -> int:
+    return len(_ITEMS.decode(files.items))

@@ -37,11 +37,11 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.cache_check import SWITCH, CacheCheck
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
-from shoalfs.fs.vfs.name_scans import NameScans
+from shoalfs.fs.vfs.loaded_files import LoadedFiles
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.fs.vfs.prefetched_files import SCAN_BYTES_MAX, PrefetchedFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_prefetch import SCAN_BYTES_MAX, FileScans, ScanPrefetch
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client.session import MdsClient, boot_time
 from shoalfs.mds.messages import Inode
@@ -60,7 +60,7 @@ class PartOptions:
     notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
     has_page_cache: bool = True  # the kernel caches what programs read
     reports_opens: bool = True  # the kernel reports when files are opened and closed
-    admit: Callable[[Inode], bool] | None = None  # if it does not: see DirectoryLoader
+    admit: Callable[[Inode], bool] | None = None  # if it does not: see LoadedFiles
     clock: Callable[[], float] = boot_time  # of leases
 
 
@@ -103,7 +103,7 @@ class Parts:
         self._handover = handover or Handover()
         self._has_page_cache = options.has_page_cache
         self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
-        core, budget = self.core, options.budget
+        core = self.core
         if options.has_page_cache:  # clients without a kernel check the permissions of cached files with their own ids
             session.ids.enable(lambda root_uid: None if native is None else native.check_opens(root_uid))
         self.pending: PendingChanges = PendingChanges(
@@ -124,34 +124,24 @@ class Parts:
         attributes = Attributes(core, self.pending, self._access_times)
         repeats = RepeatedAnswers(handles, attributes)
         self._opens = NativeOpens(core, self.pending, repeats, durable_close=options.durable_close)
-        self._scans: FileScans = self._make_scans(attributes, native, budget, options.admit)
-        self._name_scans: NameScans = NameScans(
-            core.metadata,
-            self._scans,
-            core.files.counters,
+        self._scans: DirectoryLoader = DirectoryLoader(
+            core,
+            self.pending,
+            self._make_loaded(attributes, native, options),
             lambda directory, entries: self.vfs.offer_listed(directory, entries),
-            budget.share,
         )
         self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
         self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)
 
-    def _make_scans(
-        self, attributes: Attributes, native: Active | None, budget: Budget, admit: Callable[[Inode], bool] | None
-    ) -> FileScans:
-        core, files = self.core, self.core.files
-        if native is not None:
-            pack = files.engine.pack
-            return DirectoryLoader(core, self.pending, attributes, native, pack, budget.loaded_bytes, admit)
-        return ScanPrefetch(
-            core.metadata,
-            core.fetched,
-            files.fetch_many,
-            self._opens.has_all,
-            files.counters,
-            chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
-            share=budget.share,
-        )
+    def _make_loaded(
+        self, attributes: Attributes, native: Active | None, options: PartOptions
+    ) -> LoadedFiles | PrefetchedFiles:
+        core, engine, budget = self.core, self.core.files.engine, options.budget
+        if native is None:
+            return PrefetchedFiles(core, self._opens.has_all, min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2))
+        pack = engine.pack if engine is not None else lambda extents, start, end: b""
+        return LoadedFiles(core, self.pending, attributes, native, pack, lambda _: budget.loaded_bytes, options.admit)
 
     def _make_core(
         self,
@@ -178,7 +168,7 @@ class Parts:
             handles,
             changing,
             listener=lambda: self.pending.listener,
-            looked_up=lambda who, directory, inode: self._name_scans.looked_up(who, directory, inode),
+            looked_up=lambda who, directory, inode: self._scans.looked_up(who, directory, inode),
             applied_before=self._handover.applied_before,
             clock=options.clock,
         )
@@ -213,7 +203,6 @@ class Parts:
         async with trio.open_nursery() as nursery:
             for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
-            nursery.start_soon(self._name_scans.run)
             if os.environ.get(SWITCH) == "1":
                 check = CacheCheck(core, lambda inode: self.vfs.attributes.view(self.pending.listener.peek(inode)))
                 core.metadata.recalls.check = check.compare

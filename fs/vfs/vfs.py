@@ -20,10 +20,10 @@ from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
+from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
@@ -40,7 +40,7 @@ class Vfs:
         attributes: Attributes,
         files: OpenFiles,
         listings: DirectoryStreams,
-        scans: FileScans,
+        scans: DirectoryLoader,
     ) -> None:
         self.files = files
         self.attributes = attributes
@@ -72,6 +72,7 @@ class Vfs:
 
     async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
         """As :meth:`lookup`, but None if there is no such name."""
+        await self._scans.before_lookup(parent, name)
         inode = await self._metadata.lookup(who, parent, name)
         if inode is None and await self._pending.make_room(parent):
             inode = await self._metadata.lookup(who, parent, name)
@@ -209,7 +210,6 @@ class Vfs:
 
     def listed(self, directory: InodeId, entries: Sequence[m.DirEntry]) -> None:
         """A listing has turned to the page with these entries."""
-        self._scans.listed(directory, entries)
         if kept := self._file_table.kept_among([entry.inode.ino for entry in entries]):
             for entry in entries:
                 if entry.inode.ino in kept and not entry.damaged:

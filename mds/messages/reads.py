@@ -140,6 +140,7 @@ class Listing(Message, frozen=True):
     # For the requests of the next pages. It leaves out the names that are made from now on, so a listing ends even if
     # its reader renames or creates entries. 0: there is no such bound.
     end_cookie: int = 0
+    fetch_max: int = 0  # how many files a compact FETCH_FILES may name; 0: FETCH_BATCH_MAX
 
 
 LISTED_TOGETHER_MAX: Final = 64

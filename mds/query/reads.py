@@ -16,6 +16,7 @@ from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalErro
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_pg
 from shoalfs.base.limits import (
     FETCH_BATCH_MAX,
+    FETCH_EXTENTS_MAX,
     FILE_SIZE_BYTES_MAX,
     LISTING_BYTES_MAX,
     PATH_BYTES_MAX,
@@ -42,7 +43,6 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 LOOKUP_BATCH_MAX: Final = 1_000
-FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer
 
 INODES_MAX = 1 << 48  # of one shard
 _ITEM_BYTES = 32  # of an encoded inode in a list, besides its name

@@ -27,6 +27,7 @@ class StoredListing(Message, frozen=True):
     kinds: bytes = b""
     last_cookie: int = 0
     end_cookie: int = 0
+    fetch_max: int = 0
 
 
 class StoredListings(Message, frozen=True):

@@ -1,6 +1,6 @@
 /*
- * Files that Python has loaded in bulk, and of which it keeps nothing (fs/vfs/directory_loader.py). The records of such
- * a file and of one of its names have all that LOOKUP, GETATTR, GETXATTR, OPEN and READ need, and end together.
+ * Files that Python has loaded in bulk, and of which it keeps nothing (fs/vfs/loaded_files.py). The records of such a
+ * file and of one of its names have all that LOOKUP, GETATTR, GETXATTR, OPEN and READ need, and end together.
  *
  * Python invalidates the file whenever it has anything to do with its inode or that name, and then asks the leader as
  * for any other file.

@@ -264,6 +264,9 @@ class CompiledPart:
     def loaded_bytes(self) -> int:
         return sum(350 + len(file.data) for file in self.loaded.values())
 
+    def loaded_counts(self) -> tuple[int, int]:
+        return self.loaded_lookups, self.loaded_opens
+
     def take_shown(self) -> list[int]:
         shown, self.shown = self.shown - self.loaded.keys(), self.shown & self.loaded.keys()
         return sorted(shown)

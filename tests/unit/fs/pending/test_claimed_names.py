@@ -13,7 +13,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import step_list
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.vfs.name_scans import NameScans
+from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -49,7 +49,7 @@ async def share(directory, *clients):
 async def shared(cluster, monkeypatch):
     """Two mounts and a directory that stays shared. Files that stay open are not committed for their age, nor for a
     listing in the background."""
-    monkeypatch.setattr(NameScans, "looked_up", lambda *_: None)
+    monkeypatch.setattr(DirectoryLoader, "looked_up", lambda *_: None)
     monkeypatch.setattr(sharing, "CONTENDED_MS", 600_000)
     monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 1e9)
     monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)

@@ -10,6 +10,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.vfs.test_prefetched_files import filled, read_slowly
 
 COUNT = 40
 LARGE = b"x" * 100_000  # in a chunk
@@ -100,21 +101,15 @@ async def test_names_that_are_gone_are_not_kept_where_all_are_known(cluster):
 
 
 async def test_removed_files_are_not_remembered_for_scans(cluster):
-    async with cluster.client(is_active=False) as one:
-        await ready(one)
-        for number in range(COUNT):
-            await one.write_file(b"%d" % number, b"x")
-        await list_root(one)
-        scans = one.vfs._scans
-        assert len(scans._directory_of) == COUNT
-        for number in range(0, COUNT, 2):
-            await one.vfs.unlink(ROOT, ROOT_INODE, b"%d" % number)
-        for number in range(1, COUNT - 1, 2):
-            await one.vfs.unlink(ROOT, ROOT_INODE, b"%d" % number)
-        assert len(scans._directory_of) == 1
-        assert sum(len(directory.files) for directory in scans._directories.values()) <= 2
-        await one.vfs.unlink(ROOT, ROOT_INODE, b"%d" % (COUNT - 1))
-        assert not scans._directories
+    async with cluster.client() as writer, cluster.client(is_active=False) as one:
+        await ready(writer, one)
+        made = await filled(writer)
+        await read_slowly(one, range(3))
+        assert one.vfs._scans._files._unread
+        for number in range(len(made)):
+            await one.vfs.unlink(ROOT, ROOT_INODE, b"f%d" % number)
+        assert not one.vfs._scans._files._unread
+        assert not one.parts.core.fetched._entries
 
 
 async def test_a_removed_directory_leaves_no_names(cluster):

@@ -81,7 +81,7 @@ async def test_what_a_scan_has_listed_is_answered_natively_until_it_changes(clus
         for ino in inos:
             await one.vfs.attributes.getattr(ino)  # recalls the write lease, if it is not released yet
         await one.vfs.files.open(ROOT, written, os.O_WRONLY)
-        await one.parts._name_scans._list(ROOT, ROOT_INODE)
+        await one.parts._scans._list(ROOT, ROOT_INODE)
         assert set(one.compiled.names) == {(ROOT_INODE, name) for name in NAMES[:3]}
         await two.vfs.attributes.setattr(SetAttr(ROOT, changed, mode=0o600))
         await two.vfs.unlink(ROOT, ROOT_INODE, b"c")

@@ -7,6 +7,7 @@ import pytest
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader import bulk_reads
 from shoalfs.mds.leases.kept_replies import AGE_MS_MAX, Kept, KeptReplies
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.query import reads
@@ -65,3 +66,21 @@ async def test_a_third_mount_gets_the_kept_page_until_it_changes(tmp_path, monke
         assert inos[0] in recalled
         assert items[0] != before[1][0]
         assert (names != before[0], data[:3] == b"new") == (change in ("rename", "unlink"), change == "write")
+
+
+async def test_a_reply_has_all_kept_batches_up_to_one_that_has_changed(tmp_path, monkeypatch):
+    monkeypatch.setattr(bulk_reads, "FETCH_BATCH_MAX", 2)
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        inos = tuple([await one.write_file(b"%d" % number, b"%d" % number) for number in range(5)])
+        await one.releases.send_all()
+
+        async def fetch(start):
+            request = m.FetchFiles(two.session.session, inos[start:], is_compact=True)
+            fetched, data = await two.session.read(m.FETCH_FILES, request)
+            assert tuple(item.inode.ino for item in fetched.items) == inos[start : start + len(data)]
+            return bytes(data)
+
+        assert [await fetch(start) for start in (0, 2, 4, 0)] == [b"01", b"23", b"4", b"01234"]
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, inos[3], mode=0o600))
+        assert await fetch(0) == b"01"
