@@ -85,6 +85,8 @@ bool hedges_review(struct engine *engine)
         size_t before_bytes = move_waiting(engine, &server->queue.urgent, server->owed_bytes, now_us);
 
         move_waiting(engine, &server->queue.ahead, before_bytes, now_us);
+        if (server->waiting_since_us)
+            server_enlist(engine, server); /* a further link may be due */
     }
     TAILQ_FOREACH (batch, &engine->batches, in_engine) {
         for (size_t i = 0; now_us - batch->sent_us > LATE_US_MIN && i < batch->count; i++) {

@@ -6,6 +6,7 @@
 #define SERVERS_MAX 65536
 #define SERVER_LINKS_MIN 8 /* a server reads for one request of a link at a time, and a disk needs several */
 #define SERVER_LINKS_MAX 16
+#define DIAL_US 20000 /* about what a TLS handshake takes of both event loops */
 
 struct server *server_numbered(struct engine *engine, uint32_t number)
 {
@@ -65,12 +66,34 @@ struct run *server_next_in_line(const struct engine *engine, struct server *serv
                                                                                                                  : NULL;
 }
 
+/* Small chunks that wait share the next request. They get a further link once their waits have cost as much. */
+static bool is_dial_worth_it(struct server *server)
+{
+    int64_t now_us = now_in_us();
+
+    if (!server->links || !is_whole_and_small(queue_first(&server->queue)))
+        return true;
+    if (!server->waiting_since_us)
+        server->waiting_since_us = now_us;
+    return server->waited_us + now_us - server->waiting_since_us >= DIAL_US;
+}
+
+static void end_waiting(struct server *server)
+{
+    if (server->waiting_since_us)
+        server->waited_us += now_in_us() - server->waiting_since_us;
+    server->waiting_since_us = 0;
+}
+
 static void ask_for_link(struct engine *engine, struct server *server)
 {
     if (server->dial != SETTLED || server->links >= links_max(engine))
         return;
     if (server->links && stream_now_ms() < server->no_dial_until_ms)
         return;
+    if (!is_dial_worth_it(server))
+        return;
+    server->waiting_since_us = server->waited_us = 0;
     server->dial = WANTS_LINK;
     STAILQ_INSERT_TAIL(&engine->to_dial, server, in_to_dial);
     engine_wake_python(engine);
@@ -85,6 +108,8 @@ struct server *server_with_work(struct engine *engine)
                 return server;
             if (!server_next_in_line(engine, server))
                 ask_for_link(engine, server);
+        } else {
+            end_waiting(server);
         }
         TAILQ_REMOVE(&engine->wanted, server, in_wanted);
         server->is_listed = false;
@@ -121,6 +146,7 @@ struct link *link_take(struct engine *engine, struct server *server)
     TAILQ_INSERT_TAIL(&engine->wanted, server, in_wanted);
     LIST_REMOVE(link, in_server);
     link->state = BUSY;
+    end_waiting(server);
     return link;
 }
 

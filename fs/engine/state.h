@@ -199,6 +199,7 @@ struct server {
         DIALLING
     } dial;
     int64_t avoid_until_ms, no_dial_until_ms;
+    int64_t waiting_since_us, waited_us; /* of small chunks for a link: now (or 0), and since the last dial */
     int64_t no_exact_until_ms; /* it sends whole blocks in any case */
     bool is_listed;
     TAILQ_ENTRY(server) in_wanted;

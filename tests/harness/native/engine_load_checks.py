@@ -138,6 +138,22 @@ def check_readahead_in_line(module) -> None:
         assert len(rig.used_links) > 1
 
 
+def check_small_chunk_behind_a_late_one(module) -> None:
+    """It waits for the one link at first, and then gets its own."""
+    with RemoteRig(module, dict.fromkeys((1, 2), _DATA[:BLOCK]), threads=32) as rig:
+        rig.engine.set_map(0, array("I", [1, 0]).tobytes(), array("I", [0, 1, 1]).tobytes())
+        first = iter([True])
+        released = hold(rig, lambda _: next(first, False))
+        rig.submit(1, (1,))
+        until(lambda: rig.supply() or len(rig.requests) == 1)
+        began_s = time.monotonic()
+        rig.submit(2, (2,))
+        assert reviewed(rig, 2) == [_DATA[:BLOCK]]
+        assert time.monotonic() - began_s > 0.019
+        released.set()
+        assert rig.result(1) == [_DATA[:BLOCK]]
+
+
 def check_replies_in_pieces(module) -> None:
     """Each ends anywhere in header, control or payload, while other links have theirs."""
 
@@ -172,6 +188,7 @@ CHECKS = (
     check_late_fragment,
     check_pipelining,
     check_readahead_in_line,
+    check_small_chunk_behind_a_late_one,
     check_replies_in_pieces,
     check_window,
 )
