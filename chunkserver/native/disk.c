@@ -15,7 +15,7 @@ static int open_at(int directory, const char *path, int flags)
     return fd < 0 && errno == EPERM ? openat(directory, path, flags | O_RDONLY | O_CLOEXEC) : fd;
 }
 
-struct disk *disk_open(const char *segments_directory, const void *cluster_id)
+struct disk *disk_open(const char *segments_directory, const void *cluster_id, size_t rows_bytes)
 {
     struct disk *disk = calloc(1, sizeof *disk);
     pthread_condattr_t monotonic;
@@ -31,7 +31,7 @@ struct disk *disk_open(const char *segments_directory, const void *cluster_id)
     }
     memcpy(disk->cluster_id, cluster_id, CLUSTER_ID_BYTES);
     disk->references = 1;
-    mutex_init(&disk->rows.mutex);
+    rows_init(&disk->rows, rows_bytes);
     mutex_init(&disk->mutex);
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);

@@ -45,8 +45,8 @@ struct disk {
     struct disk_report report;
 };
 
-/* With one reference. May wait for the disk. NULL, with errno. */
-struct disk *disk_open(const char *segments_directory, const void *cluster_id);
+/* With one reference. ``rows_bytes``: as for rows_init(). May wait for the disk. NULL, with errno. */
+struct disk *disk_open(const char *segments_directory, const void *cluster_id, size_t rows_bytes);
 /* Admits no more visits. The descriptor is closed now, or at the end of the last visit. May wait for the disk. */
 void disk_close(struct disk *disk);
 struct disk *disk_retain(struct disk *disk);

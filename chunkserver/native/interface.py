@@ -28,10 +28,15 @@ class Report(NamedTuple):
 
 class Extension(Protocol):
     def open_disk(
-        self, read_rows: Callable[[bytes, int], bytes | None], segments_directory: bytes, cluster_id: bytes, /
+        self,
+        read_rows: Callable[[bytes, int], bytes | None],
+        segments_directory: bytes,
+        cluster_id: bytes,
+        rows_bytes: int,
+        /,
     ) -> DiskHandle:
-        """Native threads call ``read_rows`` as `Index.packed_rows`; None declines the request. May wait for the disk.
-        Raises OSError."""
+        """Native threads call ``read_rows`` as `Index.packed_rows`; None declines the request. ``rows_bytes``: for the
+        cached rows of all disks together. May wait for the disk. Raises OSError."""
 
     def drop_rows(self, disk: DiskHandle, keys: bytes, /) -> None:
         """The rows of these joined keys have left the index."""

@@ -62,13 +62,14 @@ static PyObject *open_disk(PyObject *Py_UNUSED(module), PyObject *arguments)
     PyObject *read_rows;
     struct disk *disk;
     Py_ssize_t size;
+    unsigned long long rows_bytes;
 
-    if (!PyArg_ParseTuple(arguments, "Oyy#", &read_rows, &segments, &cluster_id, &size))
+    if (!PyArg_ParseTuple(arguments, "Oyy#K", &read_rows, &segments, &cluster_id, &size, &rows_bytes))
         return NULL;
     if (size != CLUSTER_ID_BYTES)
         return PyErr_Format(PyExc_ValueError, "a cluster id of %zd bytes", size);
     Py_BEGIN_ALLOW_THREADS
-    disk = disk_open(segments, cluster_id);
+    disk = disk_open(segments, cluster_id, rows_bytes);
     Py_END_ALLOW_THREADS
     if (!disk)
         return PyErr_SetFromErrno(PyExc_OSError);

@@ -8,6 +8,8 @@ from functools import partial
 from typing import Final
 
 from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import MIB
+from shoalfs.base.machine_memory import room_bytes
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.native.interface import Extension, add_timing, extension
 from shoalfs.chunkserver.store.index import Index, IndexDamaged
@@ -15,6 +17,7 @@ from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.chunkserver.store.target_dir import TargetDirectory
 
 _log: Final = logging.getLogger("shoal.chunkserver.native")
+_ROWS_BYTES_MIN: Final = 64 * MIB  # a million rows
 _RANGE: Final = struct.Struct("=QQQ")
 
 
@@ -29,7 +32,8 @@ class NativeDisk:
         self._is_withdrawn = False
         with watch.call("open"):
             read_rows = partial(_read_rows, index)
-            self.handle: Final = native.open_disk(read_rows, os.fsencode(directory.segments_path), cluster_id)
+            segments, rows_bytes = os.fsencode(directory.segments_path), max(_ROWS_BYTES_MIN, room_bytes() // 8)
+            self.handle: Final = native.open_disk(read_rows, segments, cluster_id, rows_bytes)
         index.on_drop = partial(native.drop_rows, self.handle)
         watch.native_longest_s = partial(native.longest_s, self.handle)
 

@@ -19,6 +19,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.limits import IMAGE_MEMORY_SHARE, MIB, READ_CACHE_BYTES_DEFAULT
+from shoalfs.base.machine_memory import room_bytes
 from shoalfs.client.connect import own_user
 from shoalfs.client.datasets import catalog, loop_device, neighbours
 from shoalfs.client.datasets.catalog import Reference
@@ -29,7 +30,6 @@ from shoalfs.client.mounted.client import MountClient
 from shoalfs.client.mounted.file import MountFile, open_regular
 from shoalfs.client.mounted.system_calls import closed_after, path_of
 from shoalfs.client.mounted.tree import MountedTree
-from shoalfs.fs.fuse.page_helper import room_bytes
 from shoalfs.host import mountinfo
 
 log = logging.getLogger("shoal.dataset")

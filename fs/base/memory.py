@@ -17,6 +17,7 @@ _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads
 # tables of the native extension 108.
 _TABLES_BYTES: Final = 640 * MIB
 _SCANS_BYTES: Final = 90 * MIB
+_LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all in one step
 # A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
 # their way to the kernel, fragments being encoded, and the kernel's own memory for the process.
 _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
@@ -33,10 +34,13 @@ class Budget:
     share: float = 1.0
     ceiling_bytes: int = 0
 
-    @property
-    def loaded_bytes(self) -> int:
-        """Of the files that the native extension has loaded: about 350 bytes each, and their unread inline bytes."""
-        return min(2 * self.cache_bytes, int(_SCANS_BYTES * self.share)) if self.ceiling_bytes else 2 * self.cache_bytes
+    def loaded_bytes(self, room_bytes: int) -> int:
+        """Of the files that the native extension has loaded: about 375 bytes each, and their unread inline bytes.
+        ``room_bytes``: the memory that would be free without them."""
+        if self.ceiling_bytes:
+            return min(2 * self.cache_bytes, int(_SCANS_BYTES * self.share))
+        may_grow = self.cache_bytes >= READ_CACHE_BYTES_DEFAULT
+        return max(2 * self.cache_bytes, min(room_bytes // 8, _LOADED_BYTES_MAX) if may_grow else 0)
 
     def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> "Budget":
         """Lowered to fit the ceiling; nothing is raised. ``outside_bytes`` of it are used outside of this process."""

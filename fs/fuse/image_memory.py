@@ -13,10 +13,10 @@ from typing import Final, Never
 
 import trio
 
+from shoalfs.base import machine_memory
 from shoalfs.base.limits import IMAGE_MEMORY_SHARE, READ_CACHE_BYTES_DEFAULT
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.engine.interface import Engine
-from shoalfs.fs.fuse import page_helper
 from shoalfs.mds.messages import Inode
 
 _IMAGES_MAX: Final = 64
@@ -29,7 +29,9 @@ _IDLE_S: Final = 60.0
 class ImageMemory:
     """It exceeds the read cache only if the user has set no limit."""
 
-    def __init__(self, engine: Engine, budget: Budget, room_bytes: Callable[[], int] = page_helper.room_bytes) -> None:
+    def __init__(
+        self, engine: Engine, budget: Budget, room_bytes: Callable[[], int] = machine_memory.room_bytes
+    ) -> None:
         self._engine = engine
         self._cache_bytes = budget.cache_bytes
         self._may_grow = not budget.ceiling_bytes and budget.cache_bytes == READ_CACHE_BYTES_DEFAULT

@@ -1,6 +1,6 @@
 """A program that uses files of a mount on behalf of the mount's process, of which no thread may do that itself.
 
-    python page_helper.py load MOUNTPOINT MAJOR:MINOR INODE THREAD
+    python page_helper.py load MOUNTPOINT MAJOR:MINOR INODE THREAD ROOM_BYTES
 
 reads one file into the page cache, in order, for `fs/fuse/mapped_files.py`. It ends early when the process of that
 thread does not map the file, or the file changes. It uses a clone of the mount that is attached nowhere, so the mount
@@ -68,38 +68,12 @@ def _number(path: str, name: str) -> int:
     return next((int(words[1]) for words in _lines(path) if words[:1] == [name]), 0)
 
 
-def room_bytes(proc: str = "/proc", cgroups: str = "/sys/fs/cgroup") -> int:
-    """The memory that can be had without swapping: of the machine, and under the limits of this process's cgroup."""
-    room = _number(f"{proc}/meminfo", "MemAvailable:") * 1024
-    for line in _lines(f"{proc}/self/cgroup"):
-        _, controllers, group = " ".join(line).split(":", 2)
-        root = f"{cgroups}/memory" if controllers == "memory" else cgroups
-        names = group.split("/") if controllers in ("", "memory") else []
-        for depth in range(len(names)):
-            directory = "/".join([root, *names[1 : depth + 1]])
-            if limits := _values(directory, "memory.max", "memory.high", "memory.limit_in_bytes"):
-                room = min(room, min(limits) - _unreclaimable_bytes(directory))
-    return max(0, room)
-
-
-def _values(cgroup: str, *files: str) -> list[int]:
-    return [int(words[0]) for name in files for words in _lines(f"{cgroup}/{name}") if words[0].isdigit()]
-
-
-def _unreclaimable_bytes(cgroup: str) -> int:
-    """Shared memory, in which loaders pass their batches, is on neither list of file pages."""
-    counts = {words[0]: int(words[1]) for words in _lines(f"{cgroup}/memory.stat")}
-    names = "active_file", "inactive_file", "slab_reclaimable"  # cgroup v1 counts its children only in "total_"
-    reclaimable = sum(counts.get(f"total_{name}", counts.get(name, 0)) for name in names)
-    return max(0, sum(_values(cgroup, "memory.current", "memory.usage_in_bytes")) - reclaimable)
-
-
 def _is_mapped(process: int, device: int, ino: int) -> bool:
     wanted = [f"{os.major(device):02x}:{os.minor(device):02x}", str(ino)]
     return any(words[3:5] == wanted for words in _lines(f"/proc/{process}/maps"))
 
 
-def load(mountpoint: str, device: int, ino: int, thread: int) -> int:
+def load(mountpoint: str, device: int, ino: int, thread: int, room_bytes: int) -> int:
     """Returns the exit code. ``thread`` 0: it is in another namespace, and is taken to map the file. Raises OSError."""
     process = _number(f"/proc/{thread}/status", "Tgid:")
     if thread and not _is_mapped(process, device, ino):
@@ -107,7 +81,7 @@ def load(mountpoint: str, device: int, ino: int, thread: int) -> int:
     tree = _checked(_libc.syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(mountpoint), _OPEN_TREE_CLONE))
     fd = _open(tree, device, ino, os.O_RDONLY | os.O_NOATIME)
     before = os.fstat(fd)
-    if 2 * before.st_size > room_bytes():  # the program needs as much again, if it copies what it loads
+    if 2 * before.st_size > room_bytes:  # the program needs as much again, if it copies what it loads
         return NO_ROOM
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
     for offset in range(0, before.st_size + _AHEAD_BYTES, _STEP_BYTES):
@@ -136,7 +110,7 @@ def touch(mountpoint: str, device: int, ino: int) -> int:
 def _outcome(action: str, mountpoint: str, device: str, *numbers: str) -> int:
     try:
         where = mountpoint, os.makedev(*map(int, device.split(":")))
-        return load(*where, int(numbers[0]), int(numbers[1])) if action == "load" else touch(*where, int(numbers[0]))
+        return load(*where, *map(int, numbers)) if action == "load" else touch(*where, int(numbers[0]))
     except OSError as error:  # if it is of the file, the program that uses it meets it too, and the mount logs it
         return NOT_ALLOWED if error.errno in (errno.EPERM, errno.ENOSYS) else FAILED
 

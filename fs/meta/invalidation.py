@@ -5,7 +5,7 @@ then the kernel. :class:`LeaseCache` reports each of its changes to the :class:`
 its entry there.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
@@ -78,9 +78,15 @@ class Invalidator:
 
     def evict_loaded(self, packed: bytearray) -> None:
         """``packed``: from ``idle_files`` or ``unread_files`` of the extension."""
+        for _ in self.evict_in_steps(packed):
+            pass
+
+    def evict_in_steps(self, packed: bytearray) -> Iterator[None]:
+        """The same, for a caller that lets other tasks run in between: there may be millions."""
         nodes = memoryview(packed).cast("Q")
         for start in range(0, len(nodes), _EVICTED_AT_ONCE):
             self.invalidate([*map(InodeId, nodes[start : start + _EVICTED_AT_ONCE])], (), Part.LOADED)
+            yield
 
 
 class Recalls:

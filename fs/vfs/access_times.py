@@ -210,6 +210,9 @@ class AccessTimes:
         while True:
             await trio.sleep(LOOK_S)
             self.read_on()
+            unread = self._handles.native.unread_files((self._now_ns() - DAY_NS) // _SECOND_NS)
+            for _ in self._handles.invalidator.evict_in_steps(unread):
+                await trio.lowlevel.checkpoint()
             self.forget_old()
 
     def read_on(self) -> None:

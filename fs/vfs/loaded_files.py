@@ -10,6 +10,7 @@ When memory is short, directories that are in use stay: evicting the least recen
 with no hits at all.
 """
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Never
 
@@ -18,6 +19,7 @@ import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX
+from shoalfs.base.machine_memory import room_bytes
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.native.interface import Loading
@@ -33,7 +35,8 @@ Waiting = dict[bytes, trio.Event]
 """Lookups that wait for their directory, by name."""
 
 _IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
-_EVICTED_BYTES: Final = 8 * 32_768  # of inode numbers, in one step
+_BOUND_S: Final = 5.0  # between two looks at the free memory
+_DIRECTORY_FILES_MAX: Final = 1_500_000  # a recall unloads them in one step
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 _NAMES: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, InodeId]])
 
@@ -48,7 +51,7 @@ class _Names(NamedTuple):
 
 
 class LoadedFiles:
-    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: of the extension's table, given what it takes now.
+    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: as :meth:`Budget.loaded_bytes`.
     ``admit``: where the kernel reports no opens, decides in their place whether a file may be loaded."""
 
     FIRST_MISSES: Final = 2
@@ -71,6 +74,7 @@ class LoadedFiles:
         self._native = native
         self._pack = pack
         self._bytes_max = bytes_max
+        self._bound_bytes, self._bound_s = 0, -math.inf
         self._is_evicting = False
 
     def opens(self) -> int:
@@ -91,17 +95,23 @@ class LoadedFiles:
 
     def is_full(self, share: float = 15 / 16) -> bool:
         """``share``: of the bound. The rest is for files that programs name, and for pages that have been begun."""
-        loaded_bytes = self._native.loaded_bytes()
-        return loaded_bytes > self._bytes_max(loaded_bytes) * share
+        return self._native.loaded_bytes() > self._bound() * share
+
+    def _bound(self) -> int:
+        """It falls when programs take the machine's memory."""
+        if (now_s := trio.current_time()) > self._bound_s + _BOUND_S:
+            # Without opens, Python takes over each file that the kernel knows when the leases end.
+            free_bytes = 0 if self._admit else room_bytes() + self._native.loaded_bytes()
+            self._bound_bytes, self._bound_s = self._bytes_max(free_bytes), now_s
+        return self._bound_bytes
 
     async def make_room(self, share: float = 15 / 16) -> bool:
         """Evict idle files. Returns whether the rest fits."""
         if not self._is_evicting:
             self._is_evicting = True
             try:
-                idle = self._native.idle_files(_IDLE_S, int(self._bytes_max(self._native.loaded_bytes()) * share))
-                for start in range(0, len(idle), _EVICTED_BYTES):
-                    self._core.handles.invalidator.evict_loaded(idle[start : start + _EVICTED_BYTES])
+                idle = self._native.idle_files(_IDLE_S, int(self._bound() * share))
+                for _ in self._core.handles.invalidator.evict_in_steps(idle):
                     await trio.lowlevel.checkpoint()
             finally:
                 self._is_evicting = False
@@ -136,7 +146,7 @@ class LoadedFiles:
                 directory.added += await self._load(asking, names, inos)
         directory.listed += listed
         directory.cookie = cookie
-        return bool(page.leased and listed and not page.eof)
+        return bool(page.leased and listed and not page.eof) and directory.listed < _DIRECTORY_FILES_MAX
 
     async def _load(self, asking: Asking, names: _Names, inos: list[InodeId]) -> int:
         """The names must have been leased since ``asking`` began. Returns how many files were added."""

@@ -141,7 +141,7 @@ class Parts:
         if native is None:
             return PrefetchedFiles(core, self._opens.has_all, min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2))
         pack = engine.pack if engine is not None else lambda extents, start, end: b""
-        return LoadedFiles(core, self.pending, attributes, native, pack, lambda _: budget.loaded_bytes, options.admit)
+        return LoadedFiles(core, self.pending, attributes, native, pack, budget.loaded_bytes, options.admit)
 
     def _make_core(
         self,

@@ -4,6 +4,7 @@
 #include "core/session.h"
 
 #define LOCKED_MAX 1024 /* records that are disabled under the lock; for more, all are hidden meanwhile */
+#define ALL_PARTS (PART_OPENS | PART_ATTRIBUTES | PART_XATTRS | PART_EXTENTS | PART_GRANTED | PART_LOADED)
 
 union item {
     struct inode_record *inode;
@@ -224,6 +225,20 @@ static void release(struct records *records, struct inode_record *inode)
         inode_remove(records, inode);
 }
 
+/* Gives the opens of a disabled inode to Python, and records what the kernel still has of a loaded file. */
+static void hand_over(struct session *session, struct inode_record *inode, PyObject **taken)
+{
+    unsigned opens = inode->ending & PART_OPENS ? atomic_exchange(&inode->opens, 0) : 0;
+
+    if (inode->loaded_as && !unloaded_add(&session->unloaded, inode, session->opens.are_refused ? opens : 0))
+        list_append(taken, PyErr_NoMemory());
+    if (opens && !session->opens.are_refused) {
+        assert(session->opens.held >= opens);
+        session->opens.held -= opens;
+        list_append(taken, Py_BuildValue("KI", (unsigned long long)inode->node, opens));
+    }
+}
+
 /* Returns the open files with their counts. Even if that fails, everything is released. */
 static PyObject *release_each(const struct selection *selection)
 {
@@ -233,18 +248,29 @@ static PyObject *release_each(const struct selection *selection)
     for (size_t i = 0; i < selection->names.count; i++)
         name_remove(&session->records, selection->names.at[i].name);
     for (size_t i = 0; i < selection->inodes.count; i++) {
-        struct inode_record *inode = selection->inodes.at[i].inode;
-        unsigned opens = inode->ending & PART_OPENS ? atomic_exchange(&inode->opens, 0) : 0;
-
-        if (inode->loaded_as && !unloaded_add(&session->unloaded, inode, session->opens.are_refused ? opens : 0))
-            list_append(&taken, PyErr_NoMemory());
-        if (opens && !session->opens.are_refused) {
-            assert(session->opens.held >= opens);
-            session->opens.held -= opens;
-            list_append(&taken, Py_BuildValue("KI", (unsigned long long)inode->node, opens));
-        }
-        release(&session->records, inode);
+        hand_over(session, selection->inodes.at[i].inode, &taken);
+        release(&session->records, selection->inodes.at[i].inode);
     }
+    return taken;
+}
+
+/* The same for all records. Freeing millions takes longer than a session lasts, so another thread does that. */
+static PyObject *release_detached(struct session *session, struct records *detached)
+{
+    PyObject *taken = PyList_New(0);
+    pthread_t thread;
+
+    sections_wait(&session->replying);
+    for (struct inode_record *inode = NULL; (inode = inode_next(detached, inode));) {
+        inode->ending = inode->parts;
+        hand_over(session, inode, &taken);
+        if (!inode->loaded_as)
+            blob_put(atomic_exchange(&inode->data, NULL));
+    }
+    if (detached->loaded_count > LOCKED_MAX && !thread_start(&thread, 0, records_free, detached))
+        pthread_detach(thread);
+    else
+        records_free(detached);
     return taken;
 }
 
@@ -267,10 +293,14 @@ static PyObject *invalidate(PyObject *module, PyObject *args)
 {
     struct selection selection = {.session = session_of(module)};
     PyObject *inodes, *names, *taken = NULL;
+    struct records *detached;
     bool collects;
 
     if (!PyArg_ParseTuple(args, "OOI", &inodes, &names, &selection.parts))
         return NULL;
+    if (inodes == Py_None && names == Py_None && selection.parts == ALL_PARTS &&
+        (detached = records_detach(&selection.session->records)))
+        return release_detached(selection.session, detached);
     collects = PyGC_Disable(); /* a finalizer could change the selected records */
     selection.is_of_all = inodes == Py_None || names == Py_None;
     /* Names first: then loaded files are freed in the order of their allocation, which is faster. */

@@ -352,3 +352,39 @@ void records_clear(struct records *records)
     mutex_destroy(&records->lock);
     records_init(records);
 }
+
+static void move_shards(struct hash_table *to, struct hash_table *from)
+{
+    memcpy(to, from, SHARDS * sizeof *from);
+    memset(from, 0, SHARDS * sizeof *from);
+}
+
+struct records *records_detach(struct records *records)
+{
+    struct records *detached = malloc(sizeof *detached);
+
+    assert(is_writer(records));
+    if (!detached)
+        return NULL;
+    records_init(detached);
+    detached->loaded_count = records->loaded_count;
+    mutex_lock(&records->lock);
+    move_shards(detached->inodes, records->inodes);
+    move_shards(detached->names, records->names);
+    move_shards(detached->directories, records->directories);
+    TAILQ_INIT(&records->order);
+    records->inodes_count = records->loaded_count = records->offered_names = records->offered_extents = 0;
+    records->loaded_bytes = 0;
+    mutex_unlock(&records->lock);
+    return detached;
+}
+
+void *records_free(void *detached)
+{
+    struct records *records = detached;
+
+    records_clear(records);
+    mutex_destroy(&records->lock);
+    free(records);
+    return NULL;
+}

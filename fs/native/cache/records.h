@@ -87,6 +87,10 @@ struct records {
 void records_init(struct records *records);
 /* Frees all records. The receivers must have ended. */
 void records_clear(struct records *records);
+/* Moves all records, in one step for the handlers, to a table that none of them sees. NULL: there is no memory. */
+struct records *records_detach(struct records *records);
+/* Frees such a table with its records; any thread may, unless their bytes belong to Python. Returns NULL. */
+void *records_free(void *detached);
 
 /* NULL if it is not there. */
 struct inode_record *inode_find(const struct records *records, uint64_t node);

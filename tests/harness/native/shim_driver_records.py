@@ -81,6 +81,18 @@ def check_against_model(shim, session: Session, rounds: int) -> None:
     assert (shim.copies(), shim.loaded_bytes(), shim.any_open()) == (([], []), 0, False)
 
 
+def check_many_at_once(shim, session: Session) -> None:
+    """Another thread frees them, while the same files are loaded again."""
+    for _ in range(3):
+        for node in range(100, 2_100):
+            inode = Inode(node, 0o100644, 1, 2, 3, 0, 4, 4, 4, 5, 6, 7, version=1, data_version=8)
+            shim.load(1 + node % 7, b"%d" % node, inode, 8, False, True, False, b"data", b"")
+        session.ask(OPEN, 2, open_body(), 1_000)
+        assert session.answer()[:2] == (2, 0)
+        assert shim.invalidate(None, None, Part.ALL) == [(1_000, 1)]
+        assert (shim.copies(), shim.loaded_bytes(), shim.any_open()) == (([], []), 0, False)
+
+
 def check_against_receivers(shim, session: Session, rounds: int) -> None:
     """No reply from a record follows its invalidation, no open is lost, and Python gets the kernel's order."""
     rng, passed_on, buf, data = random.Random(5), [], Buf(), bytes(range(100))
@@ -126,6 +138,7 @@ def main(path: str, rounds: int) -> None:
     session = begun(shim, library, lambda *request: True)
     session.kernel.settimeout(60)
     check_against_model(shim, session, rounds)
+    check_many_at_once(shim, session)
     check_against_receivers(shim, session, rounds)
     shim.detach()
 

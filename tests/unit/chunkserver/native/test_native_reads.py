@@ -31,7 +31,7 @@ from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver import native_reads
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, SYNC, GetChunk, GetChunks, SyncChunks
 from shoalfs.chunkserver.native import interface
-from shoalfs.chunkserver.store import record
+from shoalfs.chunkserver.store import native_disk, record
 from shoalfs.chunkserver.store.index import IndexDamaged, Row, pack
 from shoalfs.fs.engine import _read_engine
 from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
@@ -381,6 +381,24 @@ async def test_rows_are_cached_with_their_neighbours_until_they_are_dropped(tmp_
         with index.write() as changes:
             changes.drop(7, changes.get(7))  # the record stays, as in quarantine
         assert exchange(sock, FIRST_BYTE)[0].status == ChunkMissing.code
+
+
+@pytest.mark.parametrize("rows_bytes", [0, 64 * 30, 1 << 30])
+async def test_cached_rows_grow_to_their_bound_and_all_chunks_are_found_beyond(tmp_path, monkeypatch, rows_bytes):
+    monkeypatch.setattr(native_disk, "_ROWS_BYTES_MIN", rows_bytes)
+    monkeypatch.setattr(native_disk, "room_bytes", lambda: 0)
+    async with gated_server(tmp_path) as server:
+        chunks, sock = {chunk: server.put(chunk, 1) for chunk in range(1, 200)}, await server.socket()
+        index, calls = server.store._index, []
+        read = index.packed_rows
+        monkeypatch.setattr(index, "packed_rows", lambda *args: calls.append(args) or read(*args))
+        for _ in range(2):
+            calls.clear()
+            for chunk, data in chunks.items():
+                assert exchange(sock, GetChunk(1, chunk, 0, 1))[2] == data
+        missed_min = max(0, len(chunks) - rows_bytes // 64)
+        assert len(calls) >= missed_min
+        assert missed_min or not calls
 
 
 async def test_row_that_is_dropped_during_its_lookup_is_not_cached(tmp_path, monkeypatch):

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from shoalfs.base.machine_memory import room_bytes
 from shoalfs.fs.fuse.mapped_files import Faults
-from shoalfs.fs.fuse.page_helper import room_bytes
 
 MIB = 1 << 20
 GIB = 1 << 30

@@ -85,3 +85,9 @@ async def test_the_heap_is_given_back_when_writing_has_ended(monkeypatch, nurser
     assert calls == [heap.KEPT_BYTES + MIB]
     await trio.sleep(60)
     assert calls[1:] == [heap.KEPT_BYTES, "back"]
+
+
+def test_loaded_files_follow_the_free_memory_unless_the_user_has_set_a_limit():
+    assert [Budget().loaded_bytes(gib << 30) // MIB for gib in (0, 16, 1_024)] == [512, 2_048, 6_144]
+    assert Budget(cache_bytes=MIB).loaded_bytes(1 << 40) == 2 * MIB
+    assert Budget().under(4_000 * MIB).loaded_bytes(1 << 40) == 90 * MIB
