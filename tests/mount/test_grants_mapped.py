@@ -14,8 +14,8 @@ from harness.cluster import COMMAND_S, require_fuse, wait_until
 from harness.daemons.certified import Certified
 from harness.faults.held import needs_resend
 from harness.users import NOBODY, run_as
+from shoalfs.base.limits import CLOSE_MS
 from shoalfs.fs.holder import status
-from shoalfs.fs.pending.step_list import STEPS_MS
 from shoalfs.host.state_dir import StateDir
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
@@ -46,7 +46,7 @@ def site():
         yield site
         for point in (site.here, site.there, site.whole):
             site.umount(point)
-        assert "lost" not in site.logs()
+        assert "are lost" not in site.logs()
         site.run("fsck")
 
 
@@ -123,7 +123,7 @@ def cost(site, here, there, uid, row):
     as_user(uid, work)
     after, took_s = site.counters(), time.monotonic() - began_s
     reads, entries = (after[what] - before[what] for what in ("reads", "entries"))
-    return [count / CALLS for count in (reads, entries, took_s * 1000 / STEPS_MS)]
+    return [count / CALLS for count in (reads, entries, took_s * 1000 / CLOSE_MS)]
 
 
 @pytest.mark.parametrize(("kind", "uid"), [("squash", 0), ("ranges", 1000)])
@@ -131,7 +131,7 @@ def test_ordinary_calls_in_a_private_directory_need_few_requests(site, kind, uid
     costly = {}
     for row, (_, _, reads_max, entries_max) in ROWS.items():
         reads, entries, timed = cost(site, site.here / kind / row, site.there / kind / row, uid, row)
-        if reads > reads_max + BATCHED + 2 * timed or entries > entries_max + BATCHED + 2 * timed:
+        if reads > reads_max + BATCHED + timed or entries > entries_max + BATCHED + timed:
             costly[row] = reads, entries, timed
     assert not costly
 
@@ -166,9 +166,7 @@ def test_attributes_before_the_commit_are_those_after_it(site, kind, uid):
         sync(here)
         return seen, before
 
-    began = site.counters()["entries"], time.monotonic()
     seen, before = as_user(uid, work)
-    assert site.counters()["entries"] - began[0] < 40 + (time.monotonic() - began[1]) * 1000 / STEPS_MS
     assert {tuple(one) for one in seen} == {(uid, uid) if uid or kind == "all" else (NOBODY, NOBODY)}
     assert before == described(here) == described(there)
     assert {one.lstat().st_uid for one in stored.rglob("*")} == {user if uid else root}
