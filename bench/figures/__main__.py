@@ -1,54 +1,88 @@
-"""Measures the tables of docs/reference/performance.md with `peers`, writes them there, and draws the plots again.
+"""Measures all that docs/reference/performance.md shows, in at most 14 minutes, and writes it there and to the README.
 
-It needs root, MooseFS, perf and an idle machine. All recipes together take 80 minutes on two cores. Their results, with
-every turn and the processor times, are kept in .shoal/figures.
+It needs root, MooseFS, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
+.shoal/figures. The pages and the picture are written from all results there, so a part can be repeated by its name.
+A row that fails, hangs, or finds no time left is shown as failed, and the exit status is then 1.
 """
 
 import argparse
 import json
 import subprocess
 import sys
+import time
 
 from bench.figures import tables
+from bench.peers.report import machine
 
 from harness.programs import ROOT
 
-PAGE = ROOT / "docs/reference/performance.md"
-RESULTS = ".shoal/figures"
-RECIPES = {
-    "node": "--only node --scale 0.5 --seconds 10",
-    "profile": f"--only {','.join(tables.PROFILED)} --systems shoalfs --profile {RESULTS}",
-    "servers": "--only links,slow,layouts --systems shoalfs,moosefs",
-    "delay": "--only delay --systems shoalfs,moosefs",
-    "scaling": "--only scaling --systems shoalfs,moosefs",
-    "sharing": "--only shared --systems shoalfs,moosefs,shoalfs-3 --scale 0.5 --alone --once shoalfs-3",
-    "conditions": "--only conditions --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --seconds 2 --rounds 1",
-    "leader": "--only leader --systems shoalfs,shoalfs-3 --servers 2 --scale 0.5 --once shoalfs-3",
+PAGES = (ROOT / "docs/reference/performance.md", ROOT / "README.md")
+RESULTS = ROOT / ".shoal/figures"
+PARTS = {
+    "everyday": "--only programs,calls --systems shoalfs,moosefs,holder,three,kubernetes,squash,local --seconds 0.75",
+    "node": "--only node --systems shoalfs,moosefs,kubernetes,local",
+    "cluster": "--only mounts,shared,links --systems shoalfs,moosefs",
+    "options": "--only options --systems shoalfs",
 }
-DEFAULTS = "--seconds 3 --rounds 3"
+ROW_TIMEOUT_S = 60
+ENDING_S = 20  # to remove the last cluster and to write the pages
 
 
-def main() -> int:
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "python -m bench figures",
         description=__doc__,
-        epilog="\n".join([f"each is `peers {DEFAULTS}` with:", *(f"  {one}: {RECIPES[one]}" for one in RECIPES)]),
+        epilog="\n".join(["each part is `peers` with:", *(f"  {part}: {PARTS[part]}" for part in PARTS)]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("recipes", nargs="*", metavar="RECIPE", help="default: all")
-    recipes = parser.parse_args().recipes or [*RECIPES]
-    if unknown := set(recipes) - RECIPES.keys():
-        parser.error(f"{min(unknown)}: no such recipe: choose from {', '.join(RECIPES)}")
-    (ROOT / RESULTS).mkdir(parents=True, exist_ok=True)
-    for recipe in recipes:
-        path = ROOT / RESULTS / f"{recipe}.json"
-        command = [sys.executable, "-m", "bench", "peers", *DEFAULTS.split(), *RECIPES[recipe].split(), "--json", path]
-        if code := subprocess.run(command, cwd=ROOT).returncode:
-            return code
-        PAGE.write_text(tables.updated(PAGE.read_text(), json.loads(path.read_text())["results"]))
-        if code := subprocess.run([sys.executable, ROOT / "docs/pictures.py"]).returncode:
-            return code
-    return 0
+    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
+    parser.add_argument("--minutes", type=float, default=14, help="for the whole run; default: 14")
+    parser.add_argument("--rounds", type=int, default=1, help="turns of each system; more need more --minutes")
+    parser.add_argument("--write-only", action="store_true", help="measure nothing; write the results that are kept")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.parts) - PARTS.keys():
+        parser.error(f"{min(unknown)}: no such part: choose from {', '.join(PARTS)}")
+    if not (1 <= arguments.minutes < 1e6 and 1 <= arguments.rounds < 1e6):
+        parser.error("--minutes and --rounds must be from 1 to a million")
+    if missing := tables.missing_from("".join(page.read_text() for page in PAGES)):
+        sys.exit(f"{PAGES[0]}: no place for the figures `{missing[0]}`: add {tables.marked(missing[0], '')!r}")
+    return arguments
+
+
+def measure(part: str, rounds: int, left_s: float) -> bool:
+    """Returns whether all its rows have a result."""
+    began_s, path = time.monotonic(), RESULTS / f"{part}.json"
+    more = f"--rounds {rounds} --timeout {ROW_TIMEOUT_S} --stop-after {left_s:.0f}"
+    command = [sys.executable, "-m", "bench", "peers", *PARTS[part].split(), *more.split(), "--json", path]
+    path.unlink(missing_ok=True)
+    code = subprocess.run(command, cwd=ROOT).returncode
+    print(f"{part}: {time.monotonic() - began_s:.0f} s{', with failures' * bool(code)}", flush=True)
+    return not code
+
+
+def kept_runs() -> list[dict]:
+    """Those of this release on this machine."""
+    runs = [json.loads(path.read_text()) for part in PARTS if (path := RESULTS / f"{part}.json").exists()]
+    return [run for run in runs if run["machine"] == machine()]
+
+
+def main() -> int:
+    arguments = parse()
+    end_s = time.monotonic() + 60 * arguments.minutes - ENDING_S
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    parts = [] if arguments.write_only else arguments.parts or PARTS
+    failed = [part for part in parts if not measure(part, arguments.rounds, end_s - time.monotonic())]
+    if runs := kept_runs():
+        for page in PAGES:
+            page.write_text(tables.updated(page.read_text(), runs))
+        subprocess.run([sys.executable, ROOT / "docs/pictures.py"], check=True)
+        for cause, slower in tables.slowdowns(tables.lines_of(runs)).items():
+            print(
+                f"with {cause}:", "; ".join(f"{title}: {times:.1f} times" for times, title in slower) or "no slowdown"
+            )
+    if failed or not runs:
+        print(f"incomplete: repeat with `python -m bench figures {' '.join(failed)}`", file=sys.stderr)
+    return int(bool(failed or not runs))
 
 
 if __name__ == "__main__":

@@ -1,162 +1,207 @@
-"""Puts the medians of `peers --json` into the tables of a page. Each table follows a line ``<!-- figures NAME -->``."""
+"""Writes the results of `peers --json` into a page, between ``<!-- figures NAME -->`` and ``<!-- end -->``."""
 
 import re
 from collections import defaultdict
-from statistics import median
-from typing import NamedTuple
+from collections.abc import Callable
+from statistics import geometric_mean, median
 
 from bench.peers.report import number, times_as_fast
-from bench.peers.rows import IMAGE_KIB
+from bench.peers.rows import DEFAULTS
 
-Cells = dict[str, dict[str, str]]
-"""By the text of the first column, then by heading."""
-
-NODES = {"shoalfs": "One metadata node", "shoalfs-3": "Three"}
-SYSTEMS = {"shoalfs": "shoalfs", "moosefs": "MooseFS", "shoalfs-3": "Three metadata nodes", "local": "Local ext4"}
-PROCESSES = {"mount": "Mount", "chunkserver": "Chunkserver", "mds": "Leader", "program": "Program"}
-PARTS = {
-    "kernel": "Kernel",
-    "cipher": "Cipher",
-    "program": "Program",
-    "libc": "C library",
-    "hash": "Hashes",
-    "our C": "Our C",
-    "Python": "Our Python",
+SYSTEMS = {
+    "shoalfs": "shoalfs",
+    "moosefs": "MooseFS",
+    "kubernetes": "Kubernetes",
+    "holder": "Holder",
+    "three": "Three nodes",
+    "squash": "Squash",
+    "local": "Local disk",
 }
-HEADINGS = {
-    "node": ["Workload", "Unit", "shoalfs", "MooseFS", "Ratio", "Local ext4"],
-    "times": ["For each", *PROCESSES.values()],
-    "profile": ["Percent of all CPU time", *PARTS.values()],
-    "shared": ["Workload", "Unit", "shoalfs", "MooseFS", "Ratio", "Three metadata nodes"],
-    "conditions": ["Files per second with", *NODES.values(), "Of a plain directory"],
-    "leader": ["Measurement", "Unit", *NODES.values()],
-    "links": ["Workload", "Unit", "shoalfs", "Share", "MooseFS", "Its share"],
-    "scaling": ["MiB/s with so many servers", "1", "2", "4", "8", "16"],
-}
-HEADINGS |= dict.fromkeys(("slow", "delay", "layouts"), HEADINGS["links"])
-
-# The rows of the table `node` that the page shows, in its order, with titles that do not refer to the row before.
-NODE = {
-    "epoch": "cold shuffled epoch, 110 KiB files",
-    "read_many": "the same by `read_many`, 2 processes",
-    "loader": "the same by `EpochLoader`, 2 workers",
-    "epoch_small": "cold shuffled epoch, 4 KiB files",
-    "large": "read a large file, cold",
-    "load": "load a checkpoint, cold",
-    "random1": "random 4 KiB reads, 1 reader",
-    "random4": "random 4 KiB reads, 4 readers",
-    "ls": "list a directory, cold",
-    "write": "write 110 KiB files",
-    "write_small": "write 4 KiB files",
-    "create": "create empty files",
-    "write_large": "write and sync a large file",
-    "save": "write and sync a checkpoint",
-    "append": "append 4 KiB and fsync",
-    "stat": "stat files that were just written",
-    "clone": "`git clone`",
-    "untar": "unpack Python's standard library",
-    "tree": "read that tree",
-    "rm": "`rm -r` of both",
+CAUSES = {
+    "holder": "`holder`",
+    "three": "three metadata nodes",
+    "kubernetes": "both, as in Kubernetes",
+    "squash": "`--squash root`",
 }
 TIMED = {
     "epoch": "file of 110 KiB, read",
     "epoch_small": "file of 4 KiB, read",
-    "large": "MiB of a large file, read",
-    "random1": "random read of 4 KiB",
+    "load": "MiB of a checkpoint, read",
     "write": "file of 110 KiB, written",
     "save": "MiB of a checkpoint, written",
-    "append": "synced append",
 }
-PROFILED = {
-    "large": "reading the large file",
-    "load": "loading the checkpoint",
-    "save": "writing the checkpoint",
-}
+PROCESSES = {"mount": "Mount", "chunkserver": "Chunkserver", "mds": "Leader"}
+SLOWDOWN_MIN = 2
+FAILED, NOT_MEASURED = "failed", "Not measured."
+_MARKED = re.compile(r"<!-- figures (\w+) -->\n.*?<!-- end -->", re.DOTALL)
+
+Table = list[dict[str, str]]
+"""The cells of each line, by heading."""
 
 
-class Median(NamedTuple):
-    title: str
-    unit: str
-    system: str
-    value: float
-    links_rate: float | None
-    servers: int
+class Line:
+    """All turns of one row. Its figures are medians, and a system that has failed in any turn has none."""
+
+    def __init__(self, turns: list[dict]) -> None:
+        self.turns, self.row = turns, turns[0]
+        self.title, self.unit = self.row["title"], self.row["unit"]
+        self.systems = [system for system in SYSTEMS if any(turn["system"] == system for turn in turns)]
+
+    def figure(self, system: str, pick: Callable[[dict], float] = lambda turn: turn["value"]) -> float | None:
+        own = [turn for turn in self.turns if turn["system"] == system]
+        return median(map(pick, own)) if own and not any("failed" in turn for turn in own) else None
+
+    def us(self, system: str, process: str, kind: str = "cpu") -> str:
+        return _cell(self.figure(system, lambda turn: turn["us"][process][kind]))
+
+    def ratio(self, system: str, other: str, of: "Line | None" = None) -> float | None:
+        """How many times as fast ``system`` is here as ``other`` in the line ``of``, by default this one."""
+        ours, theirs = self.figure(system), (of or self).figure(other)
+        return times_as_fast(self.unit, ours, theirs) if ours and theirs else None
+
+    def cells(self) -> dict[str, str]:
+        found = {SYSTEMS[system]: _cell(self.figure(system)) for system in self.systems}
+        return dict.fromkeys(("shoalfs", "MooseFS"), "") | {"Ratio": _ratio(self.ratio("shoalfs", "moosefs"))} | found
 
 
-def _medians(results: list[dict]) -> list[Median]:
-    rounds = defaultdict(list)
-    for one in results:
-        rounds[one["row"], one["system"]].append(one)
+def _cell(value: float | None) -> str:
+    return FAILED if value is None else number(value)
+
+
+def _ratio(value: float | None) -> str:
+    return "" if value is None else f"{value:.2f}"
+
+
+def lines_of(runs: list[dict]) -> list[Line]:
+    turns = defaultdict(list)
+    for turn in (turn for run in runs for turn in run["results"]):
+        turns[turn["row"]].append(turn)
+    return [*map(Line, turns.values())]
+
+
+def _with_means(heading: str, lines: list[Line]) -> Table:
+    means = {heading: "Geometric mean of the speed, MooseFS = 1"}
+    for system in lines[0].systems:
+        ratios = [ratio for line in lines if (ratio := line.ratio(system, "moosefs"))]
+        of_fewer = f" ({len(ratios)} of {len(lines)})" * (len(ratios) < len(lines))
+        means[SYSTEMS[system]] = _ratio(geometric_mean(ratios)) + of_fewer if ratios else FAILED
+    return [*({heading: line.title} | line.cells() for line in lines), means]
+
+
+def _speeds(lines: list[Line]) -> Table:
+    return [{"Workload": line.title, "Unit": line.unit} | line.cells() for line in lines]
+
+
+def _links(lines: list[Line]) -> Table:
     return [
-        Median(
-            turns[0]["title"],
-            turns[0]["unit"],
-            system,
-            median(one["value"] for one in turns),
-            turns[0]["links_rate"],
-            turns[0]["setup"]["servers"],
-        )
-        for (_, system), turns in rounds.items()
+        {"MiB/s": line.title} | line.cells() | {"The links carry": number(line.row["links_rate"])} for line in lines
     ]
 
 
-def _speeds(table: str, found: list[Median]) -> Cells:
-    rows: Cells = defaultdict(dict)
-    values = {(one.title, one.system): one.value for one in found}
-    for title, unit, system, value, links_rate, servers in found:
-        if table == "scaling":
-            to_mib = IMAGE_KIB / 1024 if unit == "files/s" else 1
-            rows["the links can carry"][str(servers)] = f"{links_rate * to_mib:.1f}"
-            rows[f"{SYSTEMS[system]}: {title}"][str(servers)] = f"{value * to_mib:.1f}"
-            continue
-        columns = NODES if table in ("conditions", "leader") else SYSTEMS
-        rows[title] |= {"Unit": unit, columns[system]: number(value)}
-        if links_rate:
-            rows[title]["Share" if system == "shoalfs" else "Its share"] = f"{value / links_rate:.2f}"
-        elif system == "shoalfs" and table == "conditions":
-            rows[title]["Of a plain directory"] = f"{value / values['a plain directory', system]:.2f}"
-        elif system == "shoalfs" and (title, "moosefs") in values:
-            rows[title]["Ratio"] = f"{times_as_fast(unit, value, values[title, 'moosefs']):.2f}"
-    return rows
+def _mounts(lines: list[Line]) -> Table:
+    return [
+        {"Mounts": str(line.row["mounts"])}
+        | line.cells()
+        | {"Leader, us": line.us("shoalfs", "leader"), "MooseFS's master, us": line.us("moosefs", "leader")}
+        for line in lines
+        if "epoch" in line.row["row"]
+    ]
 
 
-def _times(turns: list[dict]) -> dict[str, str]:
-    def us(process: str, kind: str) -> str:
-        return f"{median(one['us'][process][kind] for one in turns):,.0f}"
+def _times(lines: list[Line]) -> Table:
+    by_key = {line.row["row"]: line for line in lines}
+    return [
+        {"For each": title}
+        | {
+            heading: f"{by_key[key].us('shoalfs', process)} ({by_key[key].us('shoalfs', process, 'python')})"
+            for process, heading in PROCESSES.items()
+        }
+        for key, title in TIMED.items()
+        if key in by_key
+    ]
 
+
+def _options(lines: list[Line]) -> Table:
+    found = defaultdict(dict)
+    for line in lines:
+        heading = line.title.capitalize() + ", MiB/s" * (line.unit == "MiB/s")
+        found[line.row["variant"]][heading] = _cell(line.figure("shoalfs"))
+    return [{"With": variant} | cells for variant, cells in found.items()]
+
+
+def slowdowns(lines: list[Line]) -> dict[str, list[tuple[float, str]]]:
+    """For each configuration and option that was measured: the rows in which a plain mount is more than SLOWDOWN_MIN
+    times as fast, with that factor, the worst first."""
+    plain, ratios = {line.title: line for line in lines if line.row["variant"] == DEFAULTS}, defaultdict(list)
+    for system, cause in CAUSES.items():
+        for line in (line for line in lines if system in line.systems):
+            ratios[cause].append((line.ratio("shoalfs", system), line.title))
+    for line in (line for line in lines if line.row["variant"] not in ("", DEFAULTS)):
+        ratios[line.row["variant"]].append((plain[line.title].ratio("shoalfs", "shoalfs", line), line.title))
     return {
-        heading: us(process, "cpu") + ("" if process == "program" else f" ({us(process, 'python')})")
-        for process, heading in PROCESSES.items()
+        cause: sorted(((times, title) for times, title in found if (times or 0) > SLOWDOWN_MIN), reverse=True)
+        for cause, found in ratios.items()
     }
 
 
-def _percents(turns: list[dict]) -> dict[str, str]:
-    return {
-        heading: f"{100 * median(one['profile'].get(part, 0) for one in turns):.1f}" for part, heading in PARTS.items()
-    }
+def _slowdowns(lines: list[Line]) -> Table:
+    def named(slower: list[tuple[float, str]]) -> str:
+        worst = "; ".join(f"{title} ({times:.{int(times < 10)}f})" for times, title in slower[:4])
+        return worst + f"; and {len(slower) - 4} more" * (len(slower) > 4)
+
+    return [
+        {"With": cause, "More than twice as slow, and how many times": named(slower)}
+        for cause, slower in slowdowns(lines).items()
+        if slower
+    ]
 
 
-def _cells(table: str, results: list[dict]) -> Cells:
-    """Sampling costs time, so a run with it fills only the table `profile`."""
-    results = [one for one in results if bool(one["profile"]) == (table == "profile") and not one["is_preparation"]]
-    if table in ("times", "profile"):
-        titles, cells = (TIMED, _times) if table == "times" else (PROFILED, _percents)
-        own = {key: [one for one in results if (one["row"], one["system"]) == (key, "shoalfs")] for key in titles}
-        return {titles[key]: cells(turns) for key, turns in own.items() if turns}
-    if table == "node":
-        results = [one | {"title": title} for key, title in NODE.items() for one in results if one["row"] == key]
-    return _speeds(table, _medians([one for one in results if one["table"] == table]))
+# What makes each table of the pages, and from which table of `peers`; None: from all.
+TABLES: dict[str, tuple[Callable[[list[Line]], Table], str | None]] = {
+    "programs": (lambda lines: _with_means("Seconds", lines), "programs"),
+    "calls": (lambda lines: _with_means("Calls per second", lines), "calls"),
+    "node": (_speeds, "node"),
+    "times": (_times, "node"),
+    "mounts": (_mounts, "mounts"),
+    "shared": (_speeds, "shared"),
+    "links": (_links, "links"),
+    "options": (_options, "options"),
+    "slowdowns": (_slowdowns, None),
+}
 
 
-def updated(page: str, results: list[dict]) -> str:
-    """A table with any result is replaced as a whole, so all its figures are of one run."""
+def _markdown(table: Table) -> str:
+    headings = [*dict.fromkeys(heading for cells in table for heading in cells)]
+    lines = [headings, *([cells.get(heading, "") for heading in headings] for cells in table)]
+    head, *body = (f"| {' | '.join(line)} |".replace("|  ", "| ") for line in lines)
+    return "\n".join([head, "|---" * len(headings) + "|", *body])
 
-    def table(match: re.Match[str]) -> str:
-        name, headings = match[1], HEADINGS[match[1]]
-        if not (rows := _cells(name, results)):
-            return match[0]
-        lines = [headings, *([title, *(row.get(one, "") for one in headings[1:])] for title, row in rows.items())]
-        head, *body = (f"| {' | '.join(line)} |\n".replace("|  ", "| ") for line in lines)
-        return f"<!-- figures {name} -->\n\n{head}{'|---' * len(headings)}|\n{''.join(body)}"
 
-    return re.sub(r"<!-- figures (\w+) -->\n\n((?:\|.*\n)*)", table, page)
+def _machine(runs: list[dict]) -> str:
+    dates = " and ".join(sorted({run["date"] for run in runs}))
+    text = "Measured on {dates} with shoalfs {shoalfs}: {processor}, {cores} cores, Linux {kernel}, CPython {python}."
+    return text.format(dates=dates, **runs[0]["machine"])
+
+
+def marked(name: str, text: str) -> str:
+    return f"<!-- figures {name} -->\n\n{text}\n\n<!-- end -->"
+
+
+def missing_from(pages: str) -> list[str]:
+    return [name for name in ("machine", *TABLES) if name not in _MARKED.findall(pages)]
+
+
+def updated(page: str, runs: list[dict]) -> str:
+    """Nothing that stood between markers is kept, so that the page has only figures of these runs."""
+    lines = lines_of(runs)
+
+    def text_of(name: str) -> str:
+        if name == "machine":
+            return _machine(runs) if runs else NOT_MEASURED
+        make, source = TABLES[name]
+        own = [line for line in lines if source in (None, line.row["table"])]
+        if not own:
+            return NOT_MEASURED
+        return _markdown(table) if (table := make(own)) else "None in the rows that were measured."
+
+    return _MARKED.sub(lambda match: marked(match[1], text_of(match[1])), page)

@@ -1,34 +1,39 @@
 """The work of a training cluster on shoalfs, MooseFS and a local disk, with the processor time of each process.
 
 The systems take turns. Each is set up in network namespaces, with mounts on other hosts than the servers, and is
-removed afterwards. shoalfs uses TLS; MooseFS does not. Before a cold row the filesystem is mounted again; in the table
-`node` the page cache of this machine is emptied, too. The set-up needs root; the programs run as an ordinary user.
+removed afterwards. shoalfs uses TLS; MooseFS does not. Before a cold row, mounts that have seen its files are mounted
+again; in the table `node` the page cache of this machine is emptied, too. The set-up needs root; the programs run as an
+ordinary user. A row that fails or hangs is reported, the others go on, and the exit status is 1.
 """
 
 import argparse
-import importlib.util
+import math
 import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
+import time
+from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.peers import interpreter_lock, report
+from bench.peers import programs, report
 from bench.peers.hosts import Failed
-from bench.peers.measuring import measure
-from bench.peers.rows import TABLES, USER, Row, Rows, pack_standard_library, rows
-from bench.peers.systems import METADATA_NODES_MAX, MooseFS, Roles, Shoalfs, System, running
+from bench.peers.measuring import USER, Hung, measure
+from bench.peers.rows import TABLES, Row, Rows, rows
+from bench.peers.systems import CONFIGURATIONS, Configuration, Local, MooseFS, Roles, Shoalfs, System, running
 
 PROGRAM = "python -m bench peers"
-REPLICATED = f"shoalfs-{METADATA_NODES_MAX}"
 CHANGES = ("servers", "copies", "mounts", "mbit", "delay_ms")
+RESTARTS_MAX = 1  # of the mounts of one system, so that it cannot use up the time of the others
 Maker = Callable[[Roles], System]
 
 
@@ -37,7 +42,7 @@ def parse() -> argparse.Namespace:
     for table, title in TABLES.items():
         listing += [
             f"\n{table}: {title}",
-            *(f"  {key:<20} {row.title}" for key, row in known.items() if row.table == table),
+            *(f"  {key:<24} {row.title} {row.variant}" for key, row in known.items() if row.table == table),
         ]
     parser = argparse.ArgumentParser(
         PROGRAM, description=__doc__, epilog="\n".join(listing), formatter_class=argparse.RawDescriptionHelpFormatter
@@ -49,27 +54,25 @@ def parse() -> argparse.Namespace:
         type=names,
         default="shoalfs,moosefs,local",
         metavar="NAME,...",
-        help=f"default: %(default)s; {REPLICATED} has three metadata nodes",
+        help=f"default: %(default)s; shoalfs in its configurations: {', '.join(CONFIGURATIONS)}",
     )
     add("--shoal", action="append", default=[], metavar="NAME=PATH", help="a further column: VENV/bin/shoal")
     add("--scale", type=float, default=1.0, help="times the files, and the size of large ones")
-    add("--seconds", type=float, default=10.0, help="rows without a fixed amount of work end after this; default: 10")
+    add("--seconds", type=float, default=1.0, help="for a row without a fixed amount of work; default: 1")
     add("--rounds", type=int, default=1, help="turns of each system; default: 1")
-    add("--once", type=names, default=[], metavar="NAME,...", help="tables, rows and systems that get only one turn")
-    add("--alone", action="store_true", help="set each system up anew for each round, with no other beside it")
+    add("--timeout", type=float, default=600, metavar="SECONDS", help="a row that takes longer fails; default: 600")
+    add("--stop-after", type=float, default=math.inf, metavar="SECONDS", help="rows that have not ended by then fail")
     add("--servers", type=int, choices=range(1, 65), metavar="N", help="instead of the table's, as the next four")
-    add("--copies", metavar="N|K+M", help="in the table `node`, each has a server of its own")
+    add("--copies", metavar="N|K+M")
     add("--mounts", type=int, choices=range(1, 65), metavar="N")
     add("--mbit", type=float, help="of each server's link; 0: no limit")
     add("--delay-ms", type=float, metavar="MS", help="added to each round trip of a mount")
     add("--options", default="", metavar="OPTION,...", help="of the mounts of shoalfs")
     add("--directory", type=Path, default="/var/tmp", help="on the disk to use; default: %(default)s")
-    add("--profile", type=Path, metavar="DIR", help="sample shoalfs with perf(1), and keep the samples there")
-    add("--lock", action="store_true", help="also measure the time under the interpreter's lock, which slows it a bit")
     add("--json", type=Path, metavar="FILE", help="also write the results there")
     arguments = parser.parse_args()
-    if not all(0 < value < 1e6 for value in (arguments.scale, arguments.seconds, arguments.rounds)):
-        parser.error("--scale, --seconds and --rounds must be above 0 and below a million")
+    if not all(0 < value < 1e6 for value in (arguments.scale, arguments.seconds, arguments.rounds, arguments.timeout)):
+        parser.error("--scale, --seconds, --rounds and --timeout must be above 0 and below a million")
     if not all(0 <= (value or 0) < 1e6 for value in (arguments.mbit, arguments.delay_ms)):
         parser.error("--mbit and --delay-ms must be from 0 to a million")
     if not re.fullmatch(r"[1-8]|[1-9]\d?\+[1-8]", arguments.copies or "1"):
@@ -78,8 +81,9 @@ def parse() -> argparse.Namespace:
 
 
 def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
-    own = partial(Shoalfs, Path(sys.executable).with_name("shoal"), arguments.options)
-    known = {"shoalfs": own, REPLICATED: partial(own, nodes=METADATA_NODES_MAX), "moosefs": MooseFS, "local": System}
+    shoal = Path(sys.executable).with_name("shoal")
+    known = {name: partial(Shoalfs, shoal, one, arguments.options) for name, one in CONFIGURATIONS.items()}
+    known |= {"moosefs": MooseFS, "local": Local}
     if unknown := set(arguments.systems) - known.keys():
         raise Failed(f"--systems: {min(unknown)}: choose from {', '.join(known)}")
     if "moosefs" in arguments.systems and not all(map(shutil.which, MooseFS.TOOLS)):
@@ -88,142 +92,143 @@ def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
     for name, _, path in (one.partition("=") for one in arguments.shoal):
         if name in known | systems or not os.path.isfile(path):
             raise Failed(f"--shoal {name}={path}: give a new name, and the path of `shoal` in a virtual environment")
-        systems[name] = partial(Shoalfs, Path(path).absolute(), arguments.options)
+        systems[name] = partial(Shoalfs, Path(path).absolute(), Configuration(), arguments.options)
     return systems
 
 
-def chosen_rows(arguments: argparse.Namespace, archive: Path) -> tuple[Rows, set[str]]:
-    """The rows to run, and those of them that only write files for others to read, which need to run once."""
-    known = rows(
-        arguments.scale, archive, {key: value for key in CHANGES if (value := vars(arguments)[key]) is not None}
-    )
-    wanted = set()
+def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
+    """With those that they need."""
+    changes = {key: value for key in CHANGES if (value := vars(arguments)[key]) is not None}
+    known, wanted = rows(arguments.scale, inputs, changes), set()
     for name in arguments.only:
         if not (found := {key for key, row in known.items() if name == row.table or fnmatchcase(key, name)}):
             raise Failed(f"--only: {name}: no such table or row: --help lists them")
         wanted |= found
-    if "loader" in wanted and importlib.util.find_spec("torch") is None:
-        print("the row `loader` is left out: it needs PyTorch", file=sys.stderr)
-        wanted.remove("loader")
-    needed = {need for key in wanted for need in known[key].needs}
-    for key in wanted | needed:
-        setup = known[key].setup
-        if setup.width > setup.servers or (known[key].beside and setup.mounts < 2):
-            raise Failed(f"{key}: too few servers for the copies, or too few mounts: raise --servers or --mounts")
-    if "untar" in wanted | needed:
-        pack_standard_library(archive)
-    is_once = {key for key in needed if key not in wanted or known[key].is_preparation}
-    is_once -= {need for key in wanted if known[key].removes for need in known[key].needs}
-    if unknown := set(arguments.once) - {*known, *TABLES, *arguments.systems}:
-        raise Failed(f"--once: {min(unknown)}: no such table, row or system: --help lists them")
-    is_once |= {key for key, row in known.items() if {key, row.table}.intersection(arguments.once)}
-    return {key: row for key, row in known.items() if key in wanted | needed}, is_once
+    for key, row in reversed(known.items()):
+        if key in wanted:
+            wanted.update(row.needs)
+            if row.setup.width > row.setup.servers or row.mounts > row.setup.mounts:
+                raise Failed(f"{key}: too few servers for the copies, or too few mounts: raise --servers or --mounts")
+    return {key: row for key, row in known.items() if key in wanted}
 
 
 def can_run(name: str, row: Row) -> bool:
     if name == "moosefs":
-        return not (row.setup.is_coded or row.is_for_shoalfs_only)
-    if name == "local":
-        return not (row.setup.is_spread or row.is_for_shoalfs_only)
-    return row.setup.is_spread or name != REPLICATED
+        return not row.setup.is_coded and row.table != "options"
+    return name != "local" or row.table in ("programs", "node")
 
 
 class Run:
-    def __init__(self, arguments: argparse.Namespace, directory: str) -> None:
+    def __init__(self, arguments: argparse.Namespace, directory: Path) -> None:
         self.arguments, self.directory = arguments, directory
+        self.end_s = time.monotonic() + arguments.stop_after
         self.systems = chosen_systems(arguments)
-        self.rows, self.once = chosen_rows(arguments, Path(directory, "tree.tar"))
+        self.rows = chosen_rows(arguments, directory / "inputs")
         self.results: report.Results = {key: {} for key in self.rows}
+        self.failures: report.Failures = {}
 
     def measure_all(self) -> None:
         """Rows with the same servers share a cluster."""
-        clusters: dict[object, Rows] = {}
+        if any(row.table == "programs" for row in self.rows.values()):
+            programs.make_inputs(self.directory / "inputs", self.arguments.scale, USER)
+        clusters: dict[int, Rows] = {}
         for key, row in self.rows.items():
-            alike = row.setup.servers, bool(row.setup.mbit), row.setup.is_spread, row.table == "scaling"
-            clusters.setdefault(alike, {})[key] = row
+            clusters.setdefault(row.setup.servers, {})[key] = row
         for chosen in clusters.values():
-            self._measure_on(chosen)
-
-    def _measure_on(self, chosen: Rows) -> None:
-        """An idle MooseFS with eight servers takes a third of a core, at the highest priority, and an idle shoalfs a
-        fifth. So only rows that leave the cores idle should run side by side."""
-        setups = [*dict.fromkeys(row.setup for row in chosen.values())]
-        own = {name: {key: row for key, row in chosen.items() if can_run(name, row)} for name in self.systems}
-        once = [name for name in self.systems if own[name] and name in self.arguments.once]
-        repeated = [name for name in self.systems if own[name] and name not in once]
-        if self.arguments.alone:
-            needed = {need for key, row in chosen.items() if key not in self.once for need in row.needs}
-            again = {key: row for key, row in chosen.items() if key in needed or key not in self.once}
-            plan = [([name], again if n else chosen, 1) for n in range(self.arguments.rounds) for name in repeated]
-        else:
-            plan = [(repeated, chosen, self.arguments.rounds)]
-        for names, some, rounds in [*plan, (once, chosen, 1)]:
             with ExitStack() as stack:
-                up = {name: stack.enter_context(running(self.systems[name], self.directory, *setups)) for name in names}
-                self._take_turns(up, some, rounds)
+                self._take_turns(self._set_up(chosen, stack), chosen)
 
-    def _take_turns(self, systems: dict[str, System], chosen: Rows, rounds: int) -> None:
+    def _set_up(self, chosen: Rows, stack: ExitStack) -> dict[str, System | str]:
+        """Each system, or why it does not run."""
+
+        def start(name: str) -> System | str:
+            if time.monotonic() > self.end_s:
+                return "no time was left"
+            try:
+                return stack.enter_context(running(self.systems[name], self.directory, *setups))
+            except (Failed, OSError) as error:
+                return f"the set-up has failed: {error}"
+
+        setups = [row.setup for row in chosen.values()]
+        names = [name for name in self.systems if any(can_run(name, row) for row in chosen.values())]
+        with ThreadPoolExecutor(3) as threads:
+            return dict(zip(names, threads.map(start, names), strict=True))
+
+    def _take_turns(self, systems: dict[str, System | str], chosen: Rows) -> None:
         """Row by row, so that the systems meet a machine of the same speed: that of a virtual one changes by half."""
-        setups, links = [*dict.fromkeys(row.setup for row in chosen.values())], {}
-        for number, (key, row), (name, system) in product(range(rounds), chosen.items(), systems.items()):
-            if not can_run(name, row) or (number and key in self.once):
+        setups, restarts = [*dict.fromkeys(row.setup for row in chosen.values())], Counter()
+        for number, (key, row), name in product(range(self.arguments.rounds), chosen.items(), systems):
+            if not can_run(name, row):
                 continue
-            if links.get(name) != (row.setup.mbit, row.one_is_slow):
-                system.limit_links(row.setup.mbit, one_is_slow=row.one_is_slow)
-                if name in links and links[name][1]:
-                    system.remount()  # a mount avoids the server that was slow for up to a minute
-                links[name] = row.setup.mbit, row.one_is_slow
-            directory = f"round{0 if self.once.intersection(row.needs) else number}-{setups.index(row.setup)}"
-            self._measure_in(directory, name, system, key)
+            system, left_s = systems[name], self.end_s - time.monotonic()
+            if isinstance(system, str) or left_s <= 0:
+                self._fail(key, name, system if left_s > 0 else "no time was left")
+            elif missing := [need for need in row.needs if (need, name) in self.failures]:
+                self._fail(key, name, f"it needs {missing[0]}")
+            elif not self._measure(name, system, key, f"round{number}-{setups.index(row.setup)}", left_s):
+                restarts[name] += 1
+                can_restart = restarts[name] <= RESTARTS_MAX and time.monotonic() < self.end_s
+                systems[name] = _restarted(system) if can_restart else "its mounts have failed twice"
 
-    def _measure_in(self, directory: str, name: str, system: System, key: str) -> None:
-        if not (system.point / directory).exists():
-            (system.point / directory).mkdir()
-            os.chown(system.point / directory, USER, USER)
-            system.set_redundancy(system.point / directory, self.rows[key].setup)
-        self._measure(name, system, key, directory)
-
-    def _measure(self, name: str, system: System, key: str, directory: str) -> None:
-        row, profile = self.rows[key], self.arguments.profile
-        samples = profile.absolute() / f"{name}-{key}.data" if profile and isinstance(system, Shoalfs) else None
-        placed = nullcontext(directory)
-        if row.condition:
-            (system.point / directory / key).mkdir()
-            os.chown(system.point / directory / key, USER, USER)
-            placed = system.under(row.condition, f"{directory}/{key}")
-        with placed as place:
-            result = measure(system, row, self.arguments.seconds, samples, place)
+    def _measure(self, name: str, system: System, key: str, directory: str, left_s: float) -> bool:
+        """Returns whether the mounts still work."""
+        row = self.rows[key]
+        try:
+            result = measure(system, key, row, self.arguments.seconds, directory, min(self.arguments.timeout, left_s))
+        except (Failed, OSError) as error:
+            self._fail(key, name, str(error))
+            return not isinstance(error, Hung) and all(
+                os.path.ismount(host.disk) or name == "local" for host in system.clients
+            )
         self.results[key].setdefault(name, []).append(result)
-        print(f"{name}: {key}: {report.progress(row, result)}", file=sys.stderr)
-        if self.arguments.json:  # after each row, so that a run that is interrupted leaves its results
+        self._report(key, name, report.progress(row, result))
+        return True
+
+    def _fail(self, key: str, name: str, why: str) -> None:
+        self.failures[key, name] = why
+        self._report(key, name, f"failed: {why}")
+
+    def _report(self, key: str, name: str, outcome: str) -> None:
+        """After each row, so that a run that is interrupted leaves its results."""
+        print(f"{time.strftime('%X')} {name}: {key}: {outcome}", file=sys.stderr)
+        if self.arguments.json:
             settings = {key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)}
-            self.arguments.json.write_text(report.as_json(self.rows, self.results, settings))
+            self.arguments.json.write_text(report.as_json(self.rows, self.results, self.failures, settings))
 
 
-def main() -> None:
+def _restarted(system: System) -> System | str:
+    """With new mounts, or why it has none."""
+    try:
+        system.kill_clients()
+        system.detach()
+        system.mount()
+    except (Failed, OSError) as error:
+        return f"it could not be mounted again: {error}"
+    return system
+
+
+def main() -> int:
     arguments = parse()
     if os.geteuid():
         raise Failed("network namespaces and a cold page cache need root: use sudo")
-    if arguments.profile and not shutil.which("perf"):
-        raise Failed("--profile: perf is missing: apt install linux-perf")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.umask(0o022)
     with TemporaryDirectory(prefix="peers-", dir=arguments.directory.resolve()) as directory:
-        run = Run(arguments, directory)
-        if arguments.lock:
-            os.environ.update(interpreter_lock.preloading(Path(directory)))
+        os.chmod(directory, 0o711)  # the programs' user reads its inputs there
+        run = Run(arguments, Path(directory))
         run.measure_all()
-    results = {key: by_system for key, by_system in run.results.items() if by_system}
-    if not results:
+    if not run.failures and not any(run.results.values()):
         raise Failed("none of these systems can run these rows: choose others with --systems")
-    print(
-        report.tables(run.rows, [name for name in run.systems if any(name in one for one in results.values())], results)
-    )
+    print(report.tables(run.rows, [*run.systems], run.results, run.failures))
+    for (key, name), why in run.failures.items():
+        print(f"{PROGRAM}: {name}: {key}: {why}", file=sys.stderr)
+    return int(bool(run.failures))
 
 
 if __name__ == "__main__":
     try:
-        main()
-    except (Failed, OSError) as error:
+        sys.exit(main())
+    except (Failed, OSError, subprocess.CalledProcessError) as error:
         sys.exit(f"{PROGRAM}: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

@@ -1,6 +1,5 @@
 """Hosts as network namespaces, which nothing outside can reach, and the processor time of what runs on them."""
 
-import json
 import os
 import signal
 import subprocess
@@ -10,8 +9,6 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
-
-from bench.peers.interpreter_lock import locked_s
 
 NETWORK = "192.0.2"  # TEST-NET-1 of RFC 5737
 NATIVE_THREADS = "shoal-"  # how the names of threads begin that never run Python
@@ -30,7 +27,10 @@ def drop_kernel_caches() -> None:
 
 def run(*command: object) -> str:
     words = [*map(str, command)]
-    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, cwd="/")
+    try:
+        done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120, cwd="/")
+    except subprocess.TimeoutExpired:
+        raise Failed(f"{' '.join(words)}: it has not ended within two minutes") from None
     if done.returncode:
         raise Failed(f"{' '.join(words)}: {(done.stderr or done.stdout).strip()}")
     return done.stdout
@@ -70,24 +70,20 @@ class Host:
         run("ip", "-n", self.namespace, *arguments.split())
 
     def limit(self, switch: "Host", mbit: float) -> None:
-        """Limit the link to the bridge on ``switch``, in both directions."""
-        rule = f"root tbf rate {mbit}mbit burst 128kb limit 2mb".split()
+        """Limit the link to the bridge on ``switch``, in both directions. 0: no limit."""
+        rule = (f"root tbf rate {mbit}mbit burst 128kb limit 2mb" if mbit else "root pfifo limit 10000").split()
         run("tc", "-n", self.namespace, "qdisc", "replace", "dev", "eth0", *rule)
         run("tc", "-n", switch.namespace, "qdisc", "replace", "dev", self.name, *rule)
-
-    def carried_bytes(self) -> dict[str, int]:
-        """By link, in both directions. The links of the bridge have the names of their hosts."""
-        links = json.loads(run("ip", "-n", self.namespace, "-j", "-s", "link"))
-        return {link["ifname"]: link["stats64"]["rx"]["bytes"] + link["stats64"]["tx"]["bytes"] for link in links}
 
     def pids(self) -> list[int]:
         return [*map(int, run("ip", "netns", "pids", self.namespace).split())]
 
     def remove(self) -> None:
-        wait_for(f"the processes of {self.name} to end", lambda: not self._kill())
+        wait_for(f"the processes of {self.name} to end", lambda: not self.kill())
         run("ip", "netns", "del", self.namespace)
 
-    def _kill(self) -> list[int]:
+    def kill(self) -> list[int]:
+        """All its processes. Returns their ids."""
         for pid in (pids := self.pids()):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -121,7 +117,7 @@ class Clock(NamedTuple):
     """The processor time of a process with its ended children, or of one of its threads that may run Python."""
 
     process: str
-    kind: str  # "cpu", "python", or "lock": that under the interpreter's lock
+    kind: str  # "cpu" or "python"
     id: int
 
 
@@ -134,8 +130,6 @@ def read_clocks(hosts: list[Host]) -> dict[Clock, float]:
             own_s = time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) gives
             children = (process / "stat").read_text().rpartition(")")[2].split()[13:15]
             clocks[Clock(_name_of(words), "cpu", pid)] = own_s + sum(map(int, children)) * _TICK_S
-            if "python" in words[0] and (lock_s := locked_s(pid)) is not None:
-                clocks[Clock(_name_of(words), "lock", pid)] = lock_s
             for thread in (process / "task").iterdir() if "python" in words[0] else ():
                 with suppress(FileNotFoundError, ProcessLookupError):
                     if not (thread / "comm").read_text().startswith(NATIVE_THREADS):
@@ -145,7 +139,7 @@ def read_clocks(hosts: list[Host]) -> dict[Clock, float]:
 
 
 def _name_of(words: list[str]) -> str:
-    if any(word.endswith("peers/programs.py") for word in words):
+    if any(word.endswith("peers/rank.py") for word in words):
         return "program"
     if any(word.endswith("peers/delay_line.py") for word in words):
         return "delay"

@@ -4,68 +4,78 @@ import json
 import math
 import os
 import subprocess
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import programs
+from bench.peers import rank
 from bench.peers.hosts import Clock, Failed, Host, drop_kernel_caches, read_clocks
 from bench.peers.rows import Row
-from bench.peers.sampling import sampling
-from bench.peers.systems import System
+from bench.peers.systems import System, make_directory
 
+USER = 60_076  # an ordinary one
 Process = subprocess.Popen[bytes]
 
 
+class Hung(Failed):
+    """The row took too long, and its mounts were killed."""
+
+
 class Result(NamedTuple):
-    """``us``: by process, "cpu", "python" and perhaps "lock" for each unit; "leader" is the busiest metadata node.
-    ``profile``: see :func:`sampling`. ``server_mib``: what the link of each server has carried."""
+    """``us``: by process, "cpu" and perhaps "python" for each unit; "leader" is the busiest metadata node."""
 
     amount: float
     seconds: float
     us: dict[str, dict[str, float]]
-    profile: dict[str, float]
-    server_mib: list[float]
-    p99_ms: float | None
 
 
-def measure(system: System, row: Row, seconds: float, samples: Path | None = None, directory: str = "") -> Result:
-    """``directory``: where in the mount it runs."""
-    hosts = _hosts_of(system, row)
-    others = [system.clients_for(row.setup)[1]] * row.beside.ranks if row.beside else []
+def measure(system: System, key: str, row: Row, seconds: float, directory: str, timeout_s: float) -> Result:
+    """``directory``: where in the mount it runs. Raises Failed or OSError."""
+    began_s, watchdog = time.monotonic(), threading.Timer(timeout_s, system.kill_clients)
+    watchdog.start()
+    try:
+        return _measure(system, key, row, seconds, directory)
+    finally:
+        watchdog.cancel()
+        watchdog.join()
+        if time.monotonic() - began_s >= timeout_s:
+            raise Hung(f"it has not ended within {timeout_s:.0f} s")
+
+
+def _measure(system: System, key: str, row: Row, seconds: float, directory: str) -> Result:
+    clients = system.clients_for(row.setup)[: row.mounts]
+    system.change_to(row.setup)
+    if not (system.point / directory).exists():
+        make_directory(system.point / directory)
+        system.configure(system.point / directory, row.setup)
+        _warm_up(system.point / directory / "first")
     if row.is_cold:
-        system.remount(set(hosts + others))
+        system.remount([host for host in clients if system.seen[host].intersection(row.needs)])
+    for host in clients:
+        system.seen[host].update([key, *row.needs])
     os.sync()  # a row does not pay for the writes of the one before it
-    with ExitStack() as stack:
-        ranks = stack.enter_context(_started(system, row, hosts, seconds, directory))
-        beside = stack.enter_context(_started(system, row.beside, others, seconds, directory)) if row.beside else []
-        _hear(ranks + beside, row)
-        # With a cluster that is spread, links or the leader are the limit, whatever the servers have in memory.
-        if row.is_cold and not row.setup.is_spread:
+    with _started(system, row, clients, seconds, directory) as ranks:
+        _hear(ranks)
+        # In the other tables links or the leader are the limit, whatever the servers have in memory.
+        if row.is_cold and row.table == "node":
             drop_kernel_caches()
-        profile = stack.enter_context(sampling(system.hosts, [rank.pid for rank in ranks], samples)) if samples else {}
-        carried, before = system.carried_bytes(), read_clocks(system.hosts)
-        _say(ranks + beside, "go")
-        starts, ends, amounts = zip(*_hear(ranks, row), strict=True)
-        server_mib = [round((now - then) / 2**20, 1) for then, now in zip(carried, system.carried_bytes(), strict=True)]
+        before = read_clocks(system.hosts)
+        _say(ranks, "go")
+        starts, ends, amounts = zip(*_hear(ranks), strict=True)
         after = read_clocks(system.hosts)
-        meanwhile = _hear(beside, row)
-        _finish(ranks, amounts, row)
-        _finish(beside, [amount for _, _, amount in meanwhile], row)
-    p99_ms = None
-    if row.shows == "p99":  # of the calls that began while the other mount was at work
-        end_s = max((end_s for _, end_s, _ in meanwhile), default=math.inf)
-        took = sorted(took_s for began_s, took_s in amounts[0] if began_s < end_s)
-        amounts, p99_ms = [len(took)], 1000 * took[len(took) * 99 // 100]
-    return Result(sum(amounts), max(ends) - min(starts), _us(before, after, sum(amounts)), profile, server_mib, p99_ms)
+        _say(ranks, amounts)
+        _hear(ranks)
+    return Result(sum(amounts), max(ends) - min(starts), _us(before, after, sum(amounts)))
 
 
-def _hosts_of(system: System, row: Row) -> list[Host]:
-    """Data sets are written and read by one mount, unless the row is about several."""
-    is_on_all = row.table == "layouts" or not (row.needs or row.program.__name__ == "write_files")
-    clients = system.clients_for(row.setup)[: None if is_on_all else 1]
-    return [clients[number % len(clients)] for number in range(row.ranks)]
+def _warm_up(path: Path) -> None:
+    """The first chunk costs more: a mount connects to its servers, and MooseFS's master fills a table."""
+    with open(path, "wb", buffering=0) as file:
+        file.write(bytes(1 << 20))
+        os.fsync(file)
 
 
 def _us(before: dict[Clock, float], after: dict[Clock, float], amount: float) -> dict[str, dict[str, float]]:
@@ -74,19 +84,20 @@ def _us(before: dict[Clock, float], after: dict[Clock, float], amount: float) ->
     for clock, ran_s in sorted(after.items()):
         times, spent_us = us.setdefault(clock.process, {}), (ran_s - before.get(clock, 0.0)) * 1e6 / amount
         times[clock.kind] = times.get(clock.kind, 0.0) + spent_us
-        nodes += [spent_us] * ((clock.process, clock.kind) == ("mds", "cpu"))
-    return us | ({"leader": {"cpu": max(nodes)}} if len(nodes) > 1 else {})
+        nodes += [spent_us] * (clock.process in ("mds", "mfsmaster") and clock.kind == "cpu")
+    return us | ({"leader": {"cpu": max(nodes)}} if nodes else {})
 
 
 @contextmanager
-def _started(system: System, row: Row, hosts: list[Host], seconds: float, directory: str) -> Iterator[list[Process]]:
-    user = row.user if directory else 0
+def _started(system: System, row: Row, clients: list[Host], seconds: float, directory: str) -> Iterator[list[Process]]:
+    other = system.point_on(system.clients_for(row.setup)[-1]) / directory
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with ExitStack() as stack:
         ranks = []
-        for number, host in enumerate(hosts):
-            command = [*host.prefix, system.python, "-P", programs.__file__, str(user)]
-            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-            ranks.append(stack.enter_context(subprocess.Popen(command, cwd=host.disk / directory, **pipes)))
+        for number in range(row.ranks):
+            host = clients[number % len(clients)]
+            command = [*host.prefix, f"OTHER={other}", system.python, "-P", rank.__file__, str(USER)]
+            ranks.append(stack.enter_context(subprocess.Popen(command, cwd=system.point_on(host) / directory, **pipes)))
             stack.callback(ranks[-1].kill)
             _say(
                 ranks[-1:], [row.program.__name__, [number, row.ranks, seconds * row.limit or math.inf], row.arguments]
@@ -95,17 +106,12 @@ def _started(system: System, row: Row, hosts: list[Host], seconds: float, direct
 
 
 def _say(ranks: list[Process], order: object) -> None:
-    for rank in ranks:
-        rank.stdin.write(f"{json.dumps(order)}\n".encode())
+    for process in ranks:
+        process.stdin.write(f"{json.dumps(order)}\n".encode())
 
 
-def _hear(ranks: list[Process], row: Row) -> list[list]:
-    lines = [rank.stdout.readline() for rank in ranks]
+def _hear(ranks: list[Process]) -> list[list]:
+    lines = [process.stdout.readline() for process in ranks]
     if not all(lines):
-        raise Failed(f"{row.title}: the program has failed: see above")
+        raise Failed("the program has failed: see its message above")
     return [*map(json.loads, lines)]
-
-
-def _finish(ranks: list[Process], amounts: object, row: Row) -> None:
-    _say(ranks, amounts)
-    _hear(ranks, row)

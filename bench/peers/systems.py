@@ -4,6 +4,7 @@ import json
 import os
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,20 +15,20 @@ from typing import NamedTuple
 from bench.peers.hosts import Host, open_hosts, run, wait_for
 
 PAYLOAD = 1448 / 1514  # of a frame of Ethernet with TCP
-SLOW = 0.1  # the speed of a slow server
 METADATA_NODES_MAX = 3
 
 
 class Setup(NamedTuple):
     """``copies``: a number, or K+M fragments. ``mbit``: of each server's link; 0: no limit. ``delay_ms``: added to each
-    round trip of a mount. Unless ``is_spread``, the first server also has the metadata, and the client the bridge."""
+    round trip of a mount. ``options``: of the mounts. ``command``: arguments of `shoal`, for the rows' {path}."""
 
     servers: int = 1
     copies: str = "1"
     mounts: int = 1
     mbit: float = 0
     delay_ms: float = 0
-    is_spread: bool = False
+    options: str = ""
+    command: str = ""
 
     @property
     def is_coded(self) -> bool:
@@ -38,19 +39,27 @@ class Setup(NamedTuple):
         """The number of servers that a chunk is on."""
         return sum(map(int, self.copies.split("+")))
 
-    def links_mib(self, *, writing: bool, one_is_slow: bool = False) -> float:
+    def links_mib(self, *, writing: bool) -> float:
         """The bytes of files that the links of all servers can carry, in MiB/s."""
         stored = self.width / (int(self.copies.partition("+")[0]) if self.is_coded else 1) if writing else 1
-        return (self.servers - (1 - SLOW) * one_is_slow) * self.mbit * 1e6 / 8 * PAYLOAD / 2**20 / stored
+        return self.servers * self.mbit * 1e6 / 8 * PAYLOAD / 2**20 / stored
 
 
-class Condition(NamedTuple):
-    """Arguments of `shoal` that begin and end it, and options of the mount. {path} is the row's directory, and {name}
-    that of the mount's machine."""
+class Configuration(NamedTuple):
+    """Of shoalfs. ``nodes``: for metadata. ``grant``: the options of a grant that confines each mount."""
 
-    begin: str = ""
-    end: str = ""
+    nodes: int = 1
     options: str = ""
+    grant: str = ""
+
+
+CONFIGURATIONS = {
+    "shoalfs": Configuration(),
+    "holder": Configuration(options="holder"),
+    "three": Configuration(METADATA_NODES_MAX),
+    "kubernetes": Configuration(METADATA_NODES_MAX, "holder"),
+    "squash": Configuration(grant="--squash root"),
+}
 
 
 class Roles(NamedTuple):
@@ -61,13 +70,19 @@ class Roles(NamedTuple):
     distant: tuple[Host, ...] = ()  # the clients whose round trips are delayed
 
 
+def make_directory(path: Path) -> None:
+    """For any user: a root that is squashed could not give it away."""
+    path.mkdir()
+    path.chmod(0o777)
+
+
 def at_once(work: Callable[[Host], object], hosts: Iterable[Host]) -> None:
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(work, hosts))
 
 
 class System:
-    """A directory on the disk that the others store their data on. Servers end with their hosts."""
+    """A filesystem on its hosts. Servers end with their hosts."""
 
     python = sys.executable
 
@@ -76,6 +91,11 @@ class System:
         self.hosts = [*dict.fromkeys(self.clients + self.servers + self.metadata)]
         self.client = self.clients[0]
         self.point = self.client.disk
+        self.mbit = 0.0
+        self.seen: dict[Host, set[str]] = defaultdict(set)  # the rows whose files a mount may have cached
+
+    def point_on(self, host: Host) -> Path:
+        return host.disk
 
     def start(self) -> None:
         """Start the servers."""
@@ -89,8 +109,14 @@ class System:
     def prepare(self) -> None:
         """Once it is mounted: wait until all servers take data."""
 
-    def set_redundancy(self, directory: Path, setup: Setup) -> None:
-        """Of the files that will be created in it."""
+    def configure(self, directory: Path, setup: Setup) -> None:
+        """A new directory, for the rows with that setup."""
+
+    def change_to(self, setup: Setup) -> None:
+        """Before each row."""
+        for host in self.servers if setup.mbit != self.mbit else ():
+            host.limit(self.metadata[0], setup.mbit)
+        self.mbit = setup.mbit
 
     def clients_for(self, setup: Setup) -> list[Host]:
         return [host for host in self.clients if (host in self.distant) == bool(setup.delay_ms)][: setup.mounts]
@@ -101,9 +127,8 @@ class System:
     def unmount(self) -> None:
         at_once(self.unmount_on, self.clients)
 
-    def remount(self, hosts: Iterable[Host] = ()) -> None:
-        """These clients; by default all."""
-        at_once(lambda host: (self.unmount_on(host), self.mount_on(host)), hosts or self.clients)
+    def remount(self, hosts: Iterable[Host]) -> None:
+        at_once(lambda host: (self.unmount_on(host), self.mount_on(host), self.seen[host].clear()), hosts)
 
     def detach(self) -> None:
         """Take the mounts away, in whatever state they are."""
@@ -111,23 +136,27 @@ class System:
             if f" {host.disk} " in Path("/proc/self/mounts").read_text().replace("\\040", " "):
                 run("umount", "--lazy", "--internal-only", "--no-canonicalize", host.disk)
 
-    def limit_links(self, mbit: float, *, one_is_slow: bool) -> None:
-        for number, host in enumerate(self.servers if mbit else ()):
-            host.limit(self.metadata[0], mbit * (SLOW if one_is_slow and not number else 1))
+    def kill_clients(self) -> None:
+        """With their mounts, which ends every call that waits for one."""
+        for host in self.clients:
+            host.kill()
 
-    def carried_bytes(self) -> list[int]:
-        """By the link of each server."""
-        links = self.metadata[0].carried_bytes() if self.setup.is_spread else {}
-        return [links[host.name] for host in self.servers if links]
+
+class Local(System):
+    """A directory on the disk that the others store their data on."""
+
+    def point_on(self, host: Host) -> Path:
+        return self.point
 
 
 class Shoalfs(System):
     """As the guide sets it up, with TLS. ``shoal`` lies beside the python that runs it."""
 
-    def __init__(self, shoal: Path, options: str, roles: Roles, nodes: int = 1) -> None:
-        super().__init__(roles._replace(metadata=roles.metadata[:nodes]))
+    def __init__(self, shoal: Path, configuration: Configuration, options: str, roles: Roles) -> None:
+        super().__init__(roles._replace(metadata=roles.metadata[: configuration.nodes]))
         self.shoal, self.python = shoal, str(shoal.with_name("python"))
-        self.options = [options] if options else []
+        self._grant, self._options, self._row_options = configuration.grant, [configuration.options, options], ""
+        self._top = Path("/")  # what the mounts show of the cluster
         self._pools: set[str] = set()
 
     def start(self) -> None:
@@ -135,7 +164,7 @@ class Shoalfs(System):
         self._set_up(first, "init", "--replicas", 2 if self.setup.is_coded else self.setup.copies)
         for host in others:
             self._set_up(host, "join", self._token("metadata"))
-        at_once(self._join, [host for host in self.servers + self.clients if host is not first])
+        at_once(self._join, self.servers + self.clients)
 
     def _join(self, host: Host) -> None:
         if host in self.servers:
@@ -154,47 +183,42 @@ class Shoalfs(System):
         return re.findall(r"cluster join (\S+)", self._operate("cluster", "token", "create", role))[0]
 
     def prepare(self) -> None:
-        if self.setup.is_spread:
-            wait_for("the placement groups to settle", self._is_settled)
+        wait_for("the placement groups to settle", self._is_settled)
+        if self._grant:
+            self._top /= "granted"
+            make_directory(self.point / self._top.name)
+            self.unmount()
+            for host in self.clients:
+                self._operate("client", "allow", host.name, "--path", self._top, *self._grant.split())
+            self._options.append(f"subdir={self._top}")
+            self.mount()
 
-    def set_redundancy(self, directory: Path, setup: Setup) -> None:
+    def change_to(self, setup: Setup) -> None:
+        super().change_to(setup)
+        if setup.options != self._row_options:
+            self._row_options = setup.options
+            self.remount(self.clients)
+
+    def configure(self, directory: Path, setup: Setup) -> None:
+        if setup.command:
+            self._operate(*setup.command.format(path=self._top / directory.name).split())
         if setup.is_coded or setup.copies != self.setup.copies:
             name = f"copies-{setup.copies.replace('+', '-')}"
             if name not in self._pools:
                 self._operate("pool", "create", name, "--erasure" if setup.is_coded else "--replicas", setup.copies)
                 self._pools.add(name)
-                self.prepare()
+                wait_for("the placement groups to settle", self._is_settled)
             self.client.run(self.shoal, "pool", "use", name, directory)
 
     def _is_settled(self) -> bool:
         return not json.loads(self._operate("rebalance", "status", "--json"))["groups_moving"]
 
     def mount_on(self, host: Host) -> None:
-        host.run(self.shoal, "mount", "-d", "shoal:", host.disk, *["-o", ",".join(self.options)] * bool(self.options))
+        options = ",".join(filter(None, [*self._options, self._row_options]))
+        host.run(self.shoal, "mount", "-d", "shoal:", host.disk, *["-o", options] * bool(options))
 
     def unmount_on(self, host: Host) -> None:
         host.run(self.shoal, "umount", host.disk)
-
-    @contextmanager
-    def under(self, condition: Condition, directory: str) -> Iterator[str]:
-        """Holds for the first mount meanwhile. Yields where that has the directory."""
-        begin, end, options = (part.format(path=f"/{directory}", name=self.client.name).split() for part in condition)
-        usual = self.options
-        if options:
-            self.unmount_on(self.client)
-        if begin:
-            self._operate(*begin)
-        if options:
-            self.options = [*usual, *options]
-            self.mount_on(self.client)
-        yield "." if "subdir=" in condition.options else directory
-        if options:
-            self.unmount_on(self.client)
-        if end:
-            self._operate(*end)
-        if options:
-            self.options = usual
-            self.mount_on(self.client)
 
 
 class MooseFS(System):
@@ -224,7 +248,7 @@ class MooseFS(System):
         nearly_all = len(self.servers) - 0.5
         wait_for("the chunkservers", lambda: _free_bytes(self.point) > nearly_all * _free_bytes(self.client.home))
 
-    def set_redundancy(self, directory: Path, setup: Setup) -> None:
+    def configure(self, directory: Path, setup: Setup) -> None:
         self.client.run("mfssetgoal", setup.copies, directory)
 
     def mount_on(self, host: Host) -> None:
@@ -240,26 +264,25 @@ def _free_bytes(path: Path) -> int:
 
 
 @contextmanager
-def running(make: Callable[[Roles], System], directory: str, setup: Setup, *others: Setup) -> Iterator[System]:
+def running(make: Callable[[Roles], System], directory: Path, setup: Setup, *others: Setup) -> Iterator[System]:
     """The cluster also has the mounts of ``others``, which have the same servers."""
     near, far = (
         max((one.mounts for one in (setup, *others) if bool(one.delay_ms) == is_far), default=0)
         for is_far in (False, True)
     )
-    first_client = METADATA_NODES_MAX if setup.is_spread else 0
-    first_server, delay_ms = first_client + near + far, max(one.delay_ms for one in (setup, *others))
+    first_server, delay_ms = METADATA_NODES_MAX + near + far, max(one.delay_ms for one in (setup, *others))
     distant = range(first_server - far, first_server)
     with (
         TemporaryDirectory(dir=directory) as root,
         open_hosts(Path(root), first_server + setup.servers, distant, delay_ms) as hosts,
     ):
-        clients, servers = hosts[first_client:first_server], hosts[first_server:]
-        system = make(Roles(clients, servers, hosts[:first_client] or servers[:1], setup, tuple(clients[near:])))
+        os.chmod(root, 0o711)  # programs such as git use absolute paths
+        clients, servers = hosts[METADATA_NODES_MAX:first_server], hosts[first_server:]
+        system = make(Roles(clients, servers, hosts[:METADATA_NODES_MAX], setup, tuple(clients[near:])))
         try:
             system.start()
             system.mount()
             system.prepare()
-            system.set_redundancy(system.point, setup)
             yield system
         finally:
             system.detach()

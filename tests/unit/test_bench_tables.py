@@ -1,47 +1,57 @@
-"""`python -m bench figures` writes medians into the tables of a page, and leaves the rest of it alone."""
+"""`python -m bench figures` writes medians between the markers of a page, and leaves the rest of it alone."""
 
 import pytest
 
 from harness.programs import ROOT
 
-PAGE = "before\n\n<!-- figures shared -->\n\n\n<!-- figures links -->\n\n\nafter\n"
-
 
 @pytest.fixture
-def updated(monkeypatch):
+def written(monkeypatch):
     monkeypatch.syspath_prepend(ROOT)
     from bench.figures import tables
 
-    return tables.updated
+    def write(name, results):
+        page = tables.updated(f"before\n{tables.marked(name, '| old | 7 |')}\nafter\n", [{"results": results}])
+        head, tail = f"before\n<!-- figures {name} -->\n\n", "\n\n<!-- end -->\nafter\n"
+        assert (page.startswith(head), page.endswith(tail)) == (True, True)
+        return page[len(head) : -len(tail)].splitlines()
+
+    return write
 
 
-def results(table, system, *values, **fields):
-    row = {"row": "key", "table": table, "title": "work", "unit": "MiB/s", "is_preparation": False, "profile": {}}
-    row |= {"system": system, "links_rate": None, "setup": {"servers": 8}}
-    return [row | fields | {"value": one} for one in values]
+def row(table, title, unit="calls/s", variant="", **systems):
+    """A value of None is a turn that has failed."""
+    about = {"row": title + variant, "table": table, "title": title, "unit": unit, "variant": variant}
+    return [
+        about | {"system": system} | ({"failed": "it hung"} if value is None else {"value": value})
+        for system, values in systems.items()
+        for value in values
+    ]
 
 
-def test_ratio_is_of_medians_and_never_of_two_runs(updated):
-    page = updated(PAGE, results("shared", "shoalfs", 9_000, 100, 3_000) + results("shared", "moosefs", 1_500))
-    assert "|\n| work | MiB/s | 3,000 | 1,500 | 2.00 | |\n\n<!-- figures links -->\n\n\nafter\n" in page
-    assert "|\n| work | MiB/s | 50 | | | |\n\n" in updated(page, results("shared", "shoalfs", 50))
+def test_ratio_is_of_medians(written):
+    results = row("shared", "work", shoalfs=[9_000, 100, 3_000], moosefs=[1_500])
+    assert written("shared", results)[2:] == ["| work | calls/s | 3,000 | 1,500 | 2.00 |"]
 
 
-def test_a_table_keeps_nothing_of_an_earlier_run(updated):
-    page = updated(PAGE, results("links", "moosefs", 20, links_rate=80))
-    page = updated(page, results("links", "shoalfs", 60, links_rate=80))
-    assert page.endswith("---|\n| work | MiB/s | 60 | 0.75 | | |\n\nafter\n")
+def test_table_without_results_keeps_no_old_figure(written):
+    assert written("links", row("shared", "work", shoalfs=[1])) == ["Not measured."]
 
 
-def test_fewer_seconds_are_a_ratio_above_one(updated):
-    clone = {"row": "clone", "unit": "s"}
-    found = results("node", "shoalfs", 2, **clone) + results("node", "moosefs", 6, **clone)
-    assert updated("<!-- figures node -->\n\n", found).endswith("| `git clone` | s | 2.00 | 6.00 | 3.00 | |\n")
+def test_fewer_seconds_are_faster_also_in_the_mean(written):
+    results = row("programs", "a", "s", shoalfs=[2], moosefs=[16]) + row("programs", "b", "s", shoalfs=[2], moosefs=[1])
+    first, _, means = written("programs", results)[2:]
+    assert (first, means.endswith("| 2.00 | 1.00 | |")) == ("| a | 2.00 | 16.0 | 8.00 |", True)
 
 
-def test_a_sampled_run_fills_the_profile_and_no_table_of_speeds(updated):
-    shares = [{"kernel": 1 - share, "Python": share} for share in (0.5, 0.05, 0.08)]
-    found = [one for profile in shares for one in results("node", "shoalfs", 200, row="save", profile=profile)]
-    page = updated("<!-- figures node -->\n\n\n<!-- figures profile -->\n\n", found)
-    assert page.startswith("<!-- figures node -->\n\n\n<!--")
-    assert page.endswith("| writing the checkpoint | 92.0 | 0.0 | 0.0 | 0.0 | 0.0 | 0.0 | 8.0 |\n")
+def test_failed_row_is_shown_and_the_mean_says_so(written):
+    results = row("calls", "a", shoalfs=[900, None], moosefs=[100]) + row("calls", "b", shoalfs=[300], moosefs=[100])
+    first, _, means = written("calls", results)[2:]
+    assert (first, "| 3.00 (1 of 2) |" in means) == ("| a | failed | 100 | |", True)
+
+
+def test_slowdowns_above_two_are_named_for_each_cause(written):
+    results = row("programs", "git", "s", shoalfs=[1], holder=[3], three=[2], squash=[None])
+    results += row("options", "create", variant="the defaults", shoalfs=[600])
+    results += row("options", "create", variant="`sync`", shoalfs=[20])
+    assert written("slowdowns", results)[2:] == ["| `holder` | git (3.0) |", "| `sync` | create (30) |"]

@@ -1,1 +1,0 @@
-"""Files without a mount, beside a mount and other servers."""

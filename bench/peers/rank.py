@@ -1,0 +1,19 @@
+"""What runs on a client's host: ``python rank.py UID``, in the mount. It is a rank as in `cli/bench/rank.py`.
+
+The python of another release may run it, so the programs use nothing of shoalfs but the workloads of `shoal bench`.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+from shoalfs.cli.bench import rank, workloads
+
+if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[2]))
+    from bench.peers import calls, programs
+
+    os.setgroups([])
+    os.setgid(int(sys.argv[1]))
+    os.setuid(int(sys.argv[1]))
+    rank.serve((vars(workloads) | vars(programs) | {"repeat": calls.repeat}).__getitem__)
