@@ -319,7 +319,7 @@ def _top() -> object:
 
 
 def _profile() -> object:
-    told = profile.as_json(Mount("", "/", "/mnt", "", ""), _of(Profile), {"name": _of(Spent)}, "text")
+    told = profile.as_json(Mount("", "/", "/mnt", "", ""), _of(Profile), {"name": _of(Spent)}, "text", {})
     return told | {"parts": told["parts"][-1:]}  # the first has no number of requests
 
 

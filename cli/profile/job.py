@@ -18,7 +18,7 @@ import trio
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.profile import signals, threads, verdict
-from shoalfs.cli.profile.mount import read_attribute
+from shoalfs.cli.profile.mount import read_attribute, saturation_lines
 from shoalfs.cli.readable import size
 from shoalfs.fs.base.profile import END, JOB, LAST, Profile, socket_name
 from shoalfs.host.mountinfo import Mount
@@ -166,4 +166,4 @@ def lines(report: Mapping[str, Any]) -> list[str]:
     found += ["", *(f"Not counted in full: {trouble}" for trouble in report["troubles"])]
     note = "    # needs an operator's rights" * (report["command"] in ("shoal ui", "shoal top"))
     command = [f"  {report['command']}{note}"] if report["command"] else []
-    return [*found, report["finding"], report["advice"], *command]
+    return [*found, *saturation_lines(report), report["finding"], report["advice"], *command]

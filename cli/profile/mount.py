@@ -5,6 +5,7 @@ import os
 import secrets
 import signal
 from collections.abc import Callable, Mapping
+from itertools import starmap
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -20,8 +21,10 @@ from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT, GET_MAP, GetMap, TargetState
 from shoalfs.transport.rpc.client_pool import Network, open_network
-from shoalfs.transport.wire.link_status import DISK_TIME, Traffic
+from shoalfs.transport.wire.link_status import DISK_TIME, ServerTime
 from shoalfs.transport.wire.session import Hello
+
+SATURATED_PERCENT: Final = 85  # of the time, for which a main thread has run
 
 _ASK_MS: Final = 10_000
 _REMEDIES: Final = {
@@ -46,7 +49,9 @@ class _Disks:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._servers: dict[str, str] = {}  # names by address
-        self._before: dict[str, Traffic] = {}
+        self._before: dict[str, ServerTime] = {}
+        self._began_s = 0.0
+        self.main_percent: dict[str, int] = {}  # by the name of the server; set by :meth:`spent`
         self.trouble = ""
 
     async def begin(self, reach: Reach) -> None:
@@ -58,17 +63,22 @@ class _Disks:
             return
         up = [target for target in targets if target.state not in (TargetState.DOWN, TargetState.OUT)]
         self._servers = {leader.address: "the metadata leader"} | {target.address: target.node for target in up}
+        self._began_s = trio.current_time()
         self._before = await self._ask()
 
     async def spent(self) -> dict[str, Spent]:
         """By the name of the server, without those that were started again meanwhile."""
-        return {
-            self._servers[address]: Spent(now.requests - before.requests, now.total_s - before.total_s)
-            for address, now in (await self._ask()).items()
-            if (before := self._before.get(address)) is not None and now.requests >= before.requests
-        }
+        spent, answers = {}, await self._ask()
+        passed_s = trio.current_time() - self._began_s
+        for address, now in answers.items():
+            if (before := self._before.get(address)) is not None and now.requests >= before.requests:
+                name = self._servers[address]
+                spent[name] = Spent(now.requests - before.requests, now.total_s - before.total_s)
+                if 0 < before.main_s <= now.main_s:
+                    self.main_percent[name] = _percent(now.main_s - before.main_s, passed_s)
+        return spent
 
-    async def _ask(self) -> dict[str, Traffic]:
+    async def _ask(self) -> dict[str, ServerTime]:
         totals = {}
 
         async def one(address: str) -> None:
@@ -100,7 +110,7 @@ async def run(mount: Mount, reach: Reach, seconds: float, on_begin: Callable[[],
                     await read_attribute(point, name)
         profile = msgspec.json.decode(await read_attribute(point, name + LAST), type=Profile)
         await read_attribute(point, name + END)
-        return as_json(mount, profile, await disks.spent(), disks.trouble)
+        return as_json(mount, profile, await disks.spent(), disks.trouble, disks.main_percent)
 
 
 async def read_attribute(point: str, name: bytes) -> bytes:
@@ -112,7 +122,29 @@ async def read_attribute(point: str, name: bytes) -> bytes:
         raise
 
 
-def as_json(mount: Mount, profile: Profile, disks: Mapping[str, Spent], trouble: str) -> dict[str, Any]:
+def _percent(busy_s: float, passed_s: float) -> int:
+    return min(100, round(100 * busy_s / passed_s)) if passed_s > 0 else 0
+
+
+def main_thread_row(name: str, percent: int) -> dict[str, Any]:
+    return {"name": name, "busy_percent": percent, "is_saturated": percent >= SATURATED_PERCENT}
+
+
+def mount_thread_row(mount: Mount, profile: Profile) -> dict[str, Any]:
+    return main_thread_row(f"the mount {mount.point}", _percent(profile.main_s, profile.passed_s))
+
+
+def saturation_lines(report: Mapping[str, Any]) -> list[str]:
+    return [
+        f"The main thread of {row['name']} ran {row['busy_percent']} % of the time: more cores would not help it."
+        for row in report["main_threads"]
+        if row["is_saturated"]
+    ]
+
+
+def as_json(
+    mount: Mount, profile: Profile, disks: Mapping[str, Spent], trouble: str, main_percent: Mapping[str, int]
+) -> dict[str, Any]:
     """Keys are only ever added."""
     called = {method: Spent(*sums) for method, sums in profile.called.items() if sums[0]}
     data = [spent for method, spent in called.items() if method.startswith("chunk.")]
@@ -134,6 +166,7 @@ def as_json(mount: Mount, profile: Profile, disks: Mapping[str, Spent], trouble:
         "methods": [_row(*item) for item in _slowest(called)],
         "disks": [_row(*item) for item in _slowest(disks)],
         "files": file_rows(mount, profile),
+        "main_threads": [mount_thread_row(mount, profile), *starmap(main_thread_row, sorted(main_percent.items()))],
         "trouble": trouble,
     }
 
@@ -189,6 +222,8 @@ def show(report: Mapping[str, Any]) -> None:
         ("where", "requests", "time", "mean", ""),
         [(row["name"], *_cells(row), _MEANINGS[row["name"]]) for row in report["parts"]],
     )
+    for line in saturation_lines(report):
+        print_line(line)
     if report["trouble"]:
         print_line(f"not all disks are counted: {report['trouble']}")
     for title, key in (("request", "requests"), ("answered natively", "native_requests"), ("slowest files", "files")):

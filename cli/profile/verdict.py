@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from shoalfs.base.limits import KIB
-from shoalfs.cli.profile.mount import file_rows
+from shoalfs.cli.profile.mount import file_rows, mount_thread_row
 from shoalfs.cli.readable import size
 from shoalfs.client.datasets.catalog import SHORT, SUFFIX, digest_in
 from shoalfs.fs.base.profile import FILES_SHOWN_MAX, Profile, SlowFile
@@ -122,6 +122,7 @@ def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool
         "waited_percent": waits.percent,
         "waiting_threads": round(waits.threads, 1),
         "mounts": [mount.point for mount in used],
+        "main_threads": [mount_thread_row(*one) for one in used.items()],
         "source_bytes": dict(sources),
         "files": sorted(files, key=lambda row: -row["total_ms"])[:FILES_SHOWN_MAX],
     }

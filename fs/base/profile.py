@@ -121,6 +121,7 @@ class Profile(msgspec.Struct, frozen=True):
     has_node_cache: bool = False
     delayed_s: float = 0.0  # for which the mount's main thread has waited for a processor
     polled_s: float = 0.0  # between a refused lock and the next attempt
+    main_s: float = 0.0  # processor time of the mount's main thread
 
 
 class Recording:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Any, Final
 
 import msgspec
@@ -77,6 +77,7 @@ class _Totals:
     called: dict[str, tuple[int, float]]
     sources: Sources
     delayed_s: float = field(default_factory=_delayed_s)
+    main_s: float = field(default_factory=thread_time)
 
     @classmethod
     def now(cls, core: Core) -> "_Totals":
@@ -223,6 +224,7 @@ class Profiler:
             reads=recording.reads(),
             sources=now.sources.since(began.sources),
             delayed_s=now.delayed_s - began.delayed_s,
+            main_s=now.main_s - began.main_s,
             polled_s=recording.polled_s,
             has_node_cache=self._core.files.reader.node_cache is not None,
         )

@@ -75,6 +75,9 @@ def test_profile_has_each_part_and_names_the_files(mount):
     assert all(parts[name]["requests"] >= 20 and parts[name]["total_ms"] > 0 for name in ("metadata", "data", "disk"))
     assert {row["name"]: row["requests"] for row in told["requests"]}["fsync"] == 20
     assert {row["name"] for row in told["disks"]} == {"the metadata leader", "chunkserver-1", "chunkserver-2"}
+    threads = {row["name"]: row["busy_percent"] for row in told["main_threads"]}
+    assert threads.keys() == {f"the mount {mnt}", *(row["name"] for row in told["disks"])}
+    assert threads[f"the mount {mnt}"] > 0
     (file,) = (row for row in told["files"] if row["ino"] == path.stat().st_ino)
     assert (file["path"], told["trouble"]) == (str(path), "")
     assert file["requests"] >= 40

@@ -6,11 +6,13 @@ import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import asdict
+
 from shoalfs.base.limits import CONNECTIONS_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timing
-from shoalfs.transport.wire.link_status import ACTIVITY, Activity, Traffic
+from shoalfs.transport.wire.link_status import ACTIVITY, Activity, ServerTime, Traffic
 
 if TYPE_CHECKING:
     from shoalfs.transport.rpc.connection import Connection
@@ -40,10 +42,10 @@ def report(
 
 async def disk_time(
     timings: Callable[[], list[Timing]], call: "Call", request: Nothing, payload: memoryview
-) -> Traffic:
+) -> ServerTime:
     """The handler of DISK_TIME, once it is given the ``timings`` of the server's disks."""
     REGISTRY.time_for(call.connection)
-    return _traffic(timings())
+    return ServerTime(**asdict(_traffic(timings())), main_s=time.thread_time())
 
 
 def _traffic(timings: list[Timing]) -> Traffic:

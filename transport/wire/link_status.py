@@ -51,6 +51,12 @@ class Traffic(Message, frozen=True):
     sent_bytes: int = 0
 
 
+class ServerTime(Traffic, frozen=True):
+    """The calls of a server to its disks, and the processor time of its main thread. 0.4.0 leaves the latter 0."""
+
+    main_s: float = 0.0
+
+
 class Activity(Message, frozen=True):
     """``run`` differs after a restart. ``clock_s``: monotonic, the server's own. ``total`` includes connections that
     have ended. ``peers``: name and traffic of the open ones, by numbers that a run never reuses."""
@@ -65,6 +71,6 @@ class Activity(Message, frozen=True):
 
 
 ACTIVITY: Final = Method(21, "net.activity", GetActivity, Activity, roles=frozenset({"admin"}))
-DISK_TIME: Final = Method(382, "net.disk_time", Nothing, Traffic, roles=frozenset({"admin", "client"}))
+DISK_TIME: Final = Method(382, "net.disk_time", Nothing, ServerTime, roles=frozenset({"admin", "client"}))
 """The calls of a server to its disks. As for ACTIVITY, they are counted while a connection that has asked is open."""
 LINKS: Final = Method(20, "net.links", GetLinks, Links, roles=frozenset({"admin"}))

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from shoalfs.base.metrics.registry import Registry
-from shoalfs.cli.profile import verdict
+from shoalfs.cli.profile import job, verdict
 from shoalfs.cli.ui import budget
 from shoalfs.cli.ui.site import Access, Site
 from shoalfs.cli.ui.trends import History, Point, Tasks
@@ -54,6 +54,15 @@ def test_drain_counts_the_groups_that_have_left():
 def test_mount_is_judged_by_its_requests_or_its_load(kind, took_s, cpu_s, cause):
     profile = Profile(3.0, cpu_s, 0.0, {kind: Spent(9, took_s)}, 0, 0, {}, [])
     assert verdict.of_mount(Mount("", "/", "/mnt", "", ""), profile)["cause"] == cause
+
+
+@pytest.mark.parametrize(("main_s", "lines"), [(2.7, 1), (1.5, 0)])
+def test_profile_names_a_saturated_main_thread(main_s, lines):
+    profile = Profile(3.0, 9.0, 0.0, {"write": Spent(9, 2.0)}, 0, 0, {}, [], main_s=main_s)
+    report = verdict.report(verdict.Waits(3, 2, 1), {Mount("", "/", "/mnt", "", ""): profile})
+    shown = job.lines(report | {"troubles": [], "exit_code": 0})
+    assert sum("main thread of the mount /mnt ran 90 %" in line for line in shown) == lines
+    assert sum("main thread" in line for line in shown) == lines
 
 
 def test_waits_without_a_profile_are_not_called_harmless():
