@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.chunkserver.client.messages import PUT, PUT_CHAIN, PUT_MANY
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
 from shoalfs.fs.base.profile import Sources
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -101,7 +102,7 @@ async def connect(
     responds within the timeout of ``start``."""
     hello, calls = Hello(PROTOCOL_VERSION, cluster.id, m.CLIENT, name), Dispatcher(handles, start.ledger)
     async with (
-        open_network(cluster.carriers, hello, calls.service) as network,
+        open_network(cluster.carriers, hello, calls.service, parallel=(PUT, PUT_MANY, PUT_CHAIN)) as network,
         open_session(network, cluster.nodes, label, owner=calls.owner, start=start) as session,
     ):
         cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None

@@ -19,7 +19,7 @@ from shoalfs.base.limits import KIB
 from shoalfs.transport.native import loading
 
 JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
-JOBS_MAX: Final = 32  # of one process at a time
+JOBS_MAX: Final = max(32, 2 * len(os.sched_getaffinity(0)))  # of one process at a time
 
 Chunk: TypeAlias = Sequence[Buffer]
 Attributes: TypeAlias = list[tuple[int, str, str]]  # of a distinguished name: number of its part (RDN), kind, value

@@ -3,10 +3,15 @@
 All callers share one dial of an address. It runs in a task of the network, so a caller that gives up disturbs no other.
 After a failed dial the address is in backoff, each time twice as long, up to REDIAL_MS_MAX. Calls then fail at once
 with the error of that dial. The caller decides whether to try another peer.
+
+One thread encrypts for a connection. So the calls of some methods may use **further connections** to their address: one
+is dialled when all have a backlog, and closed when it has been idle for a while. No call waits for such a dial. The
+caller's congestion control keeps the backlog of a slow link short, so that has only one.
 """
 
+import os
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, closing
 from math import inf
 from typing import Final
@@ -23,7 +28,7 @@ from shoalfs.base.limits import (
     REDIAL_MS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.rpc.connection import Connection, Reply
@@ -33,7 +38,10 @@ from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import Hello
 
 REDIAL_MS_MIN: Final = 50  # backoff after the first failed dial; it doubles up to REDIAL_MS_MAX
+PARALLEL_MAX: Final = 8  # connections to one address
+PARALLEL_IDLE_S: Final = 5.0  # a further connection is closed after this time without a call, or twice that
 
+_PROCESSORS_EACH: Final = 4
 _RANDOM: Final = secrets.SystemRandom()
 
 
@@ -46,8 +54,11 @@ def rest_ms(failures: int, chance: float) -> int:
 class _Peer:
     """The state of one address: connected, being dialled, or in backoff until ``rests_until`` (which may be past)."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, first: "_Peer | None" = None) -> None:
         self.address = address
+        self.first = first  # None: this is not a further connection
+        self.further: list[_Peer] = []
+        self.is_used = False  # since the last look whether it is idle
         self.connection: Connection | None = None
         self.dialling: trio.Event | None = None  # set when that dial has succeeded or failed
         self.broken = trio.Event()  # set when the connection ends
@@ -67,7 +78,10 @@ class Network:
         nursery: trio.Nursery,
         service: Service,
         chance: Callable[[], float],
+        parallel: Collection[AnyMethod],
     ) -> None:
+        self._parallel = frozenset(method.number for method in parallel)
+        self._further_max = min(len(os.sched_getaffinity(0)) // _PROCESSORS_EACH, PARALLEL_MAX) - 1
         self.counters = service.counters
         self._carriers = carriers
         self._hello = hello
@@ -97,7 +111,27 @@ class Network:
                 await self._wait_connected(peer)
         if peer.connection is None:
             raise DeadlineExceeded(str(peer.failure or f"{method} to {address}: not connected in time"))
-        return await peer.connection.call(method, request, payload, timeout_ms=timeout_ms)
+        connection = peer.connection
+        if connection.backlogged and method.number in self._parallel:
+            connection = self._least_busy(peer, connection)
+        return await connection.call(method, request, payload, timeout_ms=timeout_ms)
+
+    def _least_busy(self, peer: _Peer, first: Connection) -> Connection:
+        """The first connection without a backlog, so that the last ones become idle. If there is none, a further one is
+        dialled for later calls."""
+        busy = [first]
+        for one in peer.further:
+            if one.connection is not None:
+                one.is_used = True
+                if not one.connection.backlogged:
+                    return one.connection
+                busy.append(one.connection)
+        if len(busy) <= self._further_max and first.status.carrier != "verbs":  # Python's thread drives those
+            if len(busy) > len(peer.further):
+                peer.further.append(_Peer(peer.address, peer))
+            if spare := next((one for one in peer.further if one.connection is None), None):
+                self._dial(spare)
+        return min(busy, key=lambda connection: connection.in_flight)
 
     async def hello(self, address: str) -> Hello:
         """The hello of the peer at ``address``; connects if necessary. Raises as :meth:`call`."""
@@ -155,12 +189,12 @@ class Network:
             await trio.lowlevel.checkpoint()
 
     async def drop(self, address: str) -> None:
-        """Close the connection to this address, if there is one, and delete the address's state."""
+        """Close the connections to this address, and delete the address's state."""
         peer = self._peers.pop(address, None)
-        if peer is not None:
-            if peer.connection is not None:
-                peer.connection.close()
-            peer.scope.cancel()
+        for one in () if peer is None else (peer, *peer.further):
+            if one.connection is not None:
+                one.connection.close()
+            one.scope.cancel()
         await trio.lowlevel.checkpoint()
 
     def _peer(self, address: str) -> _Peer:
@@ -202,6 +236,8 @@ class Network:
                 peer.dialling = None
             peer.failures, peer.failure = 0, None
             peer.broken = trio.Event()
+            if peer.first is not None:
+                self._nursery.start_soon(_close_when_idle, peer.first, peer, peer.connection)
             try:
                 await peer.connection.run()
             finally:
@@ -220,6 +256,18 @@ class Network:
         return connection, link
 
 
+async def _close_when_idle(first: _Peer, peer: _Peer, connection: Connection) -> None:
+    while True:
+        peer.is_used = False
+        await trio.sleep(PARALLEL_IDLE_S)
+        if peer.connection is not connection:
+            return
+        if not (peer.is_used or connection.in_flight):
+            first.further.remove(peer)
+            connection.close("idle")
+            return
+
+
 @asynccontextmanager
 async def open_network(
     carriers: Carriers,
@@ -227,11 +275,13 @@ async def open_network(
     service: Service | None = None,
     *,
     chance: Callable[[], float] = _RANDOM.random,
+    parallel: Collection[AnyMethod] = (),
 ) -> AsyncIterator[Network]:
     """A :class:`Network` for the ``with`` block. ``service`` answers requests over the connections that this side
-    dialled (a server's push); by default it has no methods for that. ``chance`` spreads the backoffs."""
+    dialled (a server's push); by default it has no methods for that. ``chance`` spreads the backoffs. Calls of
+    the ``parallel`` methods may use further connections."""
     async with trio.open_nursery() as nursery:
         try:
-            yield Network(carriers, hello, nursery, service or Service(), chance)
+            yield Network(carriers, hello, nursery, service or Service(), chance, parallel)
         finally:
             nursery.cancel_scope.cancel()

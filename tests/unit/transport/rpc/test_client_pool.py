@@ -6,14 +6,14 @@ import pytest
 import trio
 import trio.lowlevel
 
-from harness.in_process.echo_server import ANYBODY, ECHO, NOTE, WAIT, Number, Place, Server
+from harness.in_process.echo_server import ADMIN, ANYBODY, ECHO, NOTE, WAIT, Number, Place, Server
 from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, UserError
-from shoalfs.base.limits import REDIAL_MS_MAX
+from shoalfs.base.limits import MIB, REDIAL_MS_MAX
 from shoalfs.base.method import Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc import client_pool as network_module
-from shoalfs.transport.rpc.client_pool import open_network, rest_ms
+from shoalfs.transport.rpc.client_pool import PARALLEL_IDLE_S, open_network, rest_ms
 from shoalfs.transport.wire.session import Hello
 
 DEAF = Method(50, "test.deaf", Number, Number, roles=ANYBODY)
@@ -192,3 +192,33 @@ async def test_callers_keep_their_own_deadlines_with_a_deaf_server(place, autoju
         await trio.sleep(20)  # the late answers come, and their credits with them
         await network.call(server.address, ECHO, Number(1))
     assert server.service.counters["connections"] == 1
+
+
+@pytest.mark.parametrize(
+    ("processors", "method", "size_bytes", "dials"),
+    [(12, ADMIN, 9 * MIB, 3), (2, ADMIN, 9 * MIB, 1), (12, ECHO, 9 * MIB, 1), (12, ADMIN, MIB, 1)],
+)
+async def test_a_backlog_opens_further_connections_until_they_are_idle(
+    place, fabric, autojump_clock, monkeypatch, processors, method, size_bytes, dials
+):
+    monkeypatch.setattr(network_module.os, "sched_getaffinity", lambda _: range(processors))
+    server, payload, closed = await place.start(), bytes(size_bytes), []
+    close = network_module.Connection.close
+    monkeypatch.setattr(network_module.Connection, "close", lambda *both: (closed.append(both[1:]), close(*both)))
+
+    async with open_network(place.carriers, Hello(role="admin"), parallel=[ADMIN]) as network:
+
+        async def call(number):
+            assert (await network.call(server.address, method, Number(number), payload)).body == Number(number)
+
+        await call(0)
+        for _ in range(3):
+            async with trio.open_nursery() as nursery:
+                for number in range(4):
+                    nursery.start_soon(call, number)
+            await trio.sleep(0.01)
+        assert (fabric.dials, closed) == (dials, [])
+        await trio.sleep(2 * PARALLEL_IDLE_S + 1)
+        assert closed.count(("idle",)) == dials - 1
+        await call(1)
+        assert fabric.dials == dials
