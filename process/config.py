@@ -28,7 +28,6 @@ from shoalfs.base.limits import (
     CHUNK_BYTES_DEFAULT,
     CHUNK_BYTES_MAX,
     CHUNK_BYTES_MIN,
-    DIRTY_BYTES_DEFAULT,
     DISK_CALL_MS_MAX,
     GARBAGE_GRACE_MS_DEFAULT,
     INLINE_BYTES_DEFAULT,
@@ -235,8 +234,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
     """How long the kernel may cache directory entries. Before Linux 6.16 it is at most 250. Up to 250, filesystems
     that are mounted inside this mount stay in place (docs/reference/posix.md)."""
-    dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
-    """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link."""
+    dirty_bytes: ByteSize | None = None
+    """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link.
+    Not set: 256 MiB, or 32 MiB for each processor, up to 1 GiB and a sixteenth of the free memory."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it.
     With the default, a mounted data set may use more (docs/guide/datasets.md)."""
@@ -253,7 +253,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """Limit for the total memory of the mount, at least 256MiB. It lowers `dirty_bytes`, `cache_bytes` and the sizes of
     all internal tables (docs/operations/holder.md). Not set: no limit."""
     receivers: Annotated[int, Meta(ge=1, le=RECEIVERS_MAX)] | None = None
-    """Threads that answer the kernel's requests for cached files (docs/internals/native.md). Each takes 1 MiB. Not set:
+    """Threads that answer the kernel's reads and writes (docs/internals/native.md). Each takes 1 MiB. Not set:
     one for every two processors, at most 8."""
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: the mount sends one copy, and the chunkservers

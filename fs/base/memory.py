@@ -11,7 +11,10 @@ from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, DIRTY_BYTES_DEFAULT, MIB, R
 
 FETCHES_MAX: Final = 256  # of the read engine, which uses fewer with few cores and servers; a chunk each at most
 GETS_IN_FLIGHT_MAX: Final = 32  # of Python: from disks, and as many from object stores
+PUTS_IN_FLIGHT_MIN: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
+PUTS_IN_FLIGHT_MAX: Final = 64
 
+_DIRTY_BYTES_EACH: Final = 32 * MIB  # for a processor
 _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads, and the buffers of connections
 # At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
 # tables of the native extension 108.
@@ -21,6 +24,11 @@ _LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all i
 # A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
 # their way to the kernel, fragments being encoded, and the kernel's own memory for the process.
 _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
+
+
+def dirty_bytes_for(processors: int, room_bytes: int) -> int:
+    """The default of a mount on this machine, or in this container."""
+    return max(DIRTY_BYTES_DEFAULT, min(processors * _DIRTY_BYTES_EACH, room_bytes // 16, 4 * DIRTY_BYTES_DEFAULT))
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +41,11 @@ class Budget:
     gets: int = FETCHES_MAX
     share: float = 1.0
     ceiling_bytes: int = 0
+
+    @property
+    def puts(self) -> int:
+        """Large chunks that are being stored at a time: a quarter of the written bytes."""
+        return max(PUTS_IN_FLIGHT_MIN, min(self.dirty_bytes // CHUNK_BYTES_DEFAULT // 4, PUTS_IN_FLIGHT_MAX))
 
     def loaded_bytes(self, room_bytes: int) -> int:
         """Of the files that the native extension has loaded: about 375 bytes each, and their unread inline bytes.

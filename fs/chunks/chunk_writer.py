@@ -5,7 +5,7 @@ failed attempt may leave a chunk that no file uses: the metadata service deletes
 So that those stay few, a target that was full gets a chunk before the others of its group do. If
 no other group avoids the targets that have failed, the same chunk is sent again, and only to those.
 
-At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
+At most ``puts_max`` chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
 ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_many`) counts as one large chunk, unless it
 is larger than that. Rounds (:meth:`ChunkWriter.store_round`) are beside these.
 """
@@ -34,6 +34,7 @@ from shoalfs.chunkserver.client.messages import Put, PutChunk
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
+from shoalfs.fs.base.memory import PUTS_IN_FLIGHT_MIN
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.batch_parts import BatchParts
 from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, Run
@@ -47,7 +48,6 @@ from shoalfs.fs.chunks.write_load import LOOK_S, Owed, WriteLoad
 from shoalfs.mds.messages import OBJECT_STORE, Inode, PlacementGroup, Receipt, Target, TargetState
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
-PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
 SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
 LONG_BATCHES_IN_FLIGHT_MAX: Final = 4  # of those that are larger than a default chunk
 SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
@@ -110,7 +110,10 @@ class ChunkWriter:
         cache: Cache | None = None,
         *,
         natively: bool = False,
+        puts_max: int = PUTS_IN_FLIGHT_MIN,
     ) -> None:
+        self.puts_max = puts_max
+        self.held_back = 0  # chunks that wait until their servers have room
         self._cache = cache
         self._natively = natively
         self._fans_out = replication == "fanout"
@@ -119,7 +122,7 @@ class ChunkWriter:
         self._chunks = chunks
         self._counters = counters
         self._replicator = Replicator(chunks, replication, counters)
-        self._slots = trio.CapacityLimiter(PUTS_IN_FLIGHT_MAX)
+        self._slots = trio.CapacityLimiter(puts_max)
         self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
         self._long_slots = trio.CapacityLimiter(LONG_BATCHES_IN_FLIGHT_MAX)
         self._parts_under_way = 0  # of batches
@@ -496,8 +499,12 @@ class ChunkWriter:
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1
                 return group, Owed(None if targets[0].media == OBJECT_STORE else load, targets, size_bytes)
-            with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
-                await load.changed.wait()
+            self.held_back += 1
+            try:
+                with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
+                    await load.changed.wait()
+            finally:
+                self.held_back -= 1
 
     async def _choose(
         self, pool: PoolId, ino: InodeId, index: int, size_bytes: int
@@ -593,7 +600,7 @@ def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
 
 
 def _is_of_small_writes(pieces: Pieces) -> bool:
-    """Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`, `fs/native/write/gathering.c`)."""
+    """Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`, `fs/native/write/runs.c`)."""
     gathered_bytes = sum([len(view) for view in pieces.each[0][0] if isinstance(view.obj, bytearray)])
     return not pieces.fragments and 2 * gathered_bytes > pieces.chunk_bytes
 

@@ -2,7 +2,8 @@
 
 A chunk that waits here has no task. A few that wait together are stored as one *round*
 (:meth:`ChunkWriter.store_round`), which costs the interpreter little more than one chunk does. So rounds grow when the
-writers are ahead of the chunkservers, and a chunk never waits for another to come.
+writers are ahead of the chunkservers, and a chunk never waits for another to come. Beyond
+PUTS_IN_FLIGHT_MIN, as on a large machine, only whole rounds begin, and only while the servers have room for all chunks.
 """
 
 from collections import deque
@@ -15,7 +16,8 @@ import trio
 
 from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX, PUT_LARGE_BYTES_MAX
 from shoalfs.fs.base.interfaces import Stored
-from shoalfs.fs.chunks.chunk_writer import PUTS_IN_FLIGHT_MAX, ChunkWriter, Write
+from shoalfs.fs.base.memory import PUTS_IN_FLIGHT_MIN
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
 
 ROUND_CHUNKS_MAX: Final = 8
 
@@ -42,9 +44,9 @@ class StoreQueue:
         self._watchers = trio.lowlevel.ParkingLot()
 
     def add(self, write: Write, size_bytes: int, done: Done) -> None:
-        if not self._waiting:
-            self._idle.unpark()
         self._waiting.append(_Chunk(write, size_bytes, done))
+        if len(self._waiting) == 1 or self._has_room():
+            self._idle.unpark()
         self._size_bytes += size_bytes
 
     async def wait_for(self, size_bytes: int) -> None:
@@ -71,7 +73,10 @@ class StoreQueue:
                 self._end(waiting.popleft(), None)
 
     def _has_room(self) -> bool:
-        return self._in_rounds <= PUTS_IN_FLIGHT_MAX
+        if self._in_rounds <= PUTS_IN_FLIGHT_MIN:
+            return True
+        writer = self._writer
+        return self._in_rounds <= writer.puts_max and len(self._waiting) >= ROUND_CHUNKS_MAX and not writer.held_back
 
     def _round_length(self) -> int:
         """How many of the first chunks go together."""

@@ -80,8 +80,9 @@ class FileTable:
         self._cache = engine.cache
         written = self._cache if has_page_cache else None
         self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, engine)
+        natively, puts = engine.has_threads, budget.puts
         writer = ChunkWriter(
-            metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=engine.has_threads
+            metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively, puts_max=puts
         )
         self._write_back = WriteBack(budget.dirty_bytes, writer)
         self.pressed, self.progress = self._write_back.pressed, self._write_back.progress

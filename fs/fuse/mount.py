@@ -18,15 +18,16 @@ import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import trio
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.machine_memory import room_bytes
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
@@ -45,6 +46,7 @@ from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root, find_root
 from shoalfs.fs.fuse.written_pages import WrittenPages
+from shoalfs.fs.handover.journal import journal_bytes_for
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX
@@ -81,6 +83,11 @@ _EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged 
 _DEFAULT_RECEIVERS_MAX = 8
 
 
+@cache
+def _usual_dirty_bytes() -> int:
+    return dirty_bytes_for(len(os.sched_getaffinity(0)), room_bytes())
+
+
 @dataclass(frozen=True, slots=True)
 class MountOptions:
     """How to mount. ``table`` must name a metadata node. ``cluster_id``: 16 bytes, or empty to accept any cluster at
@@ -103,9 +110,16 @@ class MountOptions:
         return int(self.table.memory or 0)
 
     @property
+    def journal_bytes(self) -> int:
+        return journal_bytes_for(len(os.sched_getaffinity(0)), self.memory_bytes)
+
+    @property
     def budget(self) -> Budget:
-        budget = Budget(int(self.table.dirty_bytes), int(self.table.cache_bytes))
-        outside_bytes = HELD_BYTES if self.is_held else 0
+        budget = Budget(
+            _usual_dirty_bytes() if (given := self.table.dirty_bytes) is None else int(given),
+            int(self.table.cache_bytes),
+        )
+        outside_bytes = HELD_BYTES + self.journal_bytes if self.is_held else 0
         return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
 
     @property
@@ -173,7 +187,7 @@ async def run(
     """
     check_libraries()
     name = f"{socket.gethostname()}:{os.getpid()}"
-    held = None if inheritance is None else takeover.succeed(inheritance)
+    held = None if inheritance is None else takeover.succeed(inheritance, options.journal_bytes)
     shim = loader.shim
     inodes = KernelInodes(shim) if options.no_open else None
     handles = held.handles if held else OpenHandles(inodes or shim)
@@ -299,8 +313,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
-                if held is None:
-                    nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files).run)
+                kept = None if held is None else held.files
+                nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files, kept).run)
                 profiler = Profiler(operations, native.handlers, root, core)
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:

@@ -41,8 +41,8 @@ def can_resend(init: bytes) -> bool:
     return len(init) >= _UPPER_FLAGS.size and bool(_UPPER_FLAGS.unpack_from(init)[0] & _HAS_RESEND)
 
 
-def succeed(inheritance: Inheritance) -> Succession:
-    held = Succession(inheritance, loader.shim, loader.shim)
+def succeed(inheritance: Inheritance, journal_bytes: int) -> Succession:
+    held = Succession(inheritance, loader.shim, loader.shim, journal_bytes)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held
 

@@ -29,13 +29,27 @@ from shoalfs.mds.messages import Inode, SetAttr
 
 
 class KeptFiles:
-    """What the files share."""
+    """What the files share. It is the :class:`~shoalfs.fs.vfs.write_gathering.SecondCopy` of their mount."""
 
     def __init__(self, records: Records, journal: Journal, ledger: requests.Requests, handles: KeptHandles) -> None:
         self.unsynced = Table[InodeId, Inode](records, "unsynced", InodeId, Inode)  # has all files of the journal, too
         self.journal = journal
         self.ledger = ledger
         self.handles = handles
+        self.share, self.gathered = journal.share, journal.gathered
+        self.expected: set[KeptFile] = set()  # those that may have slots in the journal
+
+    def expect(self, file: FileData) -> None:
+        assert isinstance(file, KeptFile)
+        if file not in self.expected:
+            self.expected.add(file)
+            file.update_records()
+            self.unsynced.commit()
+
+    def returned(self) -> None:
+        self.journal.returned()
+        while self.expected:
+            self.expected.pop().update_records()
 
     def restore(self, table: FileTable) -> None:
         """Take over the files of the predecessor, with their uncommitted bytes."""
@@ -79,6 +93,7 @@ class KeptFile(FileData):
         self._write_again()
 
     def _write_again(self) -> None:
+        self._core.handles.end_gathering()
         entries = list(self._kept.journal.read(self.ino))
         for entry, data in entries:
             if entry.offset_bytes == TRUNCATED:
@@ -89,6 +104,13 @@ class KeptFile(FileData):
         if entries and (last := entries[-1][0]).offset_bytes == DATED:
             dated = msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns)
             self._services.metadata.keep_times(super().attributes_set(dated, mtime=True))
+
+    def _put(
+        self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False, is_kept: bool = True
+    ) -> None:
+        if not is_given:
+            self._core.handles.end_gathering()  # its writes come first in the journal, so they must here too
+        super()._put(offset_bytes, data, written_ns, is_given=is_given, is_kept=is_kept)
 
     def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:
         self._dated_ns = written_ns
@@ -172,14 +194,17 @@ class KeptFile(FileData):
         return super().break_off(error)
 
     def _recharge(self) -> None:
-        """Follows every change of what is uncommitted or unsynced."""
         super()._recharge()
+        self.update_records()
+
+    def update_records(self) -> None:
+        """Follows every change of what is uncommitted or unsynced."""
         kept = self._kept
         if not self.is_dirty:
             kept.journal.remove(self.ino)
-        if self.needs_fsync == self._is_recorded:
+        if (self.needs_fsync or self in kept.expected) == self._is_recorded:
             return
-        self._is_recorded = self.needs_fsync
+        self._is_recorded = not self._is_recorded
         if not self._is_recorded:
             kept.unsynced.remove(self.ino)
             return

@@ -7,7 +7,7 @@ there is no mount to resume. One process at a time uses it, and in that only the
 rule: what a reply promises is committed before the reply.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, Generic, TypeVar
 
@@ -49,16 +49,22 @@ class Records:
     def commit(self) -> None:
         if not self._changes or self._is_together:
             return
-        with self._environment.begin(write=True) as txn:
-            for key, value in self._changes.items():
-                if value is None:
-                    txn.delete(key)
-                else:
-                    txn.put(key, value)
+        self.write(self._changes)
         self._changes.clear()
         if (after := self.after_commit) is not None:
             self.after_commit = None
             after()
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Commit only these changes."""
+        if not changes:
+            return
+        with self._environment.begin(write=True) as txn:
+            for key, value in changes.items():
+                if value is None:
+                    txn.delete(key)
+                else:
+                    txn.put(key, value)
 
     def under(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The committed rows whose keys begin so, without the prefix."""
@@ -85,6 +91,10 @@ class Table(Generic[K, V]):
 
     def put(self, key: K, value: V) -> None:
         self._records.change(self._prefix + _encode(key), _encode(value))
+
+    def put_now(self, rows: Mapping[K, V]) -> None:
+        """Commit these rows and nothing else: the caller may be in the middle of changes that belong together."""
+        self._records.write({self._prefix + _encode(key): _encode(value) for key, value in rows.items()})
 
     def remove(self, key: K) -> None:
         self._records.change(self._prefix + _encode(key), None)

@@ -29,7 +29,7 @@ from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
-from shoalfs.fs.handover.journal import JOURNAL_BYTES, Journal
+from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.made import KeptMade
 from shoalfs.fs.handover.records import Records, Table
@@ -47,8 +47,9 @@ from shoalfs.process import system
 log = logging.getLogger("shoal.fs.handover")
 
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
-HELD_BYTES: Final = JOURNAL_BYTES + 32 * MIB  # with the records, and the pages of the holder that a server has copied
+HELD_BYTES: Final = 32 * MIB  # beside the journal: the records, and the pages of the holder that a server has copied
 _RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
+_GIVE_BACK_S: Final = 10.0
 _REPORTERS: Final = 8
 _OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62  # of handles that keep a file open until the leader knows of it
 
@@ -90,13 +91,20 @@ class Mounted(NamedTuple):
 class Succession(Handover):
     """See the module. ``mounted`` None: this is the first process. ``copies`` None: the extension creates no files."""
 
-    def __init__(self, inheritance: Inheritance, native: Tables, copies: MadeCopies | None = None) -> None:
+    def __init__(
+        self,
+        inheritance: Inheritance,
+        native: Tables,
+        copies: MadeCopies | None = None,
+        journal_bytes: int = JOURNAL_BYTES_MIN,
+    ) -> None:
         self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
         self._records = records = Records(inheritance.memory.records)
         self.requests = Requests(records)
         self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
-        self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
+        journal = Journal(records, inheritance.memory.journal, journal_bytes)
+        self.files = KeptFiles(records, journal, self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles)
         if copies is not None:
@@ -178,6 +186,7 @@ class Succession(Handover):
         self._records.commit()
         self.requests.restored.set()
         nursery.start_soon(self._miss_holder)
+        nursery.start_soon(self._give_memory_back)
         if self.mounted is not None:
             log.info("took over %d open files and %d written bytes", len(self._inherited), journal.used_bytes)
             nursery.start_soon(self._finish)
@@ -217,6 +226,11 @@ class Succession(Handover):
                 file.refuse(lost_before())
             else:
                 self.handles.lose((ino,))
+
+    async def _give_memory_back(self) -> None:
+        while True:
+            await trio.sleep(_GIVE_BACK_S)
+            self.files.journal.give_back()
 
     async def _miss_holder(self) -> None:
         await trio.lowlevel.wait_readable(self.inheritance.holder)  # it sends nothing

@@ -29,6 +29,7 @@ from typing import IO, Final
 import msgspec
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, Records
@@ -148,7 +149,7 @@ class _Holder:
             os.close(self._wake)
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
-            signal.signal(GIVE_WAY, lambda *_: os._exit(GAVE_WAY))
+            signal.signal(GIVE_WAY, _give_way)
             self._readiness.redirect(os.dup(theirs.fileno()))
             previous = self._previous or NoPreviousSession()
             return Inheritance(self._memory, self._device, theirs, holder_pid, previous, self._takeovers)
@@ -338,6 +339,12 @@ class _Holder:
         self._takeovers, self._handovers = handed.takeovers, handed.handovers
         self._is_handing_over, self._kill_at = True, time.monotonic() + _GIVE_WAY_S
         self._server.send(GIVE_WAY)
+
+
+def _give_way(*_: object) -> None:
+    """In a server. The end of a process kills its other threads, and the kernel may fail a request that it copies."""
+    loader.shim.pause_threads()
+    os._exit(GAVE_WAY)
 
 
 def _set_inheritable(handed: _Handed, *, inheritable: bool) -> None:

@@ -313,18 +313,23 @@ class Active(Creates, Loading, Protocol):
 class Gathering(Protocol):
     """``gathering.c``."""
 
-    def on_writes(self, ask: Callable[[int, int, int, bool], None], end: Callable[[], object], /) -> None:
+    def on_writes(self, ask: Callable[[int, int, int, bool], None], take: Callable[[bool], None], wake: int, /) -> None:
         """Register ask(handle, offset, size, is_full) for a WRITE that the extension may not accept; it tries again
-        afterwards. end() is called before Python gets any request during a gathering, and must call take_writes(). An
-        exception of either ends the process."""
+        afterwards. take(ends) is called before Python gets a request that may see gathered writes, and must call
+        take_writes(ends). An exception of either ends the process. ``wake``: an eventfd, or -1."""
 
-    def permit_writes(self, handle: int, start: int, end: int, window_bytes: int, bytes_max: int, /) -> None:
-        """Accept writes of the handle to the bytes [start, end), until the runs have ``bytes_max``. This replaces its
-        earlier permit. Beyond 32 handles it does nothing."""
+    def record_writes(self, memory: mmap, size_bytes: int, entry_bytes_min: int, position: int, /) -> None:
+        """Before its reply, record each write in this journal, from ``position`` on. There must be no permit."""
 
-    def take_writes(self) -> list[tuple[int, int, bytes | bytearray, int, int]]:
-        """End all permits. Returns the handle, offset, bytes, number of writes and time of each run, in order. Bytes
-        that came in small writes are in a bytearray."""
+    def permit_writes(
+        self, handle: int, node: int, start: int, end: int, window_bytes: int, bytes_max: int, bytes_due: int, /
+    ) -> None:
+        """Accept writes of the handle to the bytes [start, end), until the runs have ``bytes_max``; write to ``wake``
+        when they have ``bytes_due``. This replaces its earlier permit. Beyond GATHERED_HANDLES_MAX it does nothing."""
+
+    def take_writes(self, ends: bool, /) -> tuple[list[tuple[int, int, memoryview | bytearray, int, int]], int]:
+        """Returns the handle, offset, bytes, number of writes and time of each run, in order, and where they end in the
+        journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end."""
 
 
 class Shim(Tables, Active, MadeCopies, Reads, Gathering, Protocol):
@@ -367,6 +372,9 @@ class Shim(Tables, Active, MadeCopies, Reads, Gathering, Protocol):
     def granted(self) -> int | None:
         """The flags that were added to the reply to INIT. None if the extension has seen no INIT: then pyfuse3's calls
         bypass it."""
+
+    def pause_threads(self) -> None:
+        """Returns when no receiver reads or answers a request."""
 
     def use_threads(self, count: int, /) -> None:
         """After INIT: let so many threads receive requests while most are reads of leased files."""

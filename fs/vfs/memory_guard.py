@@ -6,7 +6,6 @@ gives free heap back, and lets one chunk at a time be fetched: readers wait, and
 """
 
 import logging
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -29,9 +28,9 @@ _WARN_EVERY_S: Final = 600.0
 
 
 def resident_bytes() -> int:
-    """The memory of this process, with the pages of its program."""
-    with open("/proc/self/statm", "rb") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
+    """The memory of this process, with the pages of its program, but not what it shares with a holder."""
+    with open("/proc/self/status", "rb") as file:
+        return 1024 * sum(int(line.split()[1]) for line in file if line.startswith((b"RssAnon:", b"RssFile:")))
 
 
 async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int) -> None:

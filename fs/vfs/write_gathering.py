@@ -1,16 +1,20 @@
 """WriteGathering: lets the native extension accept the writes that only have to be copied.
 
-Under a write lease Python decides once for a handle, and the extension then copies and answers its writes
-(`fs/native/write/gathering.h`). The files get the bytes when the **gathering** ends, a chunk's worth at a time: when it
-is full, after GATHERING_S or twice that, and before any other request of the kernel reaches Python.
+Under a write lease Python decides once for a handle, and the extension's threads then copy and answer its writes
+(`fs/native/write/gathering.h`). The files get the bytes before the extension is full, so that it never has to stop, and
+before a request that may see them reaches Python. The **gathering** ends, and with it all permits, at a request for one
+of its files or one that changes anything, when a permit no longer holds, and after GATHERING_S or twice that.
 
 **Code that ends a lease, reports what is uncommitted, or fills pages must first call** ``OpenHandles.end_gathering``.
 Whatever else runs during a gathering began before its writes did, and so need not see them.
 """
 
+import mmap
+import os
 import stat
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Never
+from typing import Final, Never, Protocol
 
 import trio
 
@@ -18,79 +22,136 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, MIB
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native.interface import Gathering
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.open_files import OpenFiles
 
-GATHERED_BYTES_MAX: Final = 32 * MIB
+GATHERED_BYTES_MAX: Final = 64 * MIB
+GATHERED_HANDLES_MAX: Final = 32
 GATHERING_S: Final = 0.25
 
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 
 
-class WriteGathering:
-    """Does what :meth:`OpenFiles.write` does where that waits for nothing. :meth:`run` must be running. Not for mounts
-    under a holder, which record each write."""
+class SecondCopy(Protocol):
+    """The memory of a holder, in which the extension records each write before its reply."""
 
-    def __init__(self, native: Gathering, core: Core, pending: PendingChanges, files: OpenFiles) -> None:
+    def share(self, reclaim: Callable[[], None]) -> tuple[mmap.mmap, int, int, int]:
+        """Returns the arguments of ``record_writes``. ``reclaim`` ends the gathering."""
+
+    def expect(self, file: FileData) -> None:
+        """The file gets a permit."""
+
+    def gathered(self, position: int) -> None:
+        """The files get the writes up to there in this step."""
+
+    def returned(self) -> None:
+        """The gathering has ended."""
+
+
+class WriteGathering:
+    """Does what :meth:`OpenFiles.write` does where that waits for nothing, while :meth:`run` is running. ``copy`` None:
+    there is no holder."""
+
+    def __init__(
+        self, native: Gathering, core: Core, pending: PendingChanges, files: OpenFiles, copy: SecondCopy | None
+    ) -> None:
         self._native = native
+        self._copy = copy
         self._handles = core.handles
         self._changing = core.changing
         self._budget = core.files.budget
         self._counters = core.files.counters
         self._pending = pending
         self._fresh = files.fresh
-        self._is_open = False  # there may be a permit
-        self._ended = 0  # gatherings
+        self._permitted: dict[int, int] = {}  # handles, each with the offset at which it is writing
+        self._taken = 0  # how often
         self._idle = trio.lowlevel.ParkingLot()
-        native.on_writes(self._ask, self.end)
         core.handles.end_gathering = self.end
 
     async def run(self) -> Never:
-        while True:
-            if not self._is_open:
-                await self._idle.park()
-            before = self._ended
-            await trio.sleep(GATHERING_S)
-            if self._ended == before:
-                self.end()
+        due = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        try:
+            self._native.on_writes(self._ask, self._take, due)
+            while True:
+                if not self._permitted:
+                    await self._idle.park()
+                before = self._taken
+                with trio.move_on_after(GATHERING_S):
+                    await trio.lowlevel.wait_readable(due)
+                    os.eventfd_read(due)
+                    self._take(False)
+                if self._taken == before:
+                    self.end()
+        finally:
+            self._native.on_writes(self._ask, self._take, -1)
+            self.end()
+            os.close(due)
 
-    def end(self) -> dict[int, int]:
-        """Give the files their bytes. Returns where each handle has stopped."""
-        if not self._is_open:
-            return {}
-        self._is_open, self._ended = False, self._ended + 1
-        return {run[0]: self._take_over(*run) for run in self._native.take_writes()}
+    def end(self) -> None:
+        """Give the files their bytes, and end all permits."""
+        self._take(True)
+
+    def _take(self, ends: bool) -> None:
+        if not self._permitted:
+            return
+        runs, position = self._native.take_writes(ends)
+        permitted, self._permitted = self._permitted, {} if ends else self._permitted
+        self._taken += 1
+        if self._copy is not None:
+            self._copy.gathered(position)
+        for run in runs:
+            permitted[run[0]] = self._take_over(*run)
+        if not ends:
+            if not all(self._try_permit(number, offset, 1) for number, offset in [*permitted.items()]):
+                self.end()
+        elif self._copy is not None:
+            self._copy.returned()
 
     def _ask(self, number: int, offset_bytes: int, size_bytes: int, is_full: bool) -> None:
-        stopped = self.end() if is_full else {}
-        try:
-            for other, end_bytes in stopped.items():  # they go on
-                self._permit(other, end_bytes, 1)
-            self._permit(number, offset_bytes, size_bytes)
-        except Exception as error:
-            errno_of("write", f"handle {number}", error)  # logs it; the usual handler gets the request
+        if is_full:
+            self._take(False)
+        self._try_permit(number, offset_bytes, size_bytes)
 
-    def _permit(self, number: int, offset_bytes: int, size_bytes: int) -> None:
+    def _try_permit(self, number: int, offset_bytes: int, size_bytes: int) -> bool:
+        try:
+            return self._permit(number, offset_bytes, size_bytes)
+        except Exception as error:
+            errno_of("write", f"handle {number}", error)  # logs it; the usual handler gets the requests
+            self.end()
+            return False
+
+    def _permit(self, number: int, offset_bytes: int, size_bytes: int) -> bool:
         """Permit the range that has these bytes, if there is one."""
-        budget = self._budget
-        # Small while the chunkservers may have nothing to do.
-        room_bytes = min(max(budget.used_bytes // 2, CHUNK_BYTES_DEFAULT), GATHERED_BYTES_MAX, budget.room_bytes)
-        if room_bytes <= 0 or not self._handles.has(number) or not _is_plain(handle := self._handles.file(number)):
-            return
+        budget, permitted = self._budget, self._permitted
+        if not budget.has_room or not self._handles.has(number) or not _is_plain(handle := self._handles.file(number)):
+            return False
         inode = handle.file.committed_inode
         ino = inode.ino
-        if inode.mode & _SET_ID or (ino in self._pending and self._pending.has_changed(ino)):
-            return
+        if inode.mode & _SET_ID or (number not in permitted and len(permitted) == GATHERED_HANDLES_MAX):
+            return False
+        # A holder has the times of a pending file, which only Python can change.
+        if ino in self._pending and (self._copy is not None or self._pending.has_changed(ino)):
+            return False
         start, end = self._pending.ranges.around(handle.file, offset_bytes)
-        if offset_bytes + size_bytes <= end and self._changing.takes_writes_at_once(ino):
-            self._fresh.add(ino)
-            self._is_open = True
-            self._native.permit_writes(number, start, end, inode.chunk_bytes, room_bytes)
-            if self._idle:
-                self._idle.unpark()
+        if offset_bytes + size_bytes > end or not self._changing.takes_writes_at_once(ino):
+            return False
+        is_first, permitted[number] = not permitted, offset_bytes
+        if is_first:
+            self._idle.unpark()
+        if self._copy is not None:
+            if is_first:
+                self._native.record_writes(*self._copy.share(self.end))
+            self._copy.expect(handle.file)
+        self._fresh.add(ino)
+        # Small while the chunkservers may have nothing to do.
+        due_bytes = min(max(budget.used_bytes // 4, CHUNK_BYTES_DEFAULT), GATHERED_BYTES_MAX // 2)
+        bytes_max = min(2 * due_bytes, budget.room_bytes)
+        self._native.permit_writes(number, ino, start, end, inode.chunk_bytes, bytes_max, due_bytes)
+        return True
 
     def _take_over(self, number: int, offset_bytes: int, data: Buffer, writes: int, written_ns: int) -> int:
         """Returns the end of the bytes."""

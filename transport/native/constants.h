@@ -168,6 +168,13 @@
 /* mds/model/access/ids.py */
 #define ALL_READ 292
 
+/* fs/handover/journal.py */
+#define JOURNAL_SLOTS_AT 536870912
+#define JOURNAL_ENTRIES_MAX 8192
+
+/* fs/vfs/write_gathering.py */
+#define GATHERED_HANDLES_MAX 32
+
 /* process/config.py */
 #define RECEIVERS_MAX 64
 

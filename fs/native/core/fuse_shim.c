@@ -97,14 +97,14 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     return true;
 }
 
-/* False: it is for libfuse. Python first takes over the new files that the request concerns, and all writes. */
+/* False: it is for libfuse. Python first takes over the new files that the request concerns, and the writes. */
 static bool dispatch(struct session *session, struct request *request, const void *message)
 {
     if (session->device.fd >= 0 && !serve_has_declined(session, message) &&
         (answer_concurrently(session, request) || answer_for_new_files(session, request, false)))
         return true;
     hand_over_concerned(session, request);
-    if (session->device.fd >= 0 && gathering_ask(session, request) && answer_for_new_files(session, request, false))
+    if (session->device.fd >= 0 && gathering_ask(&session->gathering, request) && answer_concurrently(session, request))
         return true;
     gathering_interrupt(&session->gathering, request);
     return is_taken(&request->header) && offer(&request->header, request->body, request->size);
@@ -295,7 +295,7 @@ static PyObject *reply_and_peek(PyObject *module, PyObject *args)
     next = serve_next(session, unique, NEXT_REQUEST_S, &size);
     Py_END_ALLOW_THREADS
     if (!next || !is_taken(next) || size > BEFORE_DATA || session->makes.files.count ||
-        lease_now_s() >= session->leases.until_s)
+        session->gathering.permit_count || lease_now_s() >= session->leases.until_s)
         Py_RETURN_NONE;
     return fields_of(next, next + 1, size);
 }
@@ -312,7 +312,14 @@ static PyObject *use_threads(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
+static PyObject *pause_threads(PyObject *module, PyObject *Py_UNUSED(args))
+{
+    receivers_pause(session_of(module));
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef methods[] = {
+    {"pause_threads", pause_threads, METH_NOARGS, NULL},
     {"use_threads", use_threads, METH_VARARGS, NULL},
     {"install", install, METH_VARARGS, NULL},
     {"detach", detach, METH_NOARGS, NULL},

@@ -6,11 +6,12 @@
 #include "core/requests.h"
 
 /* A request that C answers adds one to the score, and any other takes PENALTY. So the threads start when C answers more
- * than two thirds. */
+ * than two thirds. A large WRITE adds more, and takes nothing: a wake-up is a small part of its cost. */
+#define BYTES_PER_POINT (128u << 10)
 #define SCORE_TO_BEGIN 64
 #define SCORE_MAX 256
 #define PENALTY 2
-#define QUEUED_BYTES_MAX (4u << 20)
+#define QUEUED_BYTES_EACH (12u << 20) /* for each thread: all ranks of a checkpoint may wait for Python at once */
 
 struct queued {
     TAILQ_ENTRY(queued) in_queue;
@@ -30,12 +31,12 @@ void receivers_init(struct receivers *receivers)
 }
 
 /* Returns the new score. */
-static int add_to_score(struct receivers *receivers, bool is_concurrent)
+static int add_to_score(struct receivers *receivers, const struct request *request, bool is_concurrent)
 {
-    int before = receivers->score, after;
+    int before = receivers->score, points = (int)(request->size / BYTES_PER_POINT), after;
 
     do
-        after = is_concurrent ? Py_MIN(before + 1, SCORE_MAX) : Py_MAX(before - PENALTY, 0);
+        after = is_concurrent ? Py_MIN(before + 1 + points, SCORE_MAX) : Py_MAX(before - (points ? 0 : PENALTY), 0);
     while (after != before && !atomic_compare_exchange_weak(&receivers->score, &before, after));
     return after;
 }
@@ -82,11 +83,11 @@ static void enqueue(const struct receiver *me, const struct request *request)
     else
         TAILQ_INSERT_HEAD(&receivers->queue, queued, in_queue);
     receivers->queued_bytes += size;
-    is_full = receivers->queued_bytes > QUEUED_BYTES_MAX;
+    is_full = receivers->queued_bytes > (size_t)receivers->count * QUEUED_BYTES_EACH;
     wake_python(receivers);
     mutex_unlock(&receivers->lock);
 
-    if (!add_to_score(receivers, false) || is_full)
+    if (!add_to_score(receivers, request, false) || is_full)
         deactivate(receivers);
 }
 
@@ -114,7 +115,7 @@ static bool receive(const struct receiver *me)
     if (!request_complete(session, &request))
         enqueue(me, &request); /* a READ, which needs no order */
     else if (is_answered)
-        add_to_score(&session->receivers, true);
+        add_to_score(&session->receivers, &request, true);
     section_leave(&session->replying, me->replying);
     return true;
 }
@@ -180,17 +181,24 @@ static void start_threads(struct session *session)
     session->replying.count = receivers->count;
 }
 
-void receivers_count(struct session *session, bool is_concurrent)
+void receivers_count(struct session *session, const struct request *request, bool is_concurrent)
 {
     struct receivers *receivers = &session->receivers;
 
-    if (add_to_score(receivers, is_concurrent) < SCORE_TO_BEGIN)
+    if (add_to_score(receivers, request, is_concurrent) < SCORE_TO_BEGIN)
         return;
     start_threads(session);
     mutex_lock(&receivers->lock);
     receivers->is_active = receivers->count > 0;
     pthread_cond_broadcast(&receivers->activated);
     mutex_unlock(&receivers->lock);
+}
+
+void receivers_pause(struct session *session)
+{
+    deactivate(&session->receivers);
+    sections_wait(&session->deciding);
+    sections_wait(&session->replying);
 }
 
 int receivers_descriptor(const struct receivers *receivers)

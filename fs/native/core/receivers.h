@@ -1,7 +1,7 @@
 /*
- * Threads that receive the kernel's requests instead of Python's thread, while most are reads of leased files. They
- * answer what they can, also while Python is busy, and queue the rest for Python's thread. When those become many, that
- * thread receives again, which saves each of them a wake-up.
+ * Threads that receive the kernel's requests instead of Python's thread, while most are reads or writes of leased
+ * files. They answer what they can, also while Python is busy, and queue the rest for Python's thread. When those
+ * become many, that thread receives again, which saves each of them a wake-up.
  *
  * Python needs the kernel's order: an INTERRUPT after its request, a RELEASE before the next lock. The threads read
  * without a lock, so the queue is sorted by the kernel's numbers. And Python takes a request only when all reads that
@@ -13,6 +13,7 @@
 
 #include "core/sections.h"
 
+struct request;
 struct session;
 
 struct receiver {
@@ -43,6 +44,8 @@ struct receivers {
 void receivers_init(struct receivers *receivers);
 /* Allows so many threads. They are started when they are first needed. */
 void receivers_begin(struct session *session, unsigned count);
+/* Returns when no thread is in a system call on the device. They begin again as after any other stop. */
+void receivers_pause(struct session *session);
 /* Waits until the threads have ended, and answers what is queued with EIO. */
 void receivers_end(struct session *session);
 
@@ -52,4 +55,4 @@ int receivers_descriptor(const struct receivers *receivers);
  * the caller may read from the kernel itself. */
 size_t receivers_take(struct session *session, void *message, bool *may_read);
 /* Python's thread has received a request, which the threads could have answered or not. */
-void receivers_count(struct session *session, bool is_concurrent);
+void receivers_count(struct session *session, const struct request *request, bool is_concurrent);

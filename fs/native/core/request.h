@@ -25,6 +25,13 @@ enum concern {
     A_RENAME, /* the same, of the second name */
 };
 
+/* What becomes of gathered writes before Python handles a request (gathering.h). */
+enum gathered_writes {
+    ENDS_WRITES, /* Python takes them, and the permits end. So it is with every request on a file that has a permit */
+    SEES_WRITES, /* it may show the size and times of other files: Python takes them, and the permits stay */
+    SEES_OWN_WRITES, /* it concerns only its node */
+};
+
 struct request {
     struct fuse_in_header header;
     const char *body;
@@ -54,6 +61,14 @@ struct request {
     struct engine_api *engine; /* gets the ranges; NULL: there is none */
     struct ranges wanted, ahead; /* the engine answers with the former, and prefetches the latter */
     int wake; /* an eventfd to signal; -1: none */
+
+    struct gathered {
+        char *to; /* gets the bytes of a WRITE; NULL: the rest is unused */
+        char *journal;
+        struct journal_slot *slot; /* NULL: there is no holder */
+        unsigned turn;
+        int wake;
+    } gathered;
 };
 
 /* False: it declines. */
@@ -65,6 +80,7 @@ struct request_kind {
     handler *unlocked; /* any thread */
     handler *for_new_files; /* Python's thread, between two steps of Python */
     enum concern concerns;
+    enum gathered_writes writes;
     size_t name_at; /* bytes of the body before the name */
     bool changes; /* a read-only mount refuses it */
     bool is_waited_for; /* the thread in its header sends it, and waits for the reply */

@@ -32,19 +32,17 @@ static bool ignore_forget(struct session *session, struct request *Py_UNUSED(req
     return !session->opens.are_refused;
 }
 
-static bool accept_write(struct session *session, struct request *request)
-{
-    return write_permitted(session, request) || write_made(session, request);
-}
-
 #define NAME_BEHIND(type) .name_at = sizeof(struct type)
+#define LOOKS .writes = SEES_WRITES
+#define APART .writes = SEES_OWN_WRITES
 #define CHANGES .changes = true
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
-    [FUSE_LOOKUP] = {.cached = answer_lookup, .for_new_files = deny_here, .concerns = ITS_NAME, WAITED_FOR},
+    [FUSE_LOOKUP] = {.cached = answer_lookup, .for_new_files = deny_here, .concerns = ITS_NAME, WAITED_FOR, LOOKS},
     [FUSE_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
-    [FUSE_GETATTR] = {.cached = answer_getattr, .for_new_files = describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_GETATTR] =
+        {.cached = answer_getattr, .for_new_files = describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR, APART},
     [FUSE_SETATTR] = {.for_new_files = set_made, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SYMLINK] = {.concerns = ITS_NEW_NAME, CHANGES, WAITED_FOR},
@@ -54,24 +52,22 @@ static const struct request_kind kinds[] = {
     [FUSE_RMDIR] = {.concerns = EVERY_FILE, CHANGES, WAITED_FOR},
     [FUSE_RENAME] = {.concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
     [FUSE_LINK] = {.concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES, WAITED_FOR},
-    [FUSE_OPEN] = {.cached = answer_open, .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READ] = {.cached = answer_read, .concerns = ITS_FILE},
-    [FUSE_WRITE] = {.for_new_files = accept_write, .concerns = ITS_FILE, CHANGES},
+    [FUSE_OPEN] = {.cached = answer_open, .concerns = ITS_FILE, WAITED_FOR, APART},
+    [FUSE_READ] = {.cached = answer_read, .concerns = ITS_FILE, APART},
+    [FUSE_WRITE] = {.unlocked = write_permitted, .for_new_files = write_made, .concerns = ITS_FILE, CHANGES, APART},
     [FUSE_STATFS] = {.concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE},
+    [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, APART},
     [FUSE_FSYNC] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SETXATTR] = {.concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
-    [FUSE_GETXATTR] = {.cached = answer_xattr,
-                       .for_new_files = answer_attribute_here,
-                       .concerns = ITS_FILE,
-                       WAITED_FOR},
+    [FUSE_GETXATTR] =
+        {.cached = answer_xattr, .for_new_files = answer_attribute_here, .concerns = ITS_FILE, WAITED_FOR, LOOKS},
     [FUSE_LISTXATTR] = {.cached = answer_xattr, .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_REMOVEXATTR] = {.concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_FLUSH] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_FLUSH] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, WAITED_FOR, APART},
     [FUSE_INIT] = {.concerns = ITS_FILE},
-    [FUSE_OPENDIR] = {.concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READDIR] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_RELEASEDIR] = {.unlocked = answer_readdir, .concerns = ITS_FILE},
+    [FUSE_OPENDIR] = {.concerns = ITS_FILE, WAITED_FOR, LOOKS},
+    [FUSE_READDIR] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR, LOOKS},
+    [FUSE_RELEASEDIR] = {.unlocked = answer_readdir, .concerns = ITS_FILE, LOOKS},
     [FUSE_FSYNCDIR] = {.concerns = ITS_DIRECTORY},
     [FUSE_GETLK] = {.concerns = ITS_FILE},
     [FUSE_SETLK] = {.concerns = ITS_FILE},
@@ -84,7 +80,7 @@ static const struct request_kind kinds[] = {
     [FUSE_POLL] = {.concerns = ITS_FILE},
     [FUSE_BATCH_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
     [FUSE_FALLOCATE] = {.concerns = ITS_FILE, CHANGES},
-    [FUSE_READDIRPLUS] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_READDIRPLUS] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR, LOOKS},
     [FUSE_RENAME2] = {.concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
     [FUSE_LSEEK] = {.concerns = ITS_FILE},
     [FUSE_COPY_FILE_RANGE] = {.concerns = EVERY_FILE, CHANGES},
@@ -100,6 +96,7 @@ static void clear_decision(struct request *request)
     request->wanted.count = 0;
     request->ahead.count = 0;
     request->wake = -1;
+    request->gathered.to = NULL;
 }
 
 bool request_parse(struct session *session, struct request *request, const void *message, size_t size)
@@ -153,8 +150,10 @@ bool request_complete(struct session *session, struct request *request)
         if (reply->named_in)
             split_seconds(0, &reply->entry.entry_valid, &reply->entry.entry_valid_nsec);
     }
+    gathering_record(request);
     if (reply->is_due)
         send_reply(&session->device, request->header.unique, reply->error, reply->bytes, reply->size);
+    gathering_copy(&session->gathering, request);
     blob_put(reply->blob);
     if (request->wake >= 0)
         eventfd_write(request->wake, 1);

@@ -46,7 +46,7 @@ static size_t serve_one(struct session *session)
     if (!is_concurrent && !answer_for_new_files(session, &request, serving->is_in_step))
         serving->waiting = (size_t)size;
     if (!queued)
-        receivers_count(session, is_concurrent);
+        receivers_count(session, &request, is_concurrent);
     return (size_t)size;
 }
 

@@ -67,7 +67,7 @@ void serve_idle(struct session *session, int events, int wake, double timeout_s)
  * waits for serve_receive(). False: ``events`` is readable, or the time has passed. */
 bool serve_linger(struct session *session, int events, double timeout_s);
 
-/* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created,
- * written or closed meanwhile. Returns the request that waits now, whose body has ``*size`` bytes; NULL: there is none.
+/* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created
+ * or closed meanwhile. Returns the request that waits now, whose body has ``*size`` bytes; NULL: there is none.
  */
 const struct fuse_in_header *serve_next(struct session *session, uint64_t answered, double timeout_s, size_t *size);

@@ -13,6 +13,7 @@ void session_init(struct session *session)
     sections_init(&session->replying);
     records_init(&session->records);
     in_flight_init(&session->reads.in_flight, &session->device);
+    gathering_init(&session->gathering);
     makes_init(&session->makes);
     unloaded_clear(&session->unloaded);
 }

@@ -26,6 +26,7 @@ struct session {
     struct lease_clock leases;
     struct askers askers;
     struct dirents dirents;
+    struct gathering gathering;
     struct receivers receivers;
     struct sections deciding; /* a receiver is between its read(2) and the decision who answers */
     struct sections replying; /* a receiver has decided a reply from the records, and has yet to write it */
@@ -39,7 +40,6 @@ struct session {
     /* Only for Python's thread. */
     struct serving serving;
     struct makes makes;
-    struct gathering gathering;
     struct unloaded unloaded;
 
     struct {

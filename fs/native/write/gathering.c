@@ -1,9 +1,16 @@
 #include "core/session.h"
 
 #include <string.h>
+#include <sys/eventfd.h>
 
 #define GROWTH 16 /* a run has room for so many times what its stream has shown */
-#define SMALL_WRITE_BYTES (64 * 1024) /* shorter ones go into a bytearray, by which ChunkWriter recognises them */
+
+void gathering_init(struct gathering *gathering)
+{
+    mutex_init(&gathering->lock);
+    pthread_cond_init(&gathering->copied, NULL);
+    gathering->wake = -1;
+}
 
 /* False: it is no WRITE that a program waits for. */
 static bool parse_write(const struct request *request, struct fuse_write_in *asked)
@@ -21,9 +28,10 @@ static struct write_permit *permit_of(struct gathering *gathering, uint64_t hand
     return NULL;
 }
 
-static bool covers(const struct write_permit *permit, const struct fuse_write_in *asked)
+static bool covers(const struct write_permit *permit, uint64_t node, const struct fuse_write_in *asked)
 {
-    return asked->offset >= permit->start && asked->offset <= permit->end && asked->size <= permit->end - asked->offset;
+    return node == permit->node && asked->offset >= permit->start && asked->offset <= permit->end &&
+           asked->size <= permit->end - asked->offset;
 }
 
 static bool is_full(const struct gathering *gathering)
@@ -40,32 +48,6 @@ static struct write_run *last_run_of(struct gathering *gathering, uint64_t node)
     return NULL;
 }
 
-/* NULL: there is no memory, which Python's handler finds too. The caller may be without the interpreter's lock. */
-static PyObject *new_buffer(size_t size, bool has_small_writes)
-{
-    PyGILState_STATE lock = PyGILState_Ensure();
-    PyObject *buffer = has_small_writes ? PyByteArray_FromStringAndSize(NULL, (Py_ssize_t)size)
-                                        : PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
-
-    PyErr_Clear();
-    PyGILState_Release(lock);
-    return buffer;
-}
-
-static char *bytes_of(PyObject *buffer)
-{
-    return PyBytes_Check(buffer) ? PyBytes_AS_STRING(buffer) : PyByteArray_AS_STRING(buffer);
-}
-
-/* Returns the run's buffer without the unused room; NULL: an exception is set. */
-static PyObject *trimmed(struct write_run *run)
-{
-    Py_ssize_t size = (Py_ssize_t)run->size;
-    int failed = PyBytes_Check(run->data) ? _PyBytes_Resize(&run->data, size) : PyByteArray_Resize(run->data, size);
-
-    return failed ? NULL : run->data;
-}
-
 /* A run with room for the write at its end, or NULL. The gathering is not full. */
 static struct write_run *run_for(struct gathering *gathering, uint64_t node, const struct fuse_write_in *asked,
                                  const struct write_permit *permit)
@@ -73,8 +55,7 @@ static struct write_run *run_for(struct gathering *gathering, uint64_t node, con
     struct write_run *run = last_run_of(gathering, node);
     bool continues = run && run->handle == asked->fh && run->offset + run->size == asked->offset;
     size_t capacity = Py_MIN(permit->window_bytes - asked->offset % permit->window_bytes, permit->end - asked->offset);
-    bool were_small = !continues || run->size < (size_t)run->writes * SMALL_WRITE_BYTES;
-    PyObject *data;
+    char *data;
 
     if (continues && asked->size <= run->capacity - run->size)
         return run;
@@ -82,7 +63,7 @@ static struct write_run *run_for(struct gathering *gathering, uint64_t node, con
         capacity = 0; /* a program that jumps may well do so again */
     capacity = Py_MIN(capacity, GROWTH * Py_MAX(asked->size, continues ? run->size : 0));
     capacity = Py_MAX(Py_MIN(capacity, gathering->bytes_max), asked->size);
-    if (!(data = new_buffer(capacity, were_small && asked->size < SMALL_WRITE_BYTES)))
+    if (!(data = malloc(capacity)))
         return NULL;
     run = &gathering->runs[gathering->run_count++];
     *run = (struct write_run){
@@ -90,26 +71,78 @@ static struct write_run *run_for(struct gathering *gathering, uint64_t node, con
     return run;
 }
 
+static bool reserve(struct gathering *gathering, struct request *request, const struct fuse_write_in *asked)
+{
+    const struct write_permit *permit = permit_of(gathering, asked->fh);
+    uint64_t node = request->header.nodeid;
+    struct write_run *run;
+
+    assert_held(&gathering->lock);
+    if (!permit || !covers(permit, node, asked) || is_full(gathering))
+        return false;
+    if (!journal_has_room(&gathering->journal, asked->size) || !(run = run_for(gathering, node, asked, permit)))
+        return false;
+    request->gathered = (struct gathered){.to = run->data + run->size, .turn = gathering->turn, .wake = -1};
+    run->size += asked->size;
+    run->writes++;
+    run->written_ns = present_ns();
+    request->gathered.slot = journal_reserve(&gathering->journal, node, asked->offset, asked->size, run->written_ns);
+    request->gathered.journal = gathering->journal.memory.buf;
+    gathering->bytes += asked->size;
+    gathering->copies[gathering->turn]++;
+    if (!gathering->has_woken &&
+        (gathering->bytes >= gathering->bytes_due || 2 * gathering->run_count > GATHERED_RUNS_MAX)) {
+        gathering->has_woken = true;
+        request->gathered.wake = gathering->wake;
+    }
+    return true;
+}
+
 bool write_permitted(struct session *session, struct request *request)
 {
     struct gathering *gathering = &session->gathering;
-    const struct write_permit *permit;
     struct fuse_write_in asked;
-    struct write_run *run;
+    bool is_reserved;
 
-    if (!parse_write(request, &asked) || request->left_s <= 0 || is_full(gathering))
+    if (!parse_write(request, &asked) || request->left_s <= 0)
         return false;
-    if (!(permit = permit_of(gathering, asked.fh)) || !covers(permit, &asked))
+    mutex_lock(&gathering->lock);
+    is_reserved = reserve(gathering, request, &asked);
+    mutex_unlock(&gathering->lock);
+    if (!is_reserved)
         return false;
-    if (!(run = run_for(gathering, request->header.nodeid, &asked, permit)))
-        return false;
-    memcpy(bytes_of(run->data) + run->size, request->body + sizeof asked, asked.size);
-    run->size += asked.size;
-    run->writes++;
-    run->written_ns = present_ns();
-    gathering->bytes += asked.size;
     request->reply.write.size = asked.size;
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
+}
+
+static void copy_bytes(const struct request *request, char *to)
+{
+    memcpy(to, request->body + sizeof(struct fuse_write_in), request->reply.write.size);
+}
+
+void gathering_record(const struct request *request)
+{
+    const struct gathered *gathered = &request->gathered;
+
+    if (!gathered->to || !gathered->slot)
+        return;
+    copy_bytes(request, gathered->journal + gathered->slot->position);
+    gathered->slot->length = request->reply.write.size;
+}
+
+void gathering_copy(struct gathering *gathering, const struct request *request)
+{
+    const struct gathered *gathered = &request->gathered;
+
+    if (!gathered->to)
+        return;
+    copy_bytes(request, gathered->to);
+    if (gathered->wake >= 0)
+        eventfd_write(gathered->wake, 1); /* while it counts as a copy, the descriptor stays open */
+    mutex_lock(&gathering->lock);
+    if (!--gathering->copies[gathered->turn])
+        pthread_cond_signal(&gathering->copied);
+    mutex_unlock(&gathering->lock);
 }
 
 /* The writes have had their replies, so going on without their bytes would lose them silently. */
@@ -121,45 +154,63 @@ static void require(PyObject *result)
     Py_FatalError("writes that were accepted without Python cannot be taken over");
 }
 
-bool gathering_ask(struct session *session, struct request *request)
+bool gathering_ask(struct gathering *gathering, const struct request *request)
 {
-    struct gathering *gathering = &session->gathering;
     struct fuse_write_in asked;
     PyObject *done;
+    bool was_full;
 
     if (!gathering->ask || !parse_write(request, &asked))
         return false;
+    mutex_lock(&gathering->lock);
+    was_full = is_full(gathering);
+    mutex_unlock(&gathering->lock);
     done = PyObject_CallFunction(gathering->ask, "KKIO", (unsigned long long)asked.fh, (unsigned long long)asked.offset,
-                                 (unsigned int)asked.size, is_full(gathering) ? Py_True : Py_False);
+                                 (unsigned int)asked.size, was_full ? Py_True : Py_False);
     require(done);
     Py_DECREF(done);
     return true;
 }
 
+static bool has_runs(struct gathering *gathering)
+{
+    size_t count;
+
+    mutex_lock(&gathering->lock);
+    count = gathering->run_count;
+    mutex_unlock(&gathering->lock);
+    return count;
+}
+
+/* A file with a run has a permit, because permits end only together, and with the runs. */
 void gathering_interrupt(struct gathering *gathering, const struct request *request)
 {
+    bool ends = request->kind->writes == ENDS_WRITES;
     PyObject *done;
 
     if (!gathering->permit_count || request->kind->concerns == NO_FILE)
         return;
-    require(done = PyObject_CallNoArgs(gathering->end));
+    for (size_t at = 0; at < gathering->permit_count; at++)
+        ends |= gathering->permits[at].node == request->header.nodeid;
+    if (!ends && (request->kind->writes == SEES_OWN_WRITES || !has_runs(gathering)))
+        return;
+    require(done = PyObject_CallOneArg(gathering->take, ends ? Py_True : Py_False));
     Py_DECREF(done);
-}
-
-static void clear(struct gathering *gathering)
-{
-    for (size_t at = 0; at < gathering->run_count; at++)
-        Py_DECREF(gathering->runs[at].data);
-    gathering->run_count = 0;
-    gathering->permit_count = 0;
-    gathering->bytes = 0;
 }
 
 void gathering_end(struct gathering *gathering)
 {
-    clear(gathering);
+    for (size_t at = 0; at < gathering->run_count; at++)
+        free(gathering->runs[at].data);
+    gathering->run_count = 0;
+    gathering->permit_count = 0;
+    gathering->bytes = 0;
+    gathering->wake = -1;
+    gathering->has_woken = false;
+    PyBuffer_Release(&gathering->journal.memory);
+    gathering->journal = (struct journal){0};
     Py_CLEAR(gathering->ask);
-    Py_CLEAR(gathering->end);
+    Py_CLEAR(gathering->take);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
@@ -167,54 +218,99 @@ void gathering_end(struct gathering *gathering)
 static PyObject *on_writes(PyObject *module, PyObject *args)
 {
     struct gathering *gathering = &session_of(module)->gathering;
-    PyObject *ask, *end;
+    PyObject *ask, *take;
+    int wake;
 
-    if (!PyArg_ParseTuple(args, "OO", &ask, &end))
+    if (!PyArg_ParseTuple(args, "OOi", &ask, &take, &wake))
         return NULL;
     Py_XSETREF(gathering->ask, Py_NewRef(ask));
-    Py_XSETREF(gathering->end, Py_NewRef(end));
+    Py_XSETREF(gathering->take, Py_NewRef(take));
+    mutex_lock(&gathering->lock);
+    gathering->wake = wake;
+    mutex_unlock(&gathering->lock);
+    Py_RETURN_NONE;
+}
+
+static PyObject *record_writes(PyObject *module, PyObject *args)
+{
+    struct gathering *gathering = &session_of(module)->gathering;
+    Py_buffer before = gathering->journal.memory;
+    struct journal journal;
+    unsigned size, entry_min, position;
+
+    if (!PyArg_ParseTuple(args, "w*III", &journal.memory, &size, &entry_min, &position))
+        return NULL;
+    journal.size = size;
+    journal.entry_min = entry_min;
+    journal.position = position;
+    if (gathering->permit_count || size > JOURNAL_SLOTS_AT || !entry_min || size / entry_min > JOURNAL_ENTRIES_MAX ||
+        (size_t)journal.memory.len < JOURNAL_SLOTS_AT + JOURNAL_ENTRIES_MAX * sizeof(struct journal_slot)) {
+        PyBuffer_Release(&journal.memory);
+        return PyErr_Format(PyExc_ValueError, "a journal needs room for its slots, and precedes the permits");
+    }
+    mutex_lock(&gathering->lock);
+    gathering->journal = journal;
+    mutex_unlock(&gathering->lock);
+    PyBuffer_Release(&before);
     Py_RETURN_NONE;
 }
 
 static PyObject *permit_writes(PyObject *module, PyObject *args)
 {
     struct gathering *gathering = &session_of(module)->gathering;
-    unsigned long long handle, start, end, window_bytes, bytes_max;
+    unsigned long long handle, node, start, end, window_bytes, bytes_max, bytes_due;
     struct write_permit *permit;
 
-    if (!PyArg_ParseTuple(args, "KKKKK", &handle, &start, &end, &window_bytes, &bytes_max))
+    if (!PyArg_ParseTuple(args, "KKKKKKK", &handle, &node, &start, &end, &window_bytes, &bytes_max, &bytes_due))
         return NULL;
-    if (!gathering->end || !window_bytes)
-        return PyErr_Format(PyExc_ValueError, "a permit needs on_writes() and a window");
-    if (!(permit = permit_of(gathering, handle)) && gathering->permit_count < GATHERED_HANDLES_MAX)
+    permit = permit_of(gathering, handle);
+    if (!gathering->take || !window_bytes || (permit && permit->node != node))
+        return PyErr_Format(PyExc_ValueError, "a permit needs on_writes() and a window, and keeps its node");
+    mutex_lock(&gathering->lock);
+    if (!permit && gathering->permit_count < GATHERED_HANDLES_MAX)
         permit = &gathering->permits[gathering->permit_count++];
     if (permit)
-        *permit = (struct write_permit){handle, start, end, window_bytes};
+        *permit = (struct write_permit){handle, node, start, end, window_bytes};
     gathering->bytes_max = bytes_max;
+    gathering->bytes_due = bytes_due;
+    mutex_unlock(&gathering->lock);
     Py_RETURN_NONE;
 }
 
-static PyObject *take_writes(PyObject *module, PyObject *Py_UNUSED(nothing))
+static PyObject *take_writes(PyObject *module, PyObject *ends)
 {
     struct gathering *gathering = &session_of(module)->gathering;
-    PyObject *list = PyList_New((Py_ssize_t)gathering->run_count), *one;
+    struct write_run runs[GATHERED_RUNS_MAX];
+    size_t count, position;
+    PyObject *list, *one;
 
-    require(list);
-    for (size_t at = 0; at < gathering->run_count; at++) {
-        struct write_run *run = &gathering->runs[at];
+    mutex_lock(&gathering->lock);
+    count = gathering->run_count;
+    position = gathering->journal.position;
+    memcpy(runs, gathering->runs, count * sizeof *runs);
+    gathering->run_count = 0;
+    gathering->bytes = 0;
+    gathering->has_woken = false;
+    if (ends != Py_False)
+        gathering->permit_count = 0;
+    gathering->turn = !gathering->turn;
+    while (gathering->copies[!gathering->turn])
+        mutex_wait(&gathering->lock, &gathering->copied);
+    mutex_unlock(&gathering->lock);
 
-        require(trimmed(run));
-        require(one = Py_BuildValue("KKOIL", (unsigned long long)run->handle, (unsigned long long)run->offset,
-                                    run->data, run->writes, (long long)run->written_ns));
+    require(list = PyList_New((Py_ssize_t)count));
+    for (size_t at = 0; at < count; at++) {
+        require(one = run_give(&runs[at]));
         PyList_SET_ITEM(list, (Py_ssize_t)at, one);
     }
-    clear(gathering);
-    return list;
+    require(one = Py_BuildValue("Nn", list, (Py_ssize_t)position));
+    return one;
 }
 
 PyMethodDef gathering_methods[] = {
     {"on_writes", on_writes, METH_VARARGS, NULL},
+    {"record_writes", record_writes, METH_VARARGS, NULL},
     {"permit_writes", permit_writes, METH_VARARGS, NULL},
-    {"take_writes", take_writes, METH_NOARGS, NULL},
+    {"take_writes", take_writes, METH_O, NULL},
     {0},
 };

@@ -1,49 +1,57 @@
 /*
- * Accepts the WRITEs of handles for which Python has permitted a range of bytes (fs/fuse/write_gathering.py). They are
- * copied into runs and answered. Python takes the runs over, which ends all permits.
+ * Accepts the WRITEs of handles for which Python has permitted a range of bytes (fs/vfs/write_gathering.py). Any thread
+ * reserves room in a run under the lock, replies, and only then copies: so the program's next write need not wait for
+ * that. Python takes the runs over, and waits for the copies into them.
  *
- * Invariant: Python carries out no request while there is a run or a permit.
+ * Invariants: the runs of a file are in the order of their reservations. Before Python handles a request, it has taken
+ * all acknowledged writes that the request may see; and the request's own file has no permit.
  */
 #pragma once
 
 #include <Python.h>
 
 #include "core/request.h"
+#include "transport/native/constants.h"
+#include "transport/native/threads.h"
+#include "write/journal.h"
+#include "write/runs.h"
 
 #define GATHERED_RUNS_MAX 256
-#define GATHERED_HANDLES_MAX 32
 
 struct write_permit {
-    uint64_t handle, start, end;
+    uint64_t handle, node, start, end;
     uint64_t window_bytes; /* runs end at multiples of it, where that is possible */
 };
 
-/* Consecutive bytes of one handle. */
-struct write_run {
-    uint64_t handle, node, offset;
-    size_t size, capacity;
-    unsigned writes;
-    int64_t written_ns; /* CLOCK_REALTIME, of the last write */
-    PyObject *data; /* owned; bytes or a bytearray of ``capacity``, which no other code has seen */
+struct gathering {
+    PyObject *ask, *take; /* owned, and only for Python's thread; see on_writes() in interface.py */
+
+    struct mutex lock; /* of the rest. Only Python's thread changes the permits, so it reads them without */
+    pthread_cond_t copied;
+    struct write_permit permits[GATHERED_HANDLES_MAX];
+    struct write_run runs[GATHERED_RUNS_MAX];
+    size_t permit_count, run_count;
+    size_t bytes, bytes_max,
+        bytes_due; /* in the runs; no write is accepted from the second on; the third wakes Python */
+    int wake; /* an eventfd; -1: none */
+    bool has_woken;
+    unsigned turn, copies[2]; /* under way: [turn] into these runs, the others into those that Python is taking */
+    struct journal journal;
 };
 
-/* Only for Python's thread. */
-struct gathering {
-    struct write_permit permits[GATHERED_HANDLES_MAX];
-    struct write_run runs[GATHERED_RUNS_MAX]; /* in the order of writing, for each file */
-    size_t permit_count, run_count;
-    size_t bytes, bytes_max;
-    PyObject *ask, *end; /* owned; see on_writes() in interface.py. NULL: no write is accepted here */
-};
+void gathering_init(struct gathering *gathering);
 
 handler write_permitted; /* WRITE */
+/* Carry out what it has decided: the first before the reply, the second after it. */
+void gathering_record(const struct request *request);
+void gathering_copy(struct gathering *gathering, const struct request *request);
 
 /* Both need the interpreter's lock, and precede Python's handler. The first asks Python for a permit, and returns
- * whether it has asked. The second lets Python end the gathering. */
-bool gathering_ask(struct session *session, struct request *request);
+ * whether it has asked. The second lets Python take the writes that the request may see. */
+bool gathering_ask(struct gathering *gathering, const struct request *request);
 void gathering_interrupt(struct gathering *gathering, const struct request *request);
 
-/* Call when the session ends. Python has taken over all runs before. */
+/* Call when the session ends, and no other thread is left. Python has taken over all runs before. */
 void gathering_end(struct gathering *gathering);
 
 extern PyMethodDef gathering_methods[];

@@ -1,12 +1,22 @@
-"""Writes that the native extension gathers: the part of shim_driver.py for fs/native/write/gathering.h."""
+"""Writes that the native extension gathers: the part of shim_driver.py for fs/native/write/gathering.h.
+
+Against receivers: PYTHONPATH=tests python -m harness.native.shim_driver_writes SHIM.so ROUNDS
+"""
 
 import errno
 import itertools
+import os
 import random
+import select
 import struct
+import sys
 
+from harness.native.engine_checks import until
 from harness.native.shim_driver_makes import FORGET, FSYNC, WRITE, write_body
-from harness.native.shim_session import FOREVER_S
+from harness.native.shim_session import FOREVER_S, GETATTR, LOOKUP, Buf, attributes, begun, load
+from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.records import Records
+from shoalfs.process import system
 
 WINDOW = 4_096
 EVERYTHING = (0, 1 << 62)
@@ -22,17 +32,31 @@ class Writer:
         self.asked: list[tuple] = []
         self.runs: list[tuple] = []
         self._uniques = itertools.count(100, 2)
-        shim.on_writes(self._ask, self.end)
+        self.due = os.eventfd(0, os.EFD_NONBLOCK)
+        self.journal: Journal | None = None
+        shim.on_writes(self._ask, self.take, self.due)
 
     def _ask(self, handle, offset, size, is_full):
         self.asked.append((handle, offset, size, is_full))
         if is_full:
-            self.end()
+            self.take(False)
         if handle in self.ranges:
-            self.shim.permit_writes(handle, *self.ranges[handle], WINDOW, self.bytes_max)
+            self.permit(handle)
+
+    def permit(self, handle):
+        self.shim.permit_writes(handle, handle // 2, *self.ranges[handle], WINDOW, self.bytes_max, self.bytes_max // 2)
+
+    def take(self, ends):
+        runs, position = self.shim.take_writes(ends)
+        self.runs += [(handle, offset, bytes(data), writes) for handle, offset, data, writes, _ in runs]
+        if self.journal is not None:
+            self.journal.gathered(position)
 
     def end(self):
-        self.runs += [run[:4] for run in self.shim.take_writes()]
+        self.take(True)
+
+    def is_woken(self):
+        return bool(select.select([self.due], [], [], 0)[0] and os.eventfd_read(self.due))
 
     def taken(self):
         runs, self.runs, self.asked = self.runs, [], []
@@ -50,6 +74,7 @@ def check_writes(shim, session) -> None:
     writer = Writer(shim, session)
     _check_permits(writer)
     _check_ends(writer)
+    _check_other_requests(writer)
     _check_order(writer)
     assert writer.write(2, 0, b"is freed at the end")
 
@@ -86,6 +111,27 @@ def _check_ends(writer: Writer) -> None:
     assert writer.taken() == [(2, 2 * WINDOW, b"next", 1)]
 
 
+def _check_other_requests(writer: Writer) -> None:
+    """Whether Python gets the writes before each request, and whether the permit outlasts it."""
+    writer.bytes_max = 1 << 20
+    for opcode, node, sees, ends in ((GETATTR, 99, 0, 0), (LOOKUP, 99, 1, 0), (GETATTR, 1, 1, 1), (FSYNC, 99, 1, 1)):
+        assert writer.write(2, 0, b"first")
+        writer.taken()
+        writer.session.ask(opcode, 6, b"n" + bytes(15), node)
+        writer.session.answer()
+        assert len(writer.runs) == sees
+        assert writer.write(2, 5, b"second")
+        assert len(writer.asked) == ends
+        writer.end()
+    writer.is_woken()
+    for number in range(8):
+        assert writer.write(2, number << 16, bytes([number]) * (1 << 16))
+        assert writer.is_woken() == (number == 7)
+    writer.taken()
+    writer.end()
+    assert b"".join(run[2] for run in writer.taken()) == b"".join(bytes([n]) * (1 << 16) for n in range(8))
+
+
 def _check_order(writer: Writer) -> None:
     """With more handles and runs than there is room for."""
     rng, handles = random.Random(1), range(2, 40)
@@ -105,3 +151,75 @@ def _check_order(writer: Writer) -> None:
     for handle, offset, data, _ in writer.taken():
         found[handle // 2][offset : offset + len(data)] = data
     assert found == written
+
+
+def check_against_receivers(shim, session, rounds: int) -> None:
+    """Python takes each acknowledged write whole and in order, and a successor finds those that it has not taken."""
+    rng, writer, handles = random.Random(7), Writer(shim, session), (2, 4, 6, 8)
+    writer.ranges, writer.bytes_max = dict.fromkeys(handles, EVERYTHING), 1 << 30
+    records, memory, natively = Records(system.memory_file("records")), system.memory_file("journal"), 0
+    shim.use_threads(4)
+    for _ in range(rounds):
+        writer.journal = Journal(records, memory, 4 << 20)
+        shim.record_writes(*writer.journal.share(writer.end))
+        written = {handle: bytearray(1 << 18) for handle in handles}
+        for handle in handles:
+            writer.permit(handle)
+        for step in range(10):
+            for handle in handles:
+                offset, data = rng.randrange(1 << 17), rng.randbytes(rng.choice((1, 5_000, 70_000)))
+                written[handle][offset : offset + len(data)] = data
+                session.send(WRITE, 2 * handle, write_body(handle, offset, data, 0), handle // 2)
+                if natively < 70:  # from then on the threads receive
+                    natively += 1
+                    shim.serve(1)
+            if step % 3 == 0:
+                writer.take(False)  # while they copy
+            assert sorted(session.answer()[:2] for _ in handles) == [(2 * handle, 0) for handle in handles]
+            if step == 7:
+                writer.take(False)
+                assert sum(run[3] for run in writer.runs) == 8 * len(handles)
+        successor = Journal(records, memory, 4 << 20)
+        writer.journal = None
+        writer.end()
+        taken, found = ({handle: bytearray(1 << 18) for handle in handles} for _ in range(2))
+        for handle, offset, data, _ in writer.taken():
+            taken[handle][offset : offset + len(data)] = data
+        for handle in handles:
+            for entry, data in successor.read(handle // 2):
+                found[handle][entry.offset_bytes : entry.offset_bytes + len(data)] = data
+            successor.remove(handle // 2)
+        assert taken == written
+        assert found == written
+    _check_refused_writes(shim, session)
+    shim.pause_threads()
+    shim.record_writes(*Journal(records, memory, 4 << 20).share(writer.end)[:3], (4 << 20) - WINDOW)
+    assert [writer.write(2, 0, b"room for one") for _ in range(2)] == [True, False]
+
+
+def _check_refused_writes(shim, session) -> None:
+    """The threads of an epoch go on while the writes of a checkpoint wait for Python."""
+    shim.offer_attributes(99, attributes(99))
+    for number in range(200):
+        session.send(WRITE, 10 + 2 * number, write_body(20, 0, bytes(1 << 17), 0), 10)
+        session.send(GETATTR, 4, bytes(16), 99)
+        assert session.answer()[:2] == (4, 0)
+    buf = Buf()
+    for number in range(200):
+        until(lambda: shim.serve(1) == 1)
+        assert session.receive(buf) > 0
+        session.process_received(buf)
+        assert session.answer()[:2] == (10 + 2 * number, errno.ENOSYS)
+
+
+def main(path: str, rounds: int) -> None:
+    shim, library = load(path)
+    session = begun(shim, library, lambda *request: True)
+    session.kernel.settimeout(60)
+    check_against_receivers(shim, session, rounds)
+    shim.detach()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]))
+    print("passed")

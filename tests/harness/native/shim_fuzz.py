@@ -47,16 +47,18 @@ class Fuzzer:
         self.answered: Counter[int] = Counter()
         self.handles = [(1, NATIVE | 1)]  # the newest, each with its node
         self.next_number = k.FIRST
+        self.permitted: dict[int, int] = {}  # the node of each handle
         self.shim.install(self._pass_on, _OPCODES, 0, 0)
         self.shim.on_made(lambda node, over: self._check(self.shim.take_made(node)))
-        self.shim.on_writes(self._permit, self.shim.take_writes)
+        self.shim.on_writes(self._permit, self.shim.take_writes, -1)
 
     def _permit(self, handle: int, offset: int, size: int, is_full: bool) -> None:
         if is_full:
-            self.shim.take_writes()
+            self.shim.take_writes(self.rng.random() < 0.5)
         if self.rng.random() < 0.5:
+            node = self.permitted.setdefault(handle, (self.shim.current() or (0, 0, 0))[2])
             start, end = sorted((self._edge(64), self._edge(64)))
-            self.shim.permit_writes(handle, start, end, self._edge(26) or 1, self._edge(26))
+            self.shim.permit_writes(handle, node, start, end, self._edge(26) or 1, self._edge(26), self._edge(26))
 
     def _pass_on(self, *request: object) -> bool:
         self.passed_on += 1

@@ -2,6 +2,7 @@
 
 import errno
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -85,6 +86,21 @@ async def test_a_server_that_gets_every_chunk_gets_more_only_when_it_has_answere
     world.servers.gate = trio.Event()
     await store(world, [bytes(4 * MIB)] * 24, within_s=1)
     assert [sum(sizes) for _, sizes in world.servers.batches] == [8 * MIB]
+
+
+@pytest.mark.parametrize(("waiting", "held_back", "begun"), [(47, 0, 40), (100, 0, 72), (100, 1, 24)])
+async def test_a_large_machine_begins_more_rounds_if_they_are_whole(waiting, held_back, begun):
+    async def store_round(writes):
+        rounds.append(len(writes))
+        await trio.sleep_forever()
+
+    rounds, inode = [], World().service.create(chunk_bytes=MIB)
+    queue = StoreQueue(SimpleNamespace(puts_max=64, held_back=held_back, store_round=store_round))
+    for at in range(waiting):
+        queue.add(Write(inode, at * MIB, []), MIB, lambda _: None)
+    with trio.move_on_after(1):
+        await queue.run()
+    assert sum(rounds) == begun
 
 
 async def test_streams_are_committed_together_and_as_far_as_they_are_stored():

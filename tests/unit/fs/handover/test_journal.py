@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal, journal_bytes_for
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Memory
 
@@ -83,3 +83,21 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
         assert process.writes() == {ino: [write[1:] for write in writes] for ino, writes in model.items()}
     assert refused
     assert os.fstat(process.memory.journal).st_size <= SIZE_BYTES
+
+
+def test_its_size_follows_the_processors_and_the_ceiling():
+    machines = (2, 0), (16, 0), (128, 0), (128, 512), (128, 2_048)
+    assert [journal_bytes_for(count, mib << 20) >> 20 for count, mib in machines] == [32, 128, 256, 32, 128]
+
+
+def test_an_empty_and_unused_journal_frees_its_memory(process):
+    journal, data = Journal(process.records, process.memory.journal, 2 * JOURNAL_BYTES_MIN), bytes(range(256)) * 150_000
+    assert journal.add(1, 0, data, 0)
+    for _ in range(2):
+        journal.give_back()
+    process.succeed()  # with a smaller one
+    assert process.writes() == {1: [(0, data)]}
+    process.journal.remove(1)
+    for _ in range(2):
+        process.journal.give_back()
+    assert os.fstat(process.memory.journal).st_blocks * 512 <= JOURNAL_BYTES_MIN

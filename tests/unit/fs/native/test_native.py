@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from harness.native import shim_driver, shim_driver_reads, shim_driver_records, shim_fuzz
+from harness.native import shim_driver, shim_driver_reads, shim_driver_records, shim_driver_writes, shim_fuzz
 from harness.native import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
 from shoalfs.transport.native.compile import EXTENSIONS, MOUNT, READ_ENGINE
@@ -69,6 +69,7 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
     assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
+    assert drive(shim_driver_writes, library, 20, **environment) == "passed\n"
 
 
 @pytest.mark.long
@@ -76,6 +77,7 @@ def test_invalidation_while_receivers_are_preempted(tmp_path: Path):
     source, library = Path(shim_driver.__file__).with_name("preempted.c"), tmp_path / "preempted.so"
     subprocess.run(["gcc", "-D_GNU_SOURCE", "-shared", "-fPIC", source, "-o", library], check=True)
     assert drive(shim_driver_records, loader.shim.__file__, 40, LD_PRELOAD=str(library)) == "passed\n"
+    assert drive(shim_driver_writes, loader.shim.__file__, 10, LD_PRELOAD=str(library)) == "passed\n"
 
 
 def test_reads(tmp_path: Path):
@@ -96,6 +98,7 @@ def test_reads_under_the_thread_sanitizer(tmp_path: Path):
     options = "halt_on_error=1:ignore_noninstrumented_modules=1:die_after_fork=0"
     assert drive(shim_driver_reads, library, tmp_path, 100, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
     assert drive(shim_driver_records, library, 60, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
+    assert drive(shim_driver_writes, library, 20, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing, resident_bytes
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.process import heap
@@ -91,3 +91,10 @@ def test_loaded_files_follow_the_free_memory_unless_the_user_has_set_a_limit():
     assert [Budget().loaded_bytes(gib << 30) // MIB for gib in (0, 16, 1_024)] == [512, 2_048, 6_144]
     assert Budget(cache_bytes=MIB).loaded_bytes(1 << 40) == 2 * MIB
     assert Budget().under(4_000 * MIB).loaded_bytes(1 << 40) == 90 * MIB
+
+
+def test_the_budget_for_writes_follows_processors_and_free_memory():
+    machines = (2, 512), (16, 512), (128, 512), (128, 8), (128, 1)
+    budgets = [Budget(dirty_bytes_for(processors, room_gib << 30)) for processors, room_gib in machines]
+    found = [(budget.dirty_bytes // MIB, budget.puts) for budget in budgets]
+    assert found == [(256, 16), (512, 32), (1_024, 64), (512, 32), (256, 16)]

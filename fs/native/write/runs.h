@@ -1,0 +1,18 @@
+/* The memory of gathered writes. It is allocated without the interpreter's lock, and Python views it without a copy. */
+#pragma once
+
+#include <Python.h>
+
+#include <stdbool.h>
+
+/* Consecutive bytes of one handle. */
+struct write_run {
+    uint64_t handle, node, offset;
+    size_t size, capacity;
+    unsigned writes;
+    int64_t written_ns; /* CLOCK_REALTIME, of the last write */
+    char *data; /* owned, from malloc() */
+};
+
+/* The tuple of take_writes() in interface.py, which owns the run's memory from now on. NULL: an exception is set. */
+PyObject *run_give(struct write_run *run);
