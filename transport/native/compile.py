@@ -20,6 +20,7 @@ _FLAGS = (
     "-g",
     "-Wall",
     "-Wextra",
+    "-Werror=implicit-function-declaration",
     "-fPIC",
     "-shared",
     "-pthread",

@@ -1,3 +1,5 @@
+#include "cache/dirents.h"
+
 #include "core/session.h"
 
 #define PADDING_BYTES 8

@@ -6,37 +6,8 @@
  */
 #pragma once
 
-#include <Python.h>
-
+#include "cache/state.h"
 #include "core/request.h"
-#include "transport/native/msgpack.h"
-#include "transport/native/threads.h"
-
-#define NAME_PAGES 16 /* a handle's number chooses one, so a directory that stays open cannot keep it from others */
-
-/* The ``count`` entries that follow the cookie ``after``. */
-struct entries {
-    struct unpacker names;
-    const unsigned char *kinds;
-    size_t count;
-    uint64_t after;
-};
-
-/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it
- * ended. A page without a handle is dropped. Its buffers are released with the next listing, which has the
- * interpreter's lock. */
-struct name_page {
-    uint64_t handle;
-    struct entries entries, rest;
-    bool eof;
-    Py_buffer names, kinds;
-};
-
-struct dirents {
-    struct mutex lock; /* only listings take it */
-    struct name_page pages[NAME_PAGES];
-    char packed[128 * 1024];
-};
 
 handler answer_readdir; /* also sees READDIRPLUS and RELEASEDIR */
 

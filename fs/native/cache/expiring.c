@@ -1,5 +1,6 @@
 #include "cache/expiring.h"
 
+#include "core/askers.h"
 #include "core/session.h"
 
 #define LONG_AGO (1u << 16) /* the age of an unused slot, at first */

@@ -6,25 +6,8 @@
  */
 #pragma once
 
-#include <Python.h>
-
+#include "cache/state.h"
 #include "core/request.h"
-
-#define EXPIRING_NAMES (1u << 18)
-#define EXPIRING_DIRECTORIES (1u << 14)
-
-struct expiring {
-    double timeout_s;
-    uint32_t now; /* Python advances it, so it stands still while the process is stopped */
-    uint32_t granted; /* the last name of all */
-    unsigned pauses; /* of all directories */
-    struct expiring_tables {
-        uint32_t names[EXPIRING_NAMES];
-        struct expiring_directory {
-            uint32_t granted, pauses;
-        } directories[EXPIRING_DIRECTORIES];
-    } *tables; /* NULL: nothing is granted */
-};
 
 /* Lets the kernel cache the name of this LOOKUP, whose reply is decided, if that is allowed now. */
 void expiring_grant(struct session *session, struct request *request, size_t length);

@@ -1,5 +1,6 @@
 #include "cache/invalidate.h"
 
+#include "cache/unloaded.h"
 #include "core/lists.h"
 #include "core/session.h"
 

@@ -1,5 +1,6 @@
 #include "cache/names.h"
 
+#include "cache/expiring.h"
 #include "core/session.h"
 
 #define SHOWN_MARGIN_S 2 /* for rounding, and because the kernel counts from when the program runs again */

@@ -3,6 +3,7 @@
 #include "cache/entries.h"
 #include "core/lists.h"
 #include "core/session.h"
+#include "create/granted.h"
 
 /* Those of a granted directory come from describe(), because they must include the files that are created in it. */
 static void put_attributes(struct session *session, uint64_t node, const struct fuse_attr *attr)
@@ -157,6 +158,27 @@ static PyObject *copies(PyObject *module, PyObject *Py_UNUSED(args))
     return Py_BuildValue("NN", inodes, names);
 }
 
+static PyObject *believe_until(PyObject *module, PyObject *args)
+{
+    double until_s;
+
+    if (!PyArg_ParseTuple(args, "d", &until_s))
+        return NULL;
+    session_of(module)->leases.until_s = until_s;
+    Py_RETURN_NONE;
+}
+
+static PyObject *keep_names(PyObject *module, PyObject *args)
+{
+    double entry_s, attr_s;
+
+    if (!PyArg_ParseTuple(args, "dd", &entry_s, &attr_s))
+        return NULL;
+    session_of(module)->leases.entry_s = entry_s;
+    session_of(module)->leases.attr_s = attr_s;
+    Py_RETURN_NONE;
+}
+
 PyMethodDef offers_methods[] = {
     {"offer", offer, METH_VARARGS, NULL},
     {"offer_name", offer_name, METH_VARARGS, NULL},
@@ -164,5 +186,7 @@ PyMethodDef offers_methods[] = {
     {"offer_listed", offer_listed, METH_VARARGS, NULL},
     {"offer_bare", offer_bare, METH_VARARGS, NULL},
     {"copies", copies, METH_NOARGS, NULL},
+    {"believe_until", believe_until, METH_VARARGS, NULL},
+    {"keep_names", keep_names, METH_VARARGS, NULL},
     {0},
 };

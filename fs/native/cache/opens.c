@@ -1,10 +1,12 @@
-#include "core/session.h"
+#include "cache/opens.h"
 
 #include <fcntl.h>
 #include <sys/stat.h>
 
 #include "cache/loaded.h"
 #include "core/lists.h"
+#include "core/session.h"
+#include "read/reads.h"
 
 static void list_as_opened(struct opens *opens, struct inode_record *file)
 {

@@ -1,3 +1,5 @@
+#include "cache/unloaded.h"
+
 #include "core/lists.h"
 #include "core/session.h"
 

@@ -4,18 +4,7 @@
  */
 #pragma once
 
-#include "cache/records.h"
-#include "core/node_table.h"
-
-struct unloaded {
-    /* Inodes whose attributes it may cache: Python invalidates them if the leases end early. The older set is dropped
-     * once all its replies have expired. */
-    struct shown {
-        struct node_table nodes;
-        uint32_t until_s;
-    } older, newer;
-    struct node_table references; /* where it reports no opens (fs/fuse/kernel_inodes.py) */
-};
+#include "cache/state.h"
 
 /* Also initializes one that is all zeros. */
 void unloaded_clear(struct unloaded *unloaded);

@@ -1,3 +1,5 @@
+#include "core/askers.h"
+
 #include "core/lists.h"
 #include "core/session.h"
 

@@ -6,31 +6,8 @@
  */
 #pragma once
 
-#include <Python.h>
-
 #include "core/request.h"
-#include "transport/native/threads.h"
-
-#define ASKER_STRIPES 64
-#define ASKERS_IN_STRIPE 256
-
-struct asker {
-    uint32_t thread; /* the thread id in the kernel's requests; 0: the record is free */
-    bool is_setattr;
-    uint64_t asked; /* the moment at its last request; 0: none yet */
-    uint64_t node; /* of the reply to that request; 0: none is in flight */
-    uint64_t named_in; /* the directory of which that reply has expiring names; 0: none */
-    double sent_s;
-};
-
-struct askers {
-    atomic_ullong moment; /* incremented for each recorded request */
-    struct asker_stripe {
-        struct mutex lock;
-        double sent_s; /* of its latest reply */
-        struct asker all[ASKERS_IN_STRIPE];
-    } stripes[ASKER_STRIPES];
-};
+#include "core/state.h"
 
 void askers_init(struct askers *askers);
 

@@ -23,15 +23,28 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "cache/dirents.h"
 #include "cache/entries.h"
+#include "cache/expiring.h"
 #include "cache/invalidate.h"
 #include "cache/loaded.h"
 #include "cache/names.h"
 #include "cache/offers.h"
+#include "cache/opens.h"
+#include "cache/unloaded.h"
+#include "core/askers.h"
 #include "core/handshake.h"
+#include "core/lifetime.h"
+#include "core/receivers.h"
+#include "core/reply.h"
 #include "core/requests.h"
+#include "core/serve.h"
 #include "core/session.h"
+#include "core/trace.h"
 #include "create/made_handover.h"
+#include "create/makes.h"
+#include "read/reads.h"
+#include "write/gathering.h"
 
 #define OPCODES 128
 #define BODY_KEPT 64 /* longest fixed part that is read later: fuse_write_in, fuse_lk_in */
@@ -344,10 +357,10 @@ static struct PyModuleDef definition = {
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
-        askers_methods,   dirents_methods,        entries_methods,       invalidate_methods, lease_clock_methods,
-        loaded_methods,   loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,
-        names_methods,    offers_methods,         opens_methods,         reads_methods,      trace_methods,
-        unloaded_methods, expiring_methods,       gathering_methods,
+        askers_methods,         dirents_methods,       entries_methods,    invalidate_methods, loaded_methods,
+        loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,      names_methods,
+        offers_methods,         opens_methods,         reads_methods,      trace_methods,      unloaded_methods,
+        expiring_methods,       gathering_methods,
     };
     PyObject *module;
 

@@ -1,4 +1,4 @@
-#include "core/session.h"
+#include "core/lease_clock.h"
 
 #include <time.h>
 
@@ -45,32 +45,3 @@ bool reply_attributes(struct request *request, const struct lease_clock *leases,
     split_seconds(within_leases(request, leases->attr_s), &answer->attr_valid, &answer->attr_valid_nsec);
     return reply_with(request, answer, sizeof *answer);
 }
-
-/* --- functions for Python ----------------------------------------------------------------------------------------- */
-
-static PyObject *believe_until(PyObject *module, PyObject *args)
-{
-    double until_s;
-
-    if (!PyArg_ParseTuple(args, "d", &until_s))
-        return NULL;
-    session_of(module)->leases.until_s = until_s;
-    Py_RETURN_NONE;
-}
-
-static PyObject *keep_names(PyObject *module, PyObject *args)
-{
-    double entry_s, attr_s;
-
-    if (!PyArg_ParseTuple(args, "dd", &entry_s, &attr_s))
-        return NULL;
-    session_of(module)->leases.entry_s = entry_s;
-    session_of(module)->leases.attr_s = attr_s;
-    Py_RETURN_NONE;
-}
-
-PyMethodDef lease_clock_methods[] = {
-    {"believe_until", believe_until, METH_VARARGS, NULL},
-    {"keep_names", keep_names, METH_VARARGS, NULL},
-    {0},
-};

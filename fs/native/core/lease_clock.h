@@ -20,5 +20,3 @@ bool reply_entry(struct request *request, const struct lease_clock *leases, cons
 bool reply_attributes(struct request *request, const struct lease_clock *leases, const struct fuse_attr *attr);
 
 void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds);
-
-extern PyMethodDef lease_clock_methods[];

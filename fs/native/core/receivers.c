@@ -1,9 +1,11 @@
-#include "core/session.h"
+#include "core/receivers.h"
 
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 
+#include "core/reply.h"
 #include "core/requests.h"
+#include "core/session.h"
 
 /* A request that C answers adds one to the score, and any other takes PENALTY. So the threads start when C answers more
  * than two thirds. A large WRITE adds more, and takes nothing: a wake-up is a small part of its cost. */

@@ -9,35 +9,8 @@
  */
 #pragma once
 
-#include <sys/queue.h>
-
-#include "core/sections.h"
-
-struct request;
-struct session;
-
-struct receiver {
-    struct session *session;
-    struct section *deciding, *replying;
-    pthread_t thread;
-    int events; /* its own epoll: a request wakes only the first receiver that sleeps */
-    void *message;
-};
-
-struct receivers {
-    int wake, end; /* eventfds, for Python's thread and for the receivers */
-    unsigned count, wanted;
-    struct receiver all[RECEIVERS_MAX];
-    atomic_bool is_active;
-    atomic_int score;
-
-    struct mutex lock; /* of the rest; a request that a receiver answers does not take it */
-    pthread_cond_t activated;
-    bool has_woken, is_ending;
-    TAILQ_HEAD(queued_list, queued) queue;
-    size_t queued_bytes;
-    uint64_t arrivals, ordered; /* requests ever queued; how many of the first have all their predecessors queued */
-};
+#include "core/request.h"
+#include "core/state.h"
 
 /* All are for Python's thread. */
 

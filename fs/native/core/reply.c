@@ -4,6 +4,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "core/trace.h"
 #include "transport/native/constants.h"
 
 /*

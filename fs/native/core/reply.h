@@ -1,18 +1,11 @@
 /* Reads from and writes to the kernel. Any thread may, but never under the records' lock. */
 #pragma once
 
+#include "core/request.h"
+#include "core/state.h"
 #include "core/trace.h"
 
-#include <sys/uio.h>
-
 #define REPLY_PARTS_MAX 64
-
-struct device {
-    int fd; /* owned by libfuse; -1 before INIT and after detach(), when no other thread uses it */
-    size_t request_bytes; /* of the longest request */
-    const struct mutex *forbidden; /* the records' lock, for assertions */
-    struct trace trace;
-};
 
 /* Memory for a request; NULL if there is none. */
 void *device_new_buffer(const struct device *device);

@@ -1,10 +1,18 @@
-#include "core/session.h"
+#include "core/requests.h"
 
 #include <sys/eventfd.h>
 
+#include "cache/dirents.h"
 #include "cache/names.h"
-#include "core/requests.h"
+#include "cache/opens.h"
+#include "core/askers.h"
+#include "core/reply.h"
+#include "core/session.h"
+#include "core/trace.h"
 #include "create/made_requests.h"
+#include "create/makes.h"
+#include "read/in_flight.h"
+#include "write/gathering.h"
 
 /* Missing in older headers. */
 enum {

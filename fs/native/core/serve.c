@@ -1,9 +1,13 @@
-#include "core/session.h"
+#include "core/serve.h"
 
 #include <poll.h>
 #include <sys/eventfd.h>
 
+#include "core/receivers.h"
+#include "core/reply.h"
 #include "core/requests.h"
+#include "core/session.h"
+#include "read/reads.h"
 
 #define BATCH 64 /* trio's events are polled after this many requests, even if more are waiting */
 #define REQUEST_BYTES (64 << 10) /* of a WRITE count as one more */

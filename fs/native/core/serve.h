@@ -7,30 +7,14 @@
  */
 #pragma once
 
-#include <linux/fuse.h>
-#include <stdbool.h>
-#include <stddef.h>
-#include <sys/types.h>
+#include "core/request.h"
+#include "core/state.h"
 
 enum serve_outcome {
     SERVE_UNABLE = -1,
     SERVE_EMPTY = 0,
     SERVE_WAITING = 1,
     SERVE_MORE = 2
-};
-
-struct session;
-
-/* Only for Python's thread. */
-struct serving {
-    void *memory; /* NULL: the extension cannot receive */
-    size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
-    bool failing; /* reading has failed: libfuse is to see the error itself, and end the session */
-    bool is_in_step; /* Python waits in serve_next() */
-    void *given; /* has the request that pyfuse3 received last, until that is processed */
-    void **given_to; /* where pyfuse3 stores that pointer; NULL: it has no buffer of ours */
-    void *spare; /* NULL while pyfuse3 has a buffer */
-    int wake; /* an eventfd that was written to and not read yet; -1: none */
 };
 
 /* Begins to receive requests of at most ``size`` bytes. Without memory for one, libfuse receives them. */

@@ -6,20 +6,14 @@
 
 #include <Python.h>
 
-#include "cache/dirents.h"
-#include "cache/expiring.h"
-#include "cache/opens.h"
 #include "cache/records.h"
-#include "cache/unloaded.h"
-#include "core/askers.h"
+#include "cache/state.h"
 #include "core/lease_clock.h"
-#include "core/receivers.h"
-#include "core/reply.h"
 #include "core/sections.h"
-#include "core/serve.h"
-#include "create/makes.h"
-#include "read/reads.h"
-#include "write/gathering.h"
+#include "core/state.h"
+#include "create/state.h"
+#include "read/state.h"
+#include "write/state.h"
 
 struct session {
     struct device device;
@@ -46,12 +40,6 @@ struct session {
         atomic_ullong lookups, loaded_lookups, first_opens, xattrs;
     } counts;
 };
-
-/* Of one that is all zeros. */
-void session_init(struct session *session);
-
-/* Answers what waits with EIO, ends the threads, and frees everything. Another session may follow. */
-void session_end(struct session *session);
 
 static inline struct session *session_of(PyObject *module)
 {

@@ -1,6 +1,8 @@
-#include "core/session.h"
+#include "core/trace.h"
 
 #include <time.h>
+
+#include "core/session.h"
 
 #define LEVEL_MAX 24
 

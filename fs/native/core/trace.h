@@ -8,28 +8,8 @@
  */
 #pragma once
 
-#include <Python.h>
-
 #include "core/request.h"
-#include "transport/native/threads.h"
-
-#define TRACED_MAX 4096
-#define TRACE_PENDING_MAX 4096 /* a request that is overtaken by so many others is not timed */
-
-struct traced { /* as TRACED in fs/fuse/profiler.py */
-    uint64_t unique, node, offset;
-    double seconds; /* while pending: when it came; then: how long it took */
-    uint32_t opcode, uid, thread, size;
-};
-
-struct trace {
-    struct mutex lock; /* protects the following; is_on is also read without it */
-    atomic_bool is_on;
-    double until_s;
-    struct traced pending[TRACE_PENDING_MAX], done[TRACED_MAX];
-    size_t count;
-    unsigned level; /* one request in 2^level is kept */
-};
+#include "core/state.h"
 
 /* A request was received. A second call for the same request does nothing. */
 void trace_request(struct trace *trace, const struct request *request);

@@ -1,6 +1,7 @@
-#include "core/session.h"
-
 #include "create/concerned.h"
+
+#include "core/session.h"
+#include "create/granted.h"
 
 /* The request may create this name in the directory. */
 static void may_appear(struct session *session, struct grant *grant, const char *bytes, size_t size)

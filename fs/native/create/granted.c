@@ -1,3 +1,5 @@
+#include "create/granted.h"
+
 #include "cache/invalidate.h"
 #include "core/session.h"
 

@@ -1,7 +1,8 @@
 #include "create/made_handover.h"
 
-#include "create/concerned.h"
 #include "core/session.h"
+#include "create/concerned.h"
+#include "create/granted.h"
 
 void hand_over_concerned(struct session *session, const struct request *request)
 {

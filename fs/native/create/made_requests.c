@@ -1,10 +1,12 @@
-#include "core/session.h"
 #include "create/made_requests.h"
 
 #include <errno.h>
 #include <fcntl.h>
 #include <string.h>
 #include <sys/stat.h>
+
+#include "core/askers.h"
+#include "core/session.h"
 
 #define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)

@@ -6,7 +6,10 @@
 #include <sys/stat.h>
 
 #include "cache/kept_opens.h"
+#include "core/reply.h"
+#include "core/serve.h"
 #include "core/session.h"
+#include "create/granted.h"
 #include "create/made_requests.h"
 
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */

@@ -12,22 +12,9 @@
  */
 #pragma once
 
-#include <Python.h>
-
 #include "core/request.h"
 #include "create/granted.h"
-#include "create/kept_files.h"
-
-/* Only for Python's thread, so there is no lock. */
-struct makes {
-    struct node_table grants;
-    struct made_files files;
-    struct kept_files kept;
-    uint64_t next, end; /* reserved inode numbers */
-    unsigned long long first_handle;
-    uint64_t handles; /* also the number of files created */
-    PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
-};
+#include "create/state.h"
 
 handler deny_here; /* LOOKUP of a name that does not exist */
 handler make_here; /* CREATE */

@@ -6,6 +6,8 @@
 #include <stdlib.h>
 #include <sys/eventfd.h>
 
+#include "core/reply.h"
+
 _Static_assert(ENGINE_PARTS_MAX <= REPLY_PARTS_MAX, "every answer is one reply");
 
 struct read {

@@ -5,27 +5,12 @@
 #pragma once
 
 #include "core/reply.h"
-
-#include <sys/queue.h>
+#include "core/request.h"
+#include "read/state.h"
 
 struct read_request {
     struct fuse_in_header header;
     struct fuse_read_in body;
-};
-
-struct read_counts {
-    unsigned long long answered, answered_bytes, returned;
-};
-
-/* The kernel bounds their number: by max_background, and one for each thread of a program. */
-struct in_flight {
-    struct device *device;
-    int wake; /* an eventfd, which is signalled when a READ is returned to Python */
-    struct mutex lock; /* of the rest */
-    pthread_cond_t replied;
-    TAILQ_HEAD(, read) all;
-    atomic_uint returned; /* also read without the lock, before every request */
-    struct read_counts counts;
 };
 
 void in_flight_init(struct in_flight *reads, struct device *device);

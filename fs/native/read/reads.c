@@ -1,4 +1,7 @@
+#include "read/reads.h"
+
 #include "core/session.h"
+#include "read/in_flight.h"
 
 static struct contents contents_of(const struct inode_record *file)
 {

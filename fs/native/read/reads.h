@@ -4,20 +4,8 @@
  */
 #pragma once
 
-#include <Python.h>
-
 #include "read/in_flight.h"
-#include "read/read_log.h"
-
-/* Under the records' lock, except for ``in_flight``. */
-struct reads {
-    struct engine_api *engine; /* NULL: no READ is taken */
-    PyObject *engine_object; /* owned; keeps ``engine`` alive */
-    size_t extents_max; /* offered ones, of all files */
-    struct streams streams;
-    struct read_log log;
-    struct in_flight in_flight;
-};
+#include "read/state.h"
 
 /* With the lock: chooses the request's ranges. False: Python has to answer. */
 bool read_from_chunks(struct session *session, struct request *request, const struct fuse_read_in *asked);

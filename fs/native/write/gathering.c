@@ -1,7 +1,9 @@
-#include "core/session.h"
+#include "write/gathering.h"
 
 #include <string.h>
 #include <sys/eventfd.h>
+
+#include "core/session.h"
 
 #define GROWTH 16 /* a run has room for so many times what its stream has shown */
 

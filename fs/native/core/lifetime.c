@@ -1,4 +1,16 @@
-#include "core/session.h"
+#include "core/lifetime.h"
+
+#include "cache/dirents.h"
+#include "cache/expiring.h"
+#include "cache/opens.h"
+#include "cache/unloaded.h"
+#include "core/askers.h"
+#include "core/receivers.h"
+#include "core/serve.h"
+#include "create/makes.h"
+#include "read/in_flight.h"
+#include "read/reads.h"
+#include "write/gathering.h"
 
 void session_init(struct session *session)
 {

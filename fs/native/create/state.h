@@ -1,0 +1,19 @@
+/* The part of `struct session` for creating files. Only types, so that session.h depends on no code that uses it. */
+#pragma once
+
+#include <Python.h>
+
+#include "core/node_table.h"
+#include "create/kept_files.h"
+#include "create/made_files.h"
+
+/* Only for Python's thread, so there is no lock. */
+struct makes {
+    struct node_table grants;
+    struct made_files files;
+    struct kept_files kept;
+    uint64_t next, end; /* reserved inode numbers */
+    unsigned long long first_handle;
+    uint64_t handles; /* also the number of files created */
+    PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
+};
