@@ -84,7 +84,7 @@ class NameWorld(FileWorld):
             raise Broken(f"closed and synced, and nobody was told: {call}")
         with self.group.store.read() as txn:
             inode = records.INODE.load(txn, keys.inode(call.ino))
-        if inode is not None and inode.size_bytes != size_bytes:
+        if inode is not None and inode.nlink and inode.size_bytes != size_bytes:
             raise Broken(f"closed and synced with {size_bytes} bytes, {inode.size_bytes} are there: {call}")
 
     def filled(self, inos: Sequence[InodeId], size_bytes: int) -> None:
@@ -106,6 +106,9 @@ class NameWorld(FileWorld):
             self._sessions = sessions
             if not self.directory:
                 return
+            for ino in sorted(self._made.keys() - self._known):  # one log entry may create a file and remove its name
+                if (inode := records.INODE.load(txn, keys.inode(ino))) is not None and not inode.nlink:
+                    self._note_told(ino, now)
             directory = inodes.load(txn, self.directory)
             for name in (*NAMES, *self.fresh):
                 found = dentry.find(txn, directory, name.encode())
