@@ -53,7 +53,7 @@ class Extension(NamedTuple):
         """
         found = shlex.split(_run("pkg-config", "--cflags", "--libs", self.package)) if self.package else []
         target = (directory or ROOT / self.folder) / f"{self.module}{sysconfig.get_config_var('EXT_SUFFIX')}"
-        made = target.with_suffix(f".{os.getpid()}")
+        made = target.with_suffix(f".{os.getpid()}.so")  # git ignores it, and so does a package that is built meanwhile
         flags = [*_words("CPPFLAGS"), *_words("CFLAGS"), *_words("LDFLAGS"), *extra]
         _run(*_words("CC") or ["gcc"], *self.arguments(Path(sysconfig.get_path("include")), flags, found), "-o", made)
         os.replace(made, target)
