@@ -96,8 +96,8 @@ class DirectoryLoader:
 
     def looked_up(self, who: m.Credentials, parent: InodeId, inode: m.Inode | None) -> None:
         """A name had to be requested; None if it does not exist."""
-        if inode is not None and not inode.is_file:
-            return
+        if (inode is not None and not inode.is_file) or parent in self._core.cache.shared:
+            return  # the listing of a shared directory would make all its writers commit, and could not be cached
         before, now_s = self._misses.find(parent), trio.current_time()
         is_read = before is not None and (before.is_loading or now_s < before.opened_s + 1)
         if inode is not None and is_read and self._native is not None:

@@ -106,7 +106,7 @@ ROWS = {
     "append and fsync": Row(only_here, lambda at, path: write(path / "log", "ab", syncs=True), entries=1),
     "lock file": Row(only_here, lambda at, path: lock_and_remove(path / at.name())),
     "extended attribute": Row(older, lambda at, path: os.setxattr(path, "user.tag", at.name().encode())),
-    "remove what was read there": Row(read_there, lambda at, path: path.unlink()),
+    "remove what was read there": Row(read_there, lambda at, path: path.unlink(), reads=1),
     "create here, read there": Row(only_here, lambda at, _: (at.there / at.new().name).read_bytes(), 6, 5, 2),
     "create in turn": Row(in_turn, Place.new, 6, 6, 2),
     "append in turn": Row(in_turn, lambda at, path: write(path / "log", "ab"), 3, 2, 1),
