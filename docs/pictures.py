@@ -1,10 +1,11 @@
 """Writes the SVG files in docs/pictures: `.venv/bin/python docs/pictures.py`.
 
-The plots take their figures from the tables in docs/reference/performance.md, so the two cannot disagree.
+The plot takes its figures from the tables in docs/reference/performance.md, so the two cannot disagree.
 Each picture has a white background, which keeps it readable on a dark page.
 """
 
 import math
+import re
 from collections.abc import Callable, Sequence
 from html import escape
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Final, NamedTuple
 
 DOCS: Final = Path(__file__).resolve().parent
 INK, FAINT, BLUE, PALE, GREEN, SAND = "#1f2933", "#66727f", "#2563a8", "#e6effa", "#e4f3e9", "#fbf1dc"
-ORANGE: Final = "#c2620a"
+ORANGE, TEAL = "#c2620a", "#7fc4c0"
 WIDTH: Final = 860
 
 
@@ -75,115 +76,106 @@ def system() -> str:
     return svg("Clients, metadata service and chunkservers", 258, shapes)
 
 
-PLOTTED: Final = {
-    "One mount, one server, one copy": (
-        "cold shuffled epoch, 4 KiB files",
-        "cold shuffled epoch, 110 KiB files",
-        "read a large file, cold",
-        "load a checkpoint, cold",
-        "random 4 KiB reads, 4 readers",
-        "write 4 KiB files",
-        "write 110 KiB files",
-        "write and sync a checkpoint",
-        "append 4 KiB and fsync",
-        "list a directory, cold",
-    ),
-    "Four mounts, eight servers, two copies": (
-        "create in a set-group-id directory",
-        "create while another mount lists",
-        "overwrite small files",
-        "all create in one directory",
-        "all create in one directory, hashed names",
-        "all create and rename in one directory",
-        "all create and rename, hashed names",
-        "all write their parts of one file",
-        "all write one file, interleaved",
-        "cold epoch, 2 files a directory",
-    ),
+Cells = dict[str, str]
+BARS: Final = {"shoalfs": BLUE, "Kubernetes": TEAL}
+CURVES: Final = {
+    "One epoch on many mounts: files/s": ("shoalfs", "MooseFS"),
+    "Metadata server's CPU time: us a file": ("Leader, us", "MooseFS's master, us"),
 }
-SCALED: Final = (
-    "cold shuffled epoch, 110 KiB files, 16 readers",
-    "one reader, one large file",
-    "four writers, 110 KiB files",
-)
+PAR_X, DOUBLING, DOUBLINGS = 410, 28, 4  # where a bar begins, how far twice the speed is, and how often to each side
+WORST_CALLS: Final = 3
 
 
-def _row(title: str) -> list[str]:
-    """The further cells of the first row of a table that begins so."""
+def _table(name: str) -> list[Cells]:
+    """The lines of a table that `python -m bench figures` has written. "title" is the first cell of each."""
     page = (DOCS / "reference/performance.md").read_text()
-    found = next(row for row in page.splitlines() if row.startswith(f"| {title} |"))
-    return [cell.strip() for cell in found.split("|")[2:-1]]
+    marked = page.partition(f"<!-- figures {name} -->")[2].partition("<!-- end -->")[0]
+    rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in marked.splitlines() if row.startswith("| ")]
+    return [dict(zip(rows[0], row, strict=True)) | {"title": row[0].replace("`", "")} for row in rows[1:]]
+
+
+def _figure(cells: Cells, heading: str) -> float | None:
+    found = re.match(r"[\d,.]+", cells.get(heading, ""))
+    return float(found[0].replace(",", "")) if found else None
+
+
+def _speed(cells: Cells, system: str) -> float | None:
+    """Relative to MooseFS."""
+    ours, theirs = _figure(cells, system), _figure(cells, "MooseFS")
+    if not (ours and theirs):
+        return None
+    return theirs / ours if "Seconds" in cells else ours / theirs
+
+
+def _groups() -> dict[str, list[Cells]]:
+    calls = _table("calls")
+    worst = sorted(calls[:-1], key=lambda cells: _speed(cells, "shoalfs") or 0)[:WORST_CALLS]
+    means = [cells | {"title": f"geometric mean of all {len(calls) - 1}"} for cells in calls[-1:]]
+    return {
+        "Real programs": _table("programs")[:-1],
+        "Data sets and checkpoints": _table("node"),
+        "Checkpoints over limited links": _table("links"),
+        "Single calls: the mean, and the worst": means + worst,
+    }
+
+
+def _bars(cells: Cells, y: float) -> list[str]:
+    shapes = [text(PAR_X - DOUBLING * DOUBLINGS - 34, y + 13, cells["title"], anchor="end")]
+    for number, (system, colour) in enumerate(BARS.items()):
+        top, speed = y + 9 * number, _speed(cells, system)
+        length = round(DOUBLING * max(-DOUBLINGS, min(DOUBLINGS, math.log2(speed or 1))), 1)
+        if system in cells:
+            label = "failed" if speed is None else f"{speed:.{1 if speed >= 2 else 2}f}"
+            x, anchor = (PAR_X + length - 3, "end") if length < 0 else (PAR_X + length + 3, "start")
+            shapes.append(rect(PAR_X + min(length, 0), top, abs(length), 8, colour))
+            shapes.append(f'<g font-size="9">{text(x, top + 7.5, label, anchor=anchor)}</g>')
+    return shapes
+
+
+def _curves(title: str, headings: Sequence[str], bottom: float) -> list[str]:
+    left, width, height, rows = 630, 200, 190, _table("mounts")
+    most = max((_figure(cells, heading) or 1 for cells in rows for heading in headings), default=1)
+    step = 10 ** math.floor(math.log10(most))
+    top = step * math.ceil(most / step)
+    xs = [round(left + width * int(cells["title"]) / int(rows[-1]["title"]), 1) for cells in rows]
+    shapes = [
+        text(WIDTH - 20, bottom - height - 18, title, anchor="end", bold=True),
+        line(left, bottom, left + width, bottom),
+        line(left, bottom, left, bottom - height),
+        text(left + width * 2 / 3, bottom + 16, "mounts", fill=FAINT),
+        *(text(x, bottom + 16, cells["title"], fill=FAINT) for x, cells in zip(xs, rows, strict=True)),
+        *(text(left - 5, bottom + 4 - height * at, f"{top * at:,g}", anchor="end", fill=FAINT) for at in (0, 0.5, 1)),
+    ]
+    for heading, colour in zip(headings, (BLUE, ORANGE), strict=True):
+        values = zip(xs, (_figure(cells, heading) for cells in rows), strict=True)
+        points = [(x, round(bottom - height * value / top, 1)) for x, value in values if value]
+        path = " ".join(f"{x},{y}" for x, y in points)
+        shapes.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
+        shapes += [f'<circle cx="{x}" cy="{y}" r="3" fill="{colour}"/>' for x, y in points]
+    return shapes
 
 
 def figures() -> str:
-    title, left, step, y = "Speed of a mount on another host, relative to MooseFS", 285, 22, 52
-    most = math.ceil(max(float(_row(workload)[3]) for group in PLOTTED.values() for workload in group))
-    peer = round(460 / most, 1)  # the length of a bar that is as fast as MooseFS
+    title, y = "Speed of shoalfs relative to MooseFS", 72
     shapes = [
         text(20, 24, title, anchor="start", bold=True),
-        text(20, 43, "Hosts share one machine with two cores; only shoalfs encrypts", anchor="start", fill=FAINT),
+        text(20, 43, "All hosts share one machine; only shoalfs encrypts", anchor="start", fill=FAINT),
+        text(PAR_X - 10, 70, "slower", anchor="end", fill=FAINT),
+        text(PAR_X + 10, 70, "times as fast", anchor="start", fill=FAINT),
     ]
-    for heading, group in PLOTTED.items():
-        shapes.append(text(left - 10, y + 19, heading, anchor="end", bold=True))
-        y += step + 6
-        for workload in group:
-            unit, speed, _, ratio, *_ = _row(workload)
-            length = round(peer * float(ratio), 1)
-            shapes += [
-                text(left - 10, y + 13, workload, anchor="end"),
-                rect(left, y, length, 16, BLUE),
-                text(left + max(length, peer) + 8, y + 13, f"{speed} {unit}", anchor="start"),
-            ]
-            y += step
-    shapes += [
-        line(left + peer, 72, left + peer, y, dashed=True),
-        line(left, 72, left, y),
-        text(left + peer, 67, "MooseFS", fill=FAINT),
-        *(text(left + peer * at, y + 16, str(at), fill=FAINT) for at in range(0, most + 1, 1 + most // 15)),
-    ]
-    return svg(title, y + 28, shapes)
-
-
-def _curve(points: Sequence[tuple[float, float]], colour: str, *, dashed: bool = False) -> list[str]:
-    path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-    style = 'stroke-dasharray="5 4"' if dashed else 'stroke-width="2"'
-    dots = [] if dashed else [f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3" fill="{colour}"/>' for x, y in points]
-    return [f'<polyline points="{path}" fill="none" stroke="{colour}" {style}/>', *dots]
-
-
-def scaling() -> str:
-    title, bottom, height, width = "MiB/s of one mount with 1 to 16 servers", 270, 185, 240
-    counts, links = [*map(int, _row("MiB/s with so many servers"))], _row("the links can carry")
-    top_mib = 25 * math.ceil(float(links[-1]) / 25)
-    shapes = [
-        text(20, 24, title, anchor="start", bold=True),
-        text(20, 43, "Each server's link is limited to 50 Mbit/s; one copy", anchor="start", fill=FAINT),
-        text(520, 24, "shoalfs", fill=BLUE, bold=True),
-        text(600, 24, "MooseFS", fill=ORANGE, bold=True),
-        text(840, 24, "dashed: what the links can carry", anchor="end", fill=FAINT),
-    ]
-    for number, workload in enumerate(SCALED):
-        left = 45 + 277 * number
-        xs = [left + width * count / counts[-1] for count in counts]
-        shapes += [
-            text(left + width / 2, 72, workload.replace(", 110 KiB files, 16 readers", ", 110 KiB files")),
-            line(left, bottom, left + width, bottom),
-            line(left, bottom, left, bottom - height),
-            *(text(x, bottom + 16, str(count), fill=FAINT) for x, count in zip(xs, counts, strict=True)),
-            text(left + width * 3 / 4, bottom + 16, "servers", fill=FAINT),
-            *(
-                text(left - 5, bottom + 4 - height * mib / top_mib, str(mib), anchor="end", fill=FAINT)
-                for mib in range(0, top_mib + 1, 25)
-            ),
-        ]
-        for row, colour in (
-            (links, FAINT),
-            (_row(f"MooseFS: {workload}"), ORANGE),
-            (_row(f"shoalfs: {workload}"), BLUE),
-        ):
-            points = [(x, bottom - height * float(mib) / top_mib) for x, mib in zip(xs, row, strict=True)]
-            shapes += _curve(points, colour, dashed=row is links)
-    return svg(title, bottom + 28, shapes)
+    legend = (("shoalfs", BLUE), ("Kubernetes: holder, three metadata nodes", TEAL), ("MooseFS", ORANGE))
+    for number, (name, colour) in enumerate(legend):
+        shapes += [rect(530, 14 + 17 * number, 16, 10, colour), text(552, 24 + 17 * number, name, anchor="start")]
+    for heading, group in _groups().items():
+        shapes.append(text(20, y + 17, heading, anchor="start", bold=True))
+        y += 24
+        for cells in group:
+            shapes += _bars(cells, y)
+            y += 22
+    shapes.append(f'<path d="M{PAR_X} 76V{y}" stroke="{ORANGE}"/>')
+    for number, (name, headings) in enumerate(CURVES.items()):
+        shapes += _curves(name, headings, 330 + 290 * number)
+    return svg(title, max(y, 640) + 12, shapes)
 
 
 class Message(NamedTuple):
@@ -276,7 +268,7 @@ def recall() -> str:
 
 
 PICTURES: Final[dict[str, Callable[[], str]]] = {
-    f"pictures/{draw.__name__}.svg": draw for draw in (system, figures, scaling, write, read, recall)
+    f"pictures/{draw.__name__}.svg": draw for draw in (system, figures, write, read, recall)
 }
 
 if __name__ == "__main__":
