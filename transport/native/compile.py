@@ -27,6 +27,9 @@ _FLAGS = (
     "-fvisibility=hidden",
 )
 _LIBRARIES = ("-lssl", "-lcrypto", "-lxxhash", "-ldl")
+# Extensions are compiled in threads. In Python 3.11 sysconfig returns None to one while another makes its first call.
+_SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
+_HEADERS = Path(sysconfig.get_path("include"))
 
 
 class Extension(NamedTuple):
@@ -52,10 +55,10 @@ class Extension(NamedTuple):
         Written beside its place and moved there, so that a running process keeps the file that it has mapped.
         """
         found = shlex.split(_run("pkg-config", "--cflags", "--libs", self.package)) if self.package else []
-        target = (directory or ROOT / self.folder) / f"{self.module}{sysconfig.get_config_var('EXT_SUFFIX')}"
+        target = (directory or ROOT / self.folder) / f"{self.module}{_SUFFIX}"
         made = target.with_suffix(f".{os.getpid()}.so")  # git ignores it, and so does a package that is built meanwhile
         flags = [*_words("CPPFLAGS"), *_words("CFLAGS"), *_words("LDFLAGS"), *extra]
-        _run(*_words("CC") or ["gcc"], *self.arguments(Path(sysconfig.get_path("include")), flags, found), "-o", made)
+        _run(*_words("CC") or ["gcc"], *self.arguments(_HEADERS, flags, found), "-o", made)
         os.replace(made, target)
         return target
 
