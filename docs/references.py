@@ -319,8 +319,8 @@ def _top() -> object:
 
 
 def _profile() -> object:
-    told = profile.as_json(Mount("", "/", "/mnt", "", ""), _of(Profile), {"name": _of(Spent)}, "text", {})
-    return told | {"parts": told["parts"][-1:]}  # the first has no number of requests
+    report = profile.as_json(Mount("", "/", "/mnt", "", ""), _of(Profile), {"name": _of(Spent)}, "text", {})
+    return report | {"parts": report["parts"][-1:]}  # the first has no number of requests
 
 
 def _upgrade() -> object:
