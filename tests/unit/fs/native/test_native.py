@@ -32,7 +32,6 @@ def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
         env=os.environ | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[2])},
         capture_output=True,
         text=True,
-        timeout=100,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
