@@ -56,6 +56,7 @@ class FetchedFile(NamedTuple):
     inode: m.Inode | None
     data: bytes
     extents: tuple[m.Extent, ...]
+    came_with_name: bool = False
 
 
 class Listener(Protocol):
@@ -99,7 +100,7 @@ class MetadataCache:
         handles: OpenHandles,
         changing: ChangingFiles,
         listener: Callable[[], Listener],
-        looked_up: Callable[[m.Credentials, InodeId, m.Inode | None], None],
+        looked_up: Callable[[m.Credentials, InodeId, m.LookedUp], None],
         applied_before: Callable[[int], bytes | None],
         clock: Callable[[], float],
     ) -> None:
@@ -204,7 +205,9 @@ class MetadataCache:
         """Whether it is cached that the name leads to ``ino`` (None: that it does not exist)."""
         return self._cache.name(directory, name) == ino
 
-    async def lookup(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
+    async def lookup(
+        self, who: m.Credentials, parent: InodeId, name: bytes, *, with_content: bool = False
+    ) -> m.Inode | None:
         """What the name leads to; None if it does not exist. Raises ShoalError.
 
         For a cached name the search permission is not checked again: the kernel has checked it with leased attributes.
@@ -222,7 +225,7 @@ class MetadataCache:
                 self.hits += 1
                 return inode
         with self._cache.asking() as asking:
-            request = m.Lookup(who, parent, name, self.session)
+            request = m.Lookup(who, parent, name, self.session, with_content)
             found = (await self.read_in_session(m.LOOKUP, request)).body
             if is_list(parent) and found.inode is not None and self._views.is_reused(found.inode):
                 self.drop_everything()
@@ -231,7 +234,7 @@ class MetadataCache:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
                 self._learn(asking, found.inode)
-        self._looked_up(who, parent, found.inode)
+        self._looked_up(who, parent, found)
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
         return found.inode if found.inode is None else self._listener.view(found.inode)

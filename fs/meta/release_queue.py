@@ -39,6 +39,11 @@ class ReleaseQueue:
         self._sending: frozenset[InodeId] = frozenset()
         self._sent = trio.Event()
         self._work = trio.Event()
+        self._hurry = trio.Event()
+
+    def hurry(self) -> None:
+        """Another client is about to need what is queued."""
+        self._hurry.set()
 
     def add(self, ino: InodeId, *, is_counted: bool = True) -> None:
         """The last handle on ``ino`` is closed, or its write lease is released. ``is_counted`` False: the leader may
@@ -75,7 +80,9 @@ class ReleaseQueue:
         """Send queued releases until cancelled."""
         while True:
             await self._work.wait()
-            await trio.sleep(_DELAY_S)
+            with trio.move_on_after(_DELAY_S):
+                await self._hurry.wait()
+            self._hurry = trio.Event()
             await self.send_all()
             self._work = trio.Event()
             if self._pending:
@@ -85,6 +92,9 @@ class ReleaseQueue:
         """Send all queued releases. One that fails is logged and dropped: an orphan then keeps its bytes until the
         session ends."""
         while self._pending:
+            if self._sending:
+                await self._sent.wait()
+                continue
             batch = tuple(ino for ino, _ in zip(self._pending, range(_BATCH_MAX), strict=False))
             for ino in batch:
                 del self._pending[ino]

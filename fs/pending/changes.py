@@ -150,14 +150,15 @@ class PendingChanges:
         self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
-        self._recalls = WriteRecalls(*below, self._directories, self.ranges)
+        self._recalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
         directories = self._directories if modes.creates_locally else None
         self.listener = CacheListener(core, below[1:], directories, self._creates, self._names, self.claims)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
-        files = self._steps.files
-        self._core.session.locks.is_private = lambda ino: ino in files and files[ino].is_private
+        files, locks, metadata = self._steps.files, self._core.session.locks, self._core.metadata
+        locks.is_pending = lambda ino: ino in files and files[ino].is_private
+        locks.is_leased = lambda ino: metadata.has_write_lease(ino) and metadata.left_s() > 0
         async with trio.open_nursery() as nursery:
             for part in (self._steps, self._closes, self._native, self._directories, self._entries, self._recalls):
                 nursery.start_soon(part.run)
@@ -237,6 +238,7 @@ class PendingChanges:
         if file.ino in self._closes and (
             file.ino in self._steps.files or not _rewrites_later(self._core, self._directories)
         ):
+            file.refresh(self._steps.shown(file.committed_inode))  # a plain file may have got a link
             if file.is_solid and self._creates.settle_times(file.dated_inode):
                 return file.attributes_set(file.dated_inode, mtime=True)
             await self._closes.settle((file.ino,))
@@ -245,18 +247,14 @@ class PendingChanges:
     # --- writing and closing -----------------------------------------------------------------------------------------
 
     async def before_overwrite(self, file: m.Inode) -> None:
-        """Request the write lease of a small file that is being truncated. A program that replaces one after the other
-        gets those of their neighbours with one request."""
+        """Request the write lease of a small file that is being truncated."""
         if not self._modes.creates_locally:
             return
         if self._directories.is_eager:
             # Its old content is committed whole first, or the truncation could not wait for the new one.
             await self._closes.settle((file.ino,))
             await self._commits.settle(m.GetAttr(file.ino))
-        self._directories.changed_attributes()
-        if not self._core.metadata.has_write_lease(file.ino):
-            await self._entries.ask_beside(file.parent)
-            await self._core.metadata.request_write_lease(file.ino)
+        await self._core.metadata.request_write_lease(file.ino)
 
     async def before_write(self, ino: InodeId) -> None:
         if ino in self._steps.files and ino in self._steps:
@@ -311,11 +309,12 @@ class PendingChanges:
             raise
         self._released(file.ino, file)
 
-    def forget(self, ino: InodeId) -> None:
-        """No handle on the file counts as open any more."""
+    def forget(self, ino: InodeId) -> bool:
+        """No handle on the file counts as open any more. Returns whether its write lease is kept for a while, and
+        released from here."""
         self._recalls.closed(ino)
-        self._entries.closed(ino)
         self._creates.forget(ino)
+        return self._entries.closed(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------
 
@@ -377,7 +376,6 @@ class PendingChanges:
         for ino in left.written:
             self._recalls.inherit(ino)
         self._entries.born(*left.leased)
-        self._core.session.locks.doubt_published(ino for ino, file in self._steps.files.items() if not file.has_claim)
 
     def meet_new_leader(self) -> None:
         self._recalls.meet_new_leader()

@@ -49,6 +49,8 @@ class Commits:
 
     async def settle(self, request: Any) -> None:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
+        if type(request) is m.Release:
+            await self._session.locks.publish()
         ino: Any = getattr(request, "ino", None)
         is_commit = isinstance(request, m.CommitInline | m.CommitExtents)
         if ino in self._steps and (is_commit or self.is_closing(ino)):

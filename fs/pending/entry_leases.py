@@ -5,6 +5,9 @@ or attributes requests the write leases that one call needs, together with those
 directory as it is likely to use. It gets those that no other mount caches; an eager mount first has the small files
 among them recalled, all at once. While `rm -r` runs, those of the directories that are listed ahead of it are requested
 in the background. Each lease is released _HELD_S later, or as soon as it is out of use then.
+
+An eager mount also keeps the lease of a file at its close: programs go on to rename it, remove it or open it again. It
+releases the leases of all that it has made or closed as soon as another mount wants anything of it.
 """
 
 import logging
@@ -47,6 +50,8 @@ class EntryLeases:
         # if the lease was refused or recalled.
         self._until_s: OrderedDict[InodeId, float] = OrderedDict()
         self._closed: set[InodeId] = set()  # those of them that may be requested again, as after a close
+        self._refused: set[InodeId] = set()  # those that may be, with recalls
+        self._own: set[InodeId] = set()  # those of them that were made or closed here
         self._work = trio.Event()
         self._trees = RemovedTrees()
         self._has_ahead = trio.Event()
@@ -60,12 +65,27 @@ class EntryLeases:
     def born(self, *inos: InodeId) -> None:
         """Steps have made the inodes, with their write leases, or the previous process has left these."""
         self._keep(inos)
+        self._own.update(inos)
         self._records.leasing(inos)
 
-    def closed(self, ino: InodeId) -> None:
-        """The last handle on the file is closed."""
+    def closed(self, ino: InodeId) -> bool:
+        """The last handle on the file is closed. Returns whether its write lease is kept. Not under a quota, which the
+        leader has to check at an open."""
+        cache = self._cache
+        inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
+        has_name = inode is not None and self._steps.shown(inode).nlink and ino not in self._steps.files
+        if has_name and self.has_room and not cache.has_quotas and ino not in self._releases:
+            self.born(ino)
+            return True
         if ino in self._until_s:
             self._closed.add(ino)
+        return False
+
+    def release_own(self) -> None:
+        """Another mount has had to wait for something that this one has written, and probably wants the rest."""
+        if self._directories.is_eager and self._own:
+            self._release_idle([*self._own])
+            self._releases.hurry()
 
     def removed_directory(self, directory: InodeId) -> None:
         if self._trees.removed(directory, trio.current_time()):
@@ -82,24 +102,20 @@ class EntryLeases:
             await self._came.wait()
             if not (needed := set(needed) - self._cache.writes):
                 return
+        is_alone = self._directories.is_eager and directory in self._cache.writes
+        if is_alone and not self._refused.isdisjoint(needed):
+            self._closed |= self._refused.intersection(self._cache.names(directory).values())
         count = self._count() - len(needed)
         if count <= 0 or not self.has_room or (self._until_s.keys() & needed) - self._closed or self._in_use(needed):
             return
         self._keep(needed)
         likely = chain(self._cache.names(directory).values(), self._entries_ahead())
-        is_alone = self._directories.is_eager and directory in self._cache.writes
         await self._request(needed, self._worth(likely, count), recalls=is_alone)
 
     async def ask_free(self, directory: InodeId) -> None:
         """Request the write lease of a directory, if that takes no recall. Its names are then looked up one by one."""
         if self.has_room and directory not in self._until_s and not self._in_use((directory,)):
             await self._request((directory,), ())
-
-    async def ask_beside(self, directory: InodeId) -> None:
-        """As :meth:`ask`, only for the other entries."""
-        count = self._count() if self.has_room else 0
-        if count and (wanted := self._worth(self._cache.names(directory).values(), count)):
-            await self._request((), wanted)
 
     def _count(self) -> int:
         """How many leases this mount is likely to use before they are released."""
@@ -118,6 +134,7 @@ class EntryLeases:
         cache = self._cache
         self._keep(inos := (*needed, *wanted))
         self._closed.difference_update(inos)
+        self._refused.difference_update(inos)
         for ino in self._releases.among(inos):
             await self._releases.settle(ino)
         if self._releases.among(inos):
@@ -134,6 +151,8 @@ class EntryLeases:
             cache.has_quotas = reply.body.has_quotas
             self._keep([ino for ino in reply.body.granted if ino not in self._until_s])
             cache.learn_write(asking, *reply.body.granted)
+            if not recalls:
+                self._refused |= (self._until_s.keys() & inos).difference(reply.body.granted)
             if self._directories.is_eager and needed and not reply.body.granted:
                 self._closed.update(self._until_s.keys() & wanted)  # the leader has not considered them
 
@@ -187,12 +206,16 @@ class EntryLeases:
     def _release_due(self) -> None:
         count = sum(1 for _ in takewhile(trio.current_time().__ge__, self._until_s.values()))
         due = list(islice(self._until_s, count))
-        self._handles.invalidator.opens(*due)  # which counts the opens of the native extension
-        busy = self._in_use(due)
-        self._keep(busy)
-        for ino in due:
+        self._release_idle(due)
+        self._keep([ino for ino in due if ino in self._until_s])
+
+    def _release_idle(self, inos: list[InodeId]) -> None:
+        self._handles.invalidator.opens(*inos)  # which counts the opens of the native extension
+        busy = self._in_use(inos)
+        for ino in inos:
             if ino not in busy:
                 del self._until_s[ino]
-                self._closed.discard(ino)
+                for some in (self._own, self._closed, self._refused):
+                    some.discard(ino)
                 self._cache.drop_write(ino)
                 self._releases.add(ino, is_counted=False)

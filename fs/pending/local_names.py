@@ -3,9 +3,9 @@
 A call becomes a step (`fs/pending/step_list.py`) if this mount holds all that decides its outcome, and no other client
 can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its
 names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after
-the steps before them. So it does for a file that is open here, or has uncommitted bytes; but a pending file that is
-closed gets and loses names by steps behind its place, as long as it keeps one and replaces nothing. An open one can
-be removed.
+the steps before them. So it does for a file that has uncommitted bytes, and for a rename or link of one that is open
+here. But a pending file that is closed gets and loses names by steps behind its place, as long as it keeps one and
+replaces nothing. An open one can be removed.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the list it
 does not wait.
@@ -82,6 +82,7 @@ class LocalNames:
             return None
         if isinstance(request, m.Symlink) and not effects.is_target(request.target):
             return None
+        await self._directories.ask_first(request.parent)
         await self._directories.before_create(request.parent)
         if request.parent not in self._cache.writes:
             return None
@@ -196,7 +197,11 @@ class LocalNames:
         if (allowed := self._view.allowed(request)) is None:
             return None
         request, is_new = allowed, self._place_removed(name)
-        parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
+        parent, inode, is_rmdir = (
+            self._held(request.parent),
+            self._held_at(name, or_open=True),
+            type(request) is m.Rmdir,
+        )
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
         if is_rmdir and (inode.size_bytes or inode.ino in self._steps.directories):
@@ -214,12 +219,12 @@ class LocalNames:
         return removed
 
     def _place_removed(self, name: Name) -> bool:
-        """Whether the name is that of a pending file that is still open, and that a step may remove. It then has its
+        """Whether the name is that of a pending file that is open or empty, and that a step may remove. It then has its
         place. The leader counts it as open from its creation."""
         ino = self._steps.named.get(name)
         if ino is None or ino in self._steps or self._cache.has_quotas or not self._session.takes_commit_times:
             return False
-        if (file := self._steps.files[ino]).has_place or file.was_sent:
+        if (file := self._steps.files[ino]).was_sent or (file.has_place and self._files.is_dirty(ino)):
             return False
         self._steps.place(ino)
         return True
@@ -270,6 +275,8 @@ class LocalNames:
         """Request the write leases that a change of these names needs. False: they would be of no use."""
         directories = dict.fromkeys([directory for directory, _ in names])
         for directory in directories:
+            if self._directories.changes_per_s():
+                await self._directories.ask_first(directory)
             await self._directories.before_change(directory)
         found = [self._cache.name(*name) for name in names]
         inos = [InodeId(ino) for ino in found if isinstance(ino, int)]
@@ -291,7 +298,7 @@ class LocalNames:
         if not await self._lease_inode(ino):
             return None
         self._native.revoke(ino)  # it decides by the old ones who may create files
-        inode = self._held(ino)
+        inode = self._held(ino, or_open=True)
         if inode is None or not all(file.has_place for file in self._steps.files_in(ino).values()):
             return None  # files that are still open were created under the old ones
         at_ns = _now_ns(inode)
@@ -312,7 +319,7 @@ class LocalNames:
         known = self._cache.inode(request.ino)
         if known is not None and not self._xattrs.can_predict(self._steps.shown(known), request):
             return None  # its lease would be of no use
-        inode = self._held(request.ino) if await self._lease_inode(request.ino) else None
+        inode = self._held(request.ino, or_open=True) if await self._lease_inode(request.ino) else None
         if (
             inode is None
             or not self._xattrs.can_predict(inode, request)
@@ -334,16 +341,18 @@ class LocalNames:
 
     # --- what all steps share ----------------------------------------------------------------------------------------
 
-    def _is_at_rest(self, ino: InodeId) -> bool:
-        return not (ino in self._steps.files or self._handles.holders(ino) or self._files.is_dirty(ino))
+    def _is_at_rest(self, ino: InodeId, *, or_open: bool = False) -> bool:
+        return not (
+            ino in self._steps.files or self._files.is_dirty(ino) or (not or_open and self._handles.holders(ino))
+        )
 
-    def _held(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
+    def _held(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
         """The inode as the steps so far have left it, if another step may change it. The size of a directory is without
         its pending files. ``or_pending``: the step changes only its names."""
         self._native.take(ino)
-        return self._changeable(ino, or_pending=or_pending)
+        return self._changeable(ino, or_pending=or_pending, or_open=or_open)
 
-    def _changeable(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
+    def _changeable(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
         """As :meth:`_held`, without what the native extension has created in it."""
         inode = self._view.under_lease(ino)
         if inode is None or ino in self._at_leader or not self._steps.room:
@@ -353,12 +362,15 @@ class LocalNames:
         if or_pending and (file := self._steps.files.get(ino)) is not None:
             return inode if file.has_place and not file.was_sent else None
         if not inode.is_dir:
-            return inode if self._is_at_rest(ino) else None
+            return inode if self._is_at_rest(ino, or_open=or_open) else None
         return self._steps.with_files(inode, inode.size_bytes) if ino in self._steps.directories else inode
 
-    def _held_at(self, name: Name) -> m.Inode | None:
+    def _held_at(self, name: Name, *, or_open: bool = False) -> m.Inode | None:
+        """``or_open``: if the leader knows that, and so keeps the file without a name."""
         ino = self._cache.name(*name)
-        return self._held(InodeId(ino), or_pending=True) if isinstance(ino, int) else None
+        if not isinstance(ino, int):
+            return None
+        return self._held(InodeId(ino), or_pending=True, or_open=or_open and ino in self._handles.registered)
 
     def _add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""

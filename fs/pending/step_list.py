@@ -501,7 +501,7 @@ class StepList:
             self.remove(file)
             if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
                 self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)
-            self._sender.created(request, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
+            self._sender.created(file, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
         elif is_final(result) or (file.is_recalled and not attempt.has_content and isinstance(result, PosixError)):
             self.remove(file)
             if file.has_place:
@@ -609,8 +609,9 @@ class Sender:
             number = errno_of("committing new files", f"{len(requests)} inodes", fault)
             return [PosixError(number, "a bug in shoalfs: see the mount's log")] * len(requests)
 
-    def created(self, request: m.Create, inode: m.Inode, *, has_waiter: bool) -> None:
+    def created(self, file: NewFile, inode: m.Inode, *, has_waiter: bool) -> None:
         """The leader has the file. ``has_waiter``: it was sent with content, whose task waits for the reply."""
+        request = file.request
         ino = request.ino
         if not has_waiter:
             self._files.created(inode)
@@ -622,6 +623,8 @@ class Sender:
         self._handles.registered.add(ino)
         if self._cache.inode(ino) is None:
             self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
+        elif not file.has_claim and self._session.takes_commit_times:  # older leaders recall nothing for a lock
+            self._session.locks.delegate(ino)
 
     def refused(self, request: m.Create, error: ShoalError) -> None:
         """The leader will never have the file."""

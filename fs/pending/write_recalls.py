@@ -24,6 +24,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Unknown
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.range_leases import RangeLeases
@@ -54,8 +55,11 @@ class WriteRecalls:
         native: NativeCreates,
         commits: Commits,
         directories: DirectoryLeases,
+        entries: EntryLeases,
         ranges: RangeLeases,
     ) -> None:
+        self._entries = entries
+        self._releases = core.releases
         self._view = view
         self._directories = directories
         self._session = core.session
@@ -160,6 +164,8 @@ class WriteRecalls:
             for pending in self._steps.files.values():  # one that the leader refuses holds up the steps behind it
                 pending.is_recalled |= pending.has_place
             await trio.sleep(_AGAIN_S)
+        self._entries.release_own()
+        await self._session.locks.publish()
         released = tuple([one for one in others if self._keeps_nothing(one)])
         await self._session.settle_doubtful()
         return m.WrittenBack(done=True, released=released)
@@ -199,10 +205,14 @@ class WriteRecalls:
             return m.WrittenBack(done=False)
         shown, child = self._view.with_own_changes(directory), self._cache.name(ino, name) if name else UNKNOWN
         if isinstance(child, int) and (child in self._steps or child in self._steps.files):
-            await self._commits.commit_all_in(ino)  # the leader would ask for that next
+            await self._commits.commit_all_in(ino)  # the leader would ask for that next, and then for the file
+            self._entries.release_own()
+            await self._releases.send_all()
         if name is not None:
             return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0))
-        return m.WrittenBack(await self._commits.commit_all_in(ino), shown)
+        is_done = await self._commits.commit_all_in(ino)
+        self._entries.release_own()
+        return m.WrittenBack(is_done, shown)
 
     def _drop_born_below(self, directory: InodeId) -> None:
         """The recall may be for a quota. The leader cannot recall directories that waiting steps make, and in each of

@@ -45,6 +45,7 @@ _MISSES_PER_HIT: Final = 1 / 8  # for the Python client, whose pages are small: 
 _TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tree stay in the lease cache
 _LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
 _ENTRIES_TOGETHER: Final = 512  # of one request for a tree
+_CONTENTS_MAX: Final = 64  # lookups that fetch a content, of which each open that misses pays for two
 _WITHOUT_SUBDIRECTORIES: Final = 2  # links
 
 
@@ -66,9 +67,15 @@ class DirectoryLoader:
         self._misses = ScanMisses(core.cache.inode, files.FIRST_MISSES, core.cache.share)
         self._waiting: dict[Directory, Waiting] = {}  # of those that are being loaded
         self._together_max = m.LISTED_TOGETHER_MAX
+        self._contents_left = 0
         self._send, self._receive = trio.open_memory_channel[Callable[[], Awaitable[None]]](_QUEUED_MAX)
 
     # --- what programs do --------------------------------------------------------------------------------------------
+
+    @property
+    def expects_opens(self) -> bool:
+        """Whether programs open most of the files that they look up, so that the reply should have the content."""
+        return self._contents_left > 0
 
     async def before_lookup(self, parent: InodeId, name: bytes) -> None:
         """Wait for the file, if it comes with its whole directory."""
@@ -94,8 +101,12 @@ class DirectoryLoader:
         self._begin(ino, directory)
         return True
 
-    def looked_up(self, who: m.Credentials, parent: InodeId, inode: m.Inode | None) -> None:
-        """A name had to be requested; None if it does not exist."""
+    def looked_up(self, who: m.Credentials, parent: InodeId, found: m.LookedUp) -> None:
+        """A name had to be requested."""
+        inode = found.inode
+        if inode is not None and found.content is not None:
+            self._contents_left -= 1
+            self._core.fetched.put(inode.ino, FetchedFile(inode, found.content.data, found.content.extents, True))
         if (inode is not None and not inode.is_file) or parent in self._core.cache.shared:
             return  # the listing of a shared directory would make all its writers commit, and could not be cached
         before, now_s = self._misses.find(parent), trio.current_time()
@@ -111,6 +122,7 @@ class DirectoryLoader:
         inode, now_s = self._core.cache.inode(ino), trio.current_time()
         if inode is None or not inode.parent or not inode.nlink:
             return False
+        self._contents_left = min(max(self._contents_left, 0) + 2, _CONTENTS_MAX)
         directory, parent = self._misses.directory(inode.parent, now_s), self._core.cache.inode(inode.parent)
         if parent is not None and not is_open:
             self._load_whole(parent)
@@ -141,7 +153,9 @@ class DirectoryLoader:
         gets it from the file or the kernel."""
         file = self._core.fetched.get(inode)
         self._core.fetched.drop(inode.ino)
-        if isinstance(self._files, PrefetchedFiles) and self._files.use(inode.ino) and file is not None:
+        if file is not None and file.came_with_name:
+            self.missed(inode.ino)
+        elif isinstance(self._files, PrefetchedFiles) and self._files.use(inode.ino) and file is not None:
             self._core.files.counters["scanned_used"] += 1
             if (directory := self._misses.find(inode.parent)) is not None and directory.cookie:
                 directory.misses += _MISSES_PER_HIT

@@ -9,7 +9,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.extent_map import Hole
 from shoalfs.fs.meta.open_handles import FileHandle, OpenHandles
 from shoalfs.fs.vfs.mapped_pages import MappedPages
-from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode
+from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode, Storage
 
 _HOLE = AllocateMode.PUNCH_HOLE | AllocateMode.ZERO_RANGE
 _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
@@ -71,7 +71,9 @@ class FileRanges:
         source, target = self._handles.file(number), self._writable(target_number)
         if not source.read:
             raise PosixError(errno.EBADF)
-        await self._look(source.file.ino)
+        inode = await self._look(source.file.ino)
+        if self._mapped is not None and inode.storage is Storage.INLINE and inode.size_bytes <= inode.inline_bytes_max:
+            raise PosixError(errno.EOPNOTSUPP, "there is no chunk to share")  # and a write needs no log entry
         if source.file.is_dirty:
             await source.file.flush(durable=False)
         target.check_locks()

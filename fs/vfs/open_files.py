@@ -335,8 +335,8 @@ class OpenFiles:
             return
         self.fresh.discard(ino)
         is_outdated = self._changing.closed(ino)
-        self._metadata.closed(ino)
-        self._pending.forget(ino)
+        if not (is_kept := self._pending.forget(ino)):
+            self._metadata.closed(ino)
         is_removed = file is not None and not file.committed_inode.nlink
         if is_removed:
             self.forget_removed(ino)
@@ -349,7 +349,10 @@ class OpenFiles:
                 self._pages.valid_at(ino, file.committed_inode.data_version)
         elif (kept := self._file_table.find(ino)) is not None:
             kept.closed()
-        if ino in self._handles.registered:
+        if is_kept:
+            self._handles.registered.discard(ino)
+            self.native.released(ino)
+        elif ino in self._handles.registered:
             self._handles.registered.remove(ino)
             self._releases.add(ino)
         elif not is_removed:

@@ -156,6 +156,7 @@ class Parts:
 
         def revoke(ino: InodeId) -> None:
             self.pending.listener.revoke(ino)
+            session.locks.lease_ended(ino)
 
         cache = LeaseCache(
             handles.invalidator.invalidate, handles.invalidator.evict_names, revoke, kernel.forget_attributes, share
@@ -168,7 +169,7 @@ class Parts:
             handles,
             changing,
             listener=lambda: self.pending.listener,
-            looked_up=lambda who, directory, inode: self._scans.looked_up(who, directory, inode),
+            looked_up=lambda who, directory, found: self._scans.looked_up(who, directory, found),
             applied_before=self._handover.applied_before,
             clock=options.clock,
         )

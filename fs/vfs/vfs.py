@@ -73,7 +73,7 @@ class Vfs:
     async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
         """As :meth:`lookup`, but None if there is no such name."""
         await self._scans.before_lookup(parent, name)
-        inode = await self._metadata.lookup(who, parent, name)
+        inode = await self._metadata.lookup(who, parent, name, with_content=self._scans.expects_opens)
         if inode is None and await self._pending.make_room(parent):
             inode = await self._metadata.lookup(who, parent, name)
         return None if inode is None else self.attributes.seen(inode)

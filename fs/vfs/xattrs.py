@@ -1,6 +1,7 @@
 """Xattrs: the extended attributes of files, from the cached inode where that is possible."""
 
 import errno
+import stat
 import struct
 from collections.abc import Callable
 
@@ -82,18 +83,26 @@ class Xattrs:
     async def set(self, who: m.Credentials, ino: InodeId, name: bytes, value: bytes, flags: int = 0) -> None:
         """As setxattr(2).
 
-        `cp -a` gives each new file an access control list that only repeats its permissions.
+        `cp -a` gives each new file an access control list that only repeats its permissions. That is a chmod, unless
+        it removes an inherited list, or may clear the set-group-id bit.
         """
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
         known = None if permissions is None else self._metadata.known(ino)
-        is_chmod = known is not None and not known.acl  # else it also removes an inherited list
-        if is_chmod and self._pending.set_file_attributes(m.SetAttr(who, ino, mode=permissions)):
-            return
+        if permissions is not None and known is not None and not (known.acl or known.mode & stat.S_ISGID):
+            chmod = m.SetAttr(who, ino, mode=known.mode & (stat.S_ISUID | stat.S_ISVTX) | permissions)
+            if self._pending.set_file_attributes(chmod):
+                return
+            if (changed := await self._pending.set_attributes(chmod)) is not None:
+                self._seen(changed)
+                return
         request = m.SetXattr(who, ino, name, value, flags)
         changed = await self._pending.set_xattr(request)
         self._seen(changed or (await self._metadata.mutate(m.Op.SETXATTR, request, m.Entry)).inode)
 
     async def remove(self, who: m.Credentials, ino: InodeId, name: bytes) -> None:
-        """As removexattr(2)."""
+        """As removexattr(2). The owner may remove an access control list that does not exist."""
+        known = self._metadata.known(ino) if name in m.ACL_NAMES and self._metadata.has_write_lease(ino) else None
+        if known is not None and known.is_dir and known.uid == who.uid and name not in known.access_lists:
+            return
         request = m.RemoveXattr(who, ino, name)
         self._seen((await self._metadata.mutate(m.Op.REMOVEXATTR, request, m.Entry)).inode)

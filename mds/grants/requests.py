@@ -56,6 +56,8 @@ def _covered_or_above(reach: Reach, request: above.Request) -> Any:
     inode = inodes.load(reach.txn, request.parent if isinstance(request, m.Lookup) else request.ino)
     if (grant := reach.covering(inode)) is None:
         return Answered(above.answer(reach, inode, request))
+    if isinstance(request, m.Lookup) and request.with_content:  # FETCH_FILES has the checks and permits for that
+        request = replace(request, with_content=False)
     goes_up = isinstance(request, m.Lookup) and request.name == b".." and inode.is_dir
     if goes_up and (parent := above.parent_of(reach, inode)) is not None:
         return Answered(parent)

@@ -190,7 +190,15 @@ class MdsService:
         for method, function in answers:
             service.add(method, self._reader(function), self._prompt_reader(function))
         service.add(m.MUTATE, self._mutate, self._prompt_mutate)
-        locks = LockService(self._state.locks, self._lead, self._hear, self._now_ms, partial(_find, self._shown))
+        locks = LockService(
+            self._state.locks,
+            self._lead,
+            self._hear,
+            self._now_ms,
+            partial(_find, self._shown),
+            lambda ino: self._coherence.table.writer(ino),
+            lambda session, ino: self._coherence.settle(session, ino),
+        )
         locks.install(service)
         InsightService(self._state, locks.holdups, self._lead).install(service)
         TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
@@ -333,7 +341,7 @@ class MdsService:
 
     # --- reads under leases ------------------------------------------------------------------------------------------
 
-    def _lookup(self, txn: ReadTxn, request: m.Lookup) -> m.LookedUp:
+    def _lookup(self, txn: BulkTxn, request: m.Lookup) -> m.LookedUp:
         self.counters["questions"] += 1
         if not request.session or request.name in (b".", b".."):
             inode = reads.lookup(txn, request).inode
@@ -344,7 +352,10 @@ class MdsService:
             if error.errno != errno.ENOENT:
                 raise
             found = None
-        return self._coherence.looked_up(request, found)
+        reply = self._coherence.looked_up(request, found)
+        if found is None or not (request.with_content and reply.leased):
+            return reply
+        return msgspec.structs.replace(reply, content=reads.content_of(txn, found))
 
     def _lookup_many(self, txn: ReadTxn, request: m.LookupMany) -> tuple[StoredFoundMany, Payload]:
         self.counters["questions"] += 1

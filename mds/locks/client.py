@@ -3,12 +3,14 @@
 A reply counts only if it is from the leadership to which this client talks now. What an older one granted too late was
 not reclaimed from the new one: the session does not hold it, and requests it again.
 
-A file that the leader does not know yet is **private**: no other client can have it open. Locks on it need no request,
-until :meth:`LockClient.publish` sends them, before the file itself is sent.
+A file is **private** while no other client can lock it unnoticed: the leader does not know it yet, or it has no locks
+there and this session has its write lease, which the leader recalls for any other's request. Locks on it need no
+request, until :meth:`LockClient.publish` sends them: before the file is sent, and before the lease ends.
 """
 
 import errno
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -76,13 +78,16 @@ class LockClient:
         # Owners that may hold a lock that this client does not know of: a wait was interrupted, and its outcome is
         # unknown.
         self._doubtful: set[tuple[InodeId, int, bool]] = set()
-        self.is_private: Callable[[InodeId], bool] = lambda ino: False
+        self.is_pending: Callable[[InodeId], bool] = lambda ino: False
+        self.is_leased: Callable[[InodeId], bool] = lambda ino: False  # for writing
+        # Leased files: True if they are private, False while a reply may say so.
+        self._delegated: dict[InodeId, bool] = {}
         # Files with locks that the leader lacks. Those of the first set are decided here; no request for one of the
         # second is sent before its locks are. Invariant: no file is in both.
         self._local: set[InodeId] = set()
         self._unpublished: set[InodeId] = set()
         self._publishing = trio.Lock()
-        self._requests = 0  # to set a lock, without a reply yet
+        self._requests: Counter[InodeId] = Counter()  # to set a lock, without a reply yet; no zero entries
 
     # --- the calls ---------------------------------------------------------------------------------------------------
 
@@ -95,14 +100,12 @@ class LockClient:
         return tuple(self._table.owned(_ME, ino, owner, flock=flock))
 
     def inherit(self, ino: InodeId, owner: int, locks: Iterable[Lock], *, flock: bool) -> None:
-        """Another process had this session before. The owner has these locks on the file, and may have got more."""
+        """Another process had this session before. The owner has these locks on the file, which may have been private,
+        and a request to change them may have been applied."""
         self._doubtful.add((ino, owner, flock))
+        self._unpublished.add(ino)
         for lock in locks:
             self._table.set(_ME, lock)
-
-    def doubt_published(self, inos: Iterable[InodeId]) -> None:
-        """These files may have been private to that process, so the leader may lack their locks."""
-        self._unpublished.update(filter(self._table.is_locked, inos))
 
     async def test(self, lock: Lock) -> Lock | None:
         """The lock that conflicts with this one. Raises ShoalError."""
@@ -119,9 +122,11 @@ class LockClient:
             return self._set_locally(lock)
         if lock.kind == LockKind.UNLOCK:
             self._table.set(_ME, lock)  # first, so that it is not reclaimed from a new leader
-        with self._requesting():
+        with self._requesting(lock.ino):
             await self.publish()
             answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
+        if answer.is_private and lock.ino in self._delegated:
+            self.delegate(lock.ino)
         if answer.outcome == LockOutcome.DONE:
             self._note(lock)
         else:
@@ -136,7 +141,7 @@ class LockClient:
                 return
             self._local.discard(lock.ino)  # only the leader has queues
             self._unpublished.add(lock.ino)
-        with self._requesting():
+        with self._requesting(lock.ino):
             await self.publish()
             await self._wait_at_leader(lock)
 
@@ -230,9 +235,22 @@ class LockClient:
         """Whether the leader has no lock on the file, and cannot get one without :meth:`publish`."""
         if ino in self._local:
             return True
-        is_unknown = self._requests or self._doubtful or self._reclaiming.locked() or ino in self._unpublished
-        has_room = self._table.count(_ME) < _LOCAL_MAX
-        return self.is_private(ino) and not is_unknown and has_room and not self._table.is_locked(ino)
+        is_unknown = ino in self._requests or self._reclaiming.locked() or ino in self._unpublished
+        if is_unknown or not self._is_private(ino) or any(ino == owner[0] for owner in self._doubtful):
+            return False
+        return self._table.count(_ME) < _LOCAL_MAX and not self._table.is_locked(ino)
+
+    def _is_private(self, ino: InodeId) -> bool:
+        return self.is_pending(ino) or (self._delegated.get(ino, False) and self.is_leased(ino))
+
+    def delegate(self, ino: InodeId) -> None:
+        """No other session has a lock on the file, and the leader recalls its write lease before one gets any."""
+        if self.is_leased(ino):
+            self._delegated[ino] = True
+
+    def lease_ended(self, ino: InodeId) -> None:
+        """:meth:`publish` must follow before the leader learns that."""
+        self._delegated.pop(ino, None)
 
     def _set_locally(self, lock: Lock) -> Lock | None:
         conflict = self._table.set(_ME, lock)
@@ -240,18 +258,22 @@ class LockClient:
         return conflict
 
     @contextmanager
-    def _requesting(self) -> Iterator[None]:
-        self._requests += 1
+    def _requesting(self, ino: InodeId) -> Iterator[None]:
+        self._requests[ino] += 1
+        if self.is_leased(ino):
+            self._delegated[ino] = False
         try:
             yield
         finally:
-            self._requests -= 1
+            self._requests[ino] -= 1
+            if not self._requests[ino]:
+                del self._requests[ino]
 
     async def publish(self) -> None:
         """Send the locks on files that are no longer private. Raises ShoalError: then these files must not be sent."""
         if not (self._local or self._unpublished):
             return
-        due = {ino for ino in self._local if not self.is_private(ino)}
+        due = {ino for ino in self._local if not self._is_private(ino)}
         self._local -= due
         self._unpublished |= due
         async with self._publishing:
@@ -263,13 +285,13 @@ class LockClient:
                 self._unpublished.discard(ino)
 
     async def _publish(self, lock: Lock) -> bool:
-        """Returns whether the leader has taken the lock."""
+        """Returns whether the leader has taken the lock. One that was inherited may have been released already."""
         session = self._client.session
         try:
             answer = await self._ask(SET_LOCK, lambda: SetLock(session, self._term, lock))
         except PosixError:
             return False
-        return answer.outcome == LockOutcome.DONE
+        return answer.outcome == LockOutcome.DONE or (lock.ino, lock.owner, lock.flock) in self._doubtful
 
     # --- leaders and sessions ----------------------------------------------------------------------------------------
 
@@ -281,6 +303,7 @@ class LockClient:
                 self._term = term
                 self._unpublished |= self._local  # this leader gets them, so it has to learn of their ends
                 self._local.clear()
+                self._delegated.clear()
                 locks = tuple(self._table.locks_of(_ME))
                 reply = (await self._client.read(RECLAIM_LOCKS, ReclaimLocks(self._client.session, term, locks))).body
                 if reply.term != term:
@@ -298,6 +321,7 @@ class LockClient:
         self._table = LockTable()
         self._doubtful.clear()
         self._local.clear()
+        self._delegated.clear()
         self._unpublished.clear()
         self._term = self._reclaimed_term = 0
         if lost:

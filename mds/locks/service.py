@@ -186,7 +186,8 @@ class LeaderLocks:
 
 class LockService:
     """``lead`` returns once this node may answer. ``hear`` raises SessionGone or NotAllowed unless the session is alive
-    and the caller owns it. ``find`` returns an inode as it is stored."""
+    and the caller owns it. ``find`` returns an inode as it is stored. ``writer`` returns the session with its write
+    lease, which may decide the locks itself; ``recall`` ends that lease for another session."""
 
     def __init__(
         self,
@@ -195,7 +196,11 @@ class LockService:
         hear: Callable[[Call, SessionId], None],
         now_ms: Callable[[], int],
         find: Find,
+        writer: Callable[[InodeId], SessionId | None],
+        recall: Callable[[SessionId, InodeId], Awaitable[None]],
     ) -> None:
+        self._writer = writer
+        self._recall = recall
         self.holdups = Holdups(now_ms)
         self._find = find
         self._locks = locks
@@ -221,6 +226,9 @@ class LockService:
                 return early
         if not request.wait or lock.kind == m.LockKind.UNLOCK:
             conflict = self._locks.set(request.session, lock)
+            is_free = self._locks.knows_all(self._now_ms()) and not self._locks.is_locked(lock.ino)
+            if is_free and self._writer(lock.ino) == request.session:
+                return m.LockAnswer(m.LockOutcome.DONE, self._locks.term, is_private=True)
             return self._answer(m.LockOutcome.CONFLICT if conflict else m.LockOutcome.DONE, conflict)
         term = self._locks.term
         parked = self._locks.wait(request.session, lock, request.wait)
@@ -267,14 +275,19 @@ class LockService:
     async def _check(self, call: Call, session: SessionId, term: int, lock: m.Lock) -> m.LockAnswer | None:
         """The reply to a request that cannot be carried out now; None: it can. Raises SessionGone, NotAllowed,
         BadMessage."""
-        await self._lead()
-        self._hear(call, session)
-        _check_lock(lock)
-        if term != self._locks.term or not self._locks.has_reclaimed(session):
-            return self._answer(m.LockOutcome.RECLAIM)
-        if not self._locks.knows_all(self._now_ms()) and lock.kind != m.LockKind.UNLOCK:
-            return self._answer(m.LockOutcome.GRACE)
-        return None
+        while True:
+            await self._lead()
+            self._hear(call, session)
+            _check_lock(lock)
+            if term != self._locks.term or not self._locks.has_reclaimed(session):
+                return self._answer(m.LockOutcome.RECLAIM)
+            if lock.kind == m.LockKind.UNLOCK:
+                return None
+            if not self._locks.knows_all(self._now_ms()):
+                return self._answer(m.LockOutcome.GRACE)
+            if self._writer(lock.ino) in (None, session):
+                return None
+            await self._recall(session, lock.ino)
 
     def _answer(self, outcome: m.LockOutcome, conflict: m.Lock | None = None) -> m.LockAnswer:
         return m.LockAnswer(outcome, self._locks.term, conflict)

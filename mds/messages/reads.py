@@ -10,12 +10,21 @@ from shoalfs.mds.messages.records import Credentials, Extent, Inode
 
 
 class Lookup(Message, frozen=True):
-    """``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT."""
+    """``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT.
+    ``with_content``: an open is likely to follow."""
 
     who: Credentials
     parent: InodeId
     name: bytes  # "." and ".." are allowed
     session: SessionId = SessionId(0)
+    with_content: bool = False
+
+
+class Content(Message, frozen=True):
+    """All that an open of a leased file would fetch."""
+
+    data: bytes
+    extents: tuple[Extent, ...]
 
 
 class LookedUp(Message, frozen=True):
@@ -27,6 +36,7 @@ class LookedUp(Message, frozen=True):
     leased: bool = False
     name_leased: bool = False
     is_shared: bool = False
+    content: Content | None = None
 
 
 class LookupMany(Message, frozen=True):

@@ -159,6 +159,7 @@ class LockAnswer(Message, frozen=True):
     outcome: int  # LockOutcome
     term: int  # the leadership that answers
     conflict: Lock | None = None
+    is_private: bool = False  # the file has no locks left, and the session its write lease: it may decide them itself
 
 
 class Invalidate(Message, frozen=True):

@@ -239,18 +239,24 @@ def fetch_files(txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany,
 
 
 def _fetched(txn: ReadTxn, stored: bytes, inode: m.Inode) -> tuple[StoredFetched, bytes]:
-    if not inode.is_file:
+    if (content := content_of(txn, inode)) is None:
         return StoredFetched(), b""
+    return StoredFetched(msgspec.Raw(stored), len(content.data), content.extents, inode.nlink > 0), content.data
+
+
+def content_of(txn: ReadTxn, inode: m.Inode) -> m.Content | None:
+    """None: the client has to open the file by itself, and gets any error then."""
+    if not inode.is_file:
+        return None
     try:
         if inode.storage is m.Storage.INLINE:
-            data = inline.load(txn, inode.ino)
-            return StoredFetched(msgspec.Raw(stored), len(data), (), inode.nlink > 0), data
+            return m.Content(inline.load(txn, inode.ino), ())
         linked = tuple(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), FETCH_EXTENTS_MAX + 1))
     except ShoalError:
-        return StoredFetched(), b""  # the client gets the error when it opens the file
+        return None
     if len(linked) > FETCH_EXTENTS_MAX or any(extent.is_inline for extent in linked):
-        return StoredFetched(), b""
-    return StoredFetched(msgspec.Raw(stored), 0, linked, inode.nlink > 0), b""
+        return None
+    return m.Content(b"", linked)
 
 
 def get_extents(txn: ReadTxn, request: m.GetExtents) -> tuple[m.ExtentMap, bytes]:

@@ -250,7 +250,6 @@ async def test_a_recall_of_one_idle_directory_releases_those_beside_it(mounts, m
         monkeypatch.setattr(directory_leases, "_BUSY_S", -1.0)
         await two.vfs.attributes.getattr(made[0])
         assert not one.metadata.has_write_lease(made[1])
-        assert made[1] in one.releases
         assert (await two.vfs.attributes.getattr(made[2])).size_bytes == 1
 
 

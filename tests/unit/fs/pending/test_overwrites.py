@@ -8,8 +8,6 @@ import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import entry_leases
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
@@ -83,25 +81,3 @@ async def test_no_call_brings_the_old_bytes_back(cluster):
         await one.vfs.files.write(appender, 0, b"end")
         await one.vfs.rename(ROOT, ROOT_INODE, b"f", ROOT_INODE, b"g", 0)
         assert await two.read_file(b"g") == b"end"
-
-
-async def test_a_program_that_overwrites_many_files_gets_their_leases_together(cluster, monkeypatch):
-    monkeypatch.setattr(DirectoryLeases, "changes_per_s", lambda self: 100.0)
-    monkeypatch.setattr(entry_leases, "_HELD_S", 600.0)
-    names = [b"%d" % number for number in range(20)]
-    async with cluster.client() as writer:
-        for name in names:
-            await writer.write_file(name, b"old")
-        await writer.pending.commit_closed()
-    async with cluster.client() as one, cluster.client() as two:
-        await leased(one, two)
-        for name in names:
-            await one.read_file(name)
-        await one.releases.send_all()
-        sent = counted(one)
-        for name in names[:-1]:
-            number, _ = await one.open(name, os.O_WRONLY | os.O_TRUNC)
-            await one.vfs.files.write(number, 0, b"new")
-            await one.close(number)
-        assert sent.count("mds.lease_write") + sent.count("mds.lease_free") <= 4
-        assert [await two.read_file(name) for name in names] == [b"new"] * 19 + [b"old"]

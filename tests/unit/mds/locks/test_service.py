@@ -37,7 +37,13 @@ class Group:
         self.locks = LeaderLocks()
         self.locks.lead(self.term, self.sessions, self.now_ms + SESSION_TTL_MS)
         self.service = LockService(
-            self.locks, trio.lowlevel.checkpoint, self.hear, lambda: self.now_ms, self.inodes.get
+            self.locks,
+            trio.lowlevel.checkpoint,
+            self.hear,
+            lambda: self.now_ms,
+            self.inodes.get,
+            lambda ino: None,
+            None,
         )
 
     def hear(self, call, session):

@@ -1,0 +1,153 @@
+"""A mount keeps the write lease of a file beyond its close, and decides its locks and attributes meanwhile."""
+
+import os
+import random
+import struct
+
+import pytest
+import trio
+
+from harness.in_process.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.pending import entry_leases
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.pending.test_ordered_close import APPEND, LARGE, changes, mounts, write  # noqa: F401
+from unit.fs.pending.test_private_files import lock
+from unit.fs.pending.test_write_leases import counted
+
+UNLOCK = m.LockKind.UNLOCK
+
+
+@pytest.fixture(autouse=True)
+def leases_stay(monkeypatch):
+    monkeypatch.setattr(entry_leases, "_HELD_S", 3600.0)
+
+
+async def synced(client, name, data=b"old"):
+    """An open file that the leader knows."""
+    ino, number = await client.make(name)
+    await client.vfs.files.write(number, 0, data)
+    await client.vfs.files.fsync(number)
+    return ino, number
+
+
+def requests(sent):
+    return [what for what in sent if what != "mds.renew"]
+
+
+async def test_a_closed_file_is_appended_to_and_removed_without_asking_again(mounts):  # noqa: F811
+    async with mounts() as (one, two):
+        ino, number = await synced(one, b"journal")
+        await one.close(number)
+        await one.releases.send_all()
+        sent = counted(one)
+        await write(one, b"journal", APPEND, b"new")
+        await one.pending.wait_closed(ino)
+        await one.vfs.unlink(ROOT, ROOT_INODE, b"journal")
+        assert requests(sent) == [m.Op.COMMIT_INLINE]
+        assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"journal") is None
+
+
+async def test_one_recall_releases_all_closed_files(mounts):  # noqa: F811
+    async with mounts() as (one, two):
+        made = [await synced(one, name, LARGE) for name in (b"a", b"b", b"open")]
+        for _, number in made[:2]:
+            await one.close(number)
+        await two.vfs.attributes.getattr(made[0][0])
+        assert [one.metadata.has_write_lease(ino) for ino, _ in made] == [False, False, True]
+        await one.releases.send_all()
+        assert await two.read_file(b"b") == LARGE
+
+
+async def test_attributes_and_removal_of_an_open_file_are_steps(mounts):  # noqa: F811
+    plain_list = struct.pack("<I" + 3 * "HHI", 2, 1, 6, 0, 4, 4, 0, 32, 0, 0)
+    async with mounts() as (one, two):
+        ino, number = await synced(one, b"f", LARGE)
+        sent = counted(one)
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mtime_ns=1234))
+        await one.vfs.xattrs.set(ROOT, ino, m.ACL_ACCESS, plain_list)
+        await one.vfs.xattrs.remove(ROOT, ROOT_INODE, m.ACL_DEFAULT)
+        shown = await one.vfs.attributes.getattr(ino)
+        assert (changes(sent), shown.mtime_ns, shown.mode & 0o777) == ([], 1234, 0o640)
+        await one.vfs.files.write(number, 0, b"later")
+        stored = await two.vfs.attributes.getattr(ino)
+        assert (stored.mode, stored.mtime_ns > 1234) == (shown.mode, True)
+
+        ino, number = await synced(one, b"g", LARGE)
+        sent.clear()
+        await one.vfs.unlink(ROOT, ROOT_INODE, b"g")
+        assert changes(sent) == []
+        assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"g") is None
+        await one.vfs.files.write(number, len(LARGE), b"more")
+        await one.vfs.files.fsync(number)
+        assert await one.vfs.files.read(number, 0, 1 << 20) == LARGE + b"more"
+
+
+@pytest.mark.parametrize("event", ["lock", "test", "read", "release", "new leader"])
+@pytest.mark.parametrize("maker", ["this mount", "another"])
+async def test_another_mount_meets_a_lock_that_took_no_request(tmp_path, maker, event):
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1) as cluster,
+        cluster.client(ordered_close=True) as one,
+        cluster.client() as two,
+    ):
+        await leased(one, two)
+        if maker == "another":
+            ino = await two.write_file(b"db", b"old")
+            await write(one, b"db", APPEND, b"new")
+            await one.session.locks.set(lock(ino))
+            await one.session.locks.set(lock(ino, kind=UNLOCK))
+        else:
+            ino, number = await synced(one, b"db")
+            await one.close(number)
+        sent = counted(one)
+        assert await one.session.locks.set(lock(ino)) is None
+        assert await one.session.locks.set(lock(ino, owner=2)) == lock(ino)
+        assert "mds.set_lock" not in sent
+        if event == "read":
+            await two.read_file(b"db")
+        elif event == "release":
+            one.pending._entries.release_own()
+            await one.releases.send_all()
+        elif event == "new leader":
+            await cluster.stop_mds()
+            await cluster.start_mds()
+        assert await (two.session.locks.test if event == "test" else two.session.locks.set)(lock(ino)) is not None
+        await one.session.locks.set(lock(ino, kind=UNLOCK))
+        assert await two.session.locks.set(lock(ino)) is None
+        await write(one, b"db", APPEND, b"new")
+        assert await one.session.locks.set(lock(ino)) is not None
+
+
+async def test_locks_exclude_each_other_while_the_lease_moves(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.leases.lease_table.CONTENDED_WRITES", 1 << 30)
+    inside, turns = [], []
+
+    async def work(client, owner):
+        chance = random.Random(owner)
+        for _ in range(12):
+            number, _ = await client.open(b"db", os.O_WRONLY | os.O_APPEND)
+            await client.vfs.files.write(number, 0, b"x")
+            for _ in range(4):
+                await client.session.locks.wait(lock(ino, owner))
+                inside.append(owner)
+                await trio.sleep(chance.choice([0, 0, 0.002]))
+                assert inside == [owner]
+                turns.append(inside.pop())
+                await client.session.locks.set(lock(ino, owner, UNLOCK))
+            await client.close(number)
+            await trio.sleep(chance.random() * 0.04)
+
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1) as cluster,
+        cluster.client(ordered_close=True) as one,
+        cluster.client(ordered_close=True) as two,
+    ):
+        await leased(one, two)
+        ino = await one.write_file(b"db", b"")
+        async with trio.open_nursery() as nursery:
+            for owner, client in enumerate((one, one, two), 1):
+                nursery.start_soon(work, client, owner)
+    assert len(turns) == 3 * 12 * 4
