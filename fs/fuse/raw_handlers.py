@@ -49,7 +49,7 @@ _BACKGROUND_MAX: Final = 768  # reads into the page cache at a time; fewer than 
 _COPY_MAX: Final = (1 << 31) - (1 << 20)  # the most that the reply to the older of the two requests can hold
 
 # Frequent, and mostly answered from memory: a task for each would cost more than the answer.
-_IN_WORKER: Final = frozenset({Opcode.READDIR, Opcode.READDIRPLUS, Opcode.STATX})
+_IN_WORKER: Final = frozenset({Opcode.READDIR, Opcode.READDIRPLUS, Opcode.STATX, Opcode.SETXATTR, Opcode.SETLK})
 
 _WHOLE: Final = Root()
 
@@ -275,7 +275,7 @@ class NativeOps:
     async def _setxattr(self, request: wire.Request) -> bytes:
         asked = wire.setxattr(request.body)
         await self._vfs.xattrs.set(self._who(request), self._ino(request.ino), *asked)
-        self._vfs.changed(self._ino(request.ino))
+        self._vfs.attributes_changed(self._ino(request.ino))
         return b""
 
     async def _fetch(self, request: wire.Request) -> bytes:

@@ -33,8 +33,8 @@ class RepeatedAnswers:
             self._handles.offer_attributes(inode.ino, wire.attributes(inode))
 
     def written(self, inode: Inode) -> None:
-        """This mount has written, closed and committed the leased file. After a write every kernel asks for the
-        attributes again."""
+        """This mount has changed the leased file by a call whose reply lacks the attributes, so every kernel asks for
+        them again."""
         if inode.nlink and self._is_steady(inode):
             seen = self._attributes.view(self._attributes.seen(inode))
             self._handles.offer_attributes(inode.ino, wire.attributes(seen))

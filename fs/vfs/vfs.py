@@ -181,6 +181,12 @@ class Vfs:
         for ino in inos:
             self.kernel.forget_attributes(ino)
 
+    def attributes_changed(self, ino: InodeId) -> None:
+        """As :meth:`changed`. The native extension answers the kernel's next request for those of a file."""
+        self.changed(ino)
+        if (known := self._metadata.known(ino)) is not None and known.is_file:
+            self.repeats.written(known)
+
     async def access(self, who: m.Credentials, ino: InodeId, mask: int) -> bool:
         try:
             await self._metadata.read(m.ACCESS, m.Access(who, ino, mask))
