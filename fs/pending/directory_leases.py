@@ -22,7 +22,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import LEASED_ENTRIES_MAX
+from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.native_creates import NativeCreates
@@ -35,7 +35,6 @@ log = logging.getLogger("shoal.fs.directory_leases")
 
 _MADE: Final = 8  # files created within _WITHIN_S before the lease is requested
 _WITHIN_S: Final = 1.0
-_SMALL_ENTRIES_MAX: Final = 128  # listing so many again costs another mount about as much as one recall
 _SHORTEST_S: Final = 1e-6  # a clock may not have moved
 _NEW_MAX: Final = 65_536  # directories remembered as created locally: rsync makes many before it fills them
 _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was too large
@@ -97,7 +96,7 @@ class DirectoryLeases:
             return False
         if (candidate := self._candidates.get(directory)) is not None and trio.current_time() < candidate.not_before:
             return False
-        if await self._entries(directory) > _SMALL_ENTRIES_MAX:
+        if await self._entries(directory) > RECALLED_ENTRIES_MAX:
             return True
         if directory in self._own and directory not in self._asking and directory not in self._cache.writes:
             self._give_back(directory)  # it was recalled
@@ -162,15 +161,14 @@ class DirectoryLeases:
         return is_new or self.changes_per_s() * _BUSY_S >= _MADE
 
     def recalled(self, directory: InodeId) -> None:
-        """Another mount wants the directory, and probably those beside it: release these, if they are idle."""
-        if directory not in self._own or (wanted := self._cache.inode(directory)) is None:
+        """Another mount wants the directory, and probably the rest of its tree: release those that are idle."""
+        if directory not in self._own:
             return
         since_s = trio.current_time() - _BUSY_S
         for other in list(takewhile(lambda one: self._own[one] <= since_s, self._own)):
-            known = self._cache.inode(other)
-            is_beside = known is not None and known.parent == wanted.parent and other not in (directory, wanted.parent)
-            if is_beside and other in self._own and other not in self._asking and other not in self._steps:
+            if other != directory and other in self._own and other not in self._asking and other not in self._steps:
                 self._give_back(other)
+                self._releases.hurry()
 
     def keep(self, directory: InodeId) -> None:
         """Names in the directory will be changed soon, so its lease is not idle."""

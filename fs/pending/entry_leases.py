@@ -2,7 +2,7 @@
 
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
 or attributes requests the write leases that one call needs, together with those of as many other entries of the
-directory as it is likely to use. It gets those that no other mount caches; an eager mount first has the small files
+directory as it is likely to use. It gets those that no other mount caches; an eager mount first has the small ones
 among them recalled, all at once. While `rm -r` runs, those of the directories that are listed ahead of it are requested
 in the background. Each lease is released _HELD_S later, or as soon as it is out of use then.
 
@@ -20,7 +20,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import LEASES_PER_SESSION_MAX
+from shoalfs.base.limits import LEASES_PER_SESSION_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.removed_trees import RemovedTrees
@@ -102,15 +102,19 @@ class EntryLeases:
             await self._came.wait()
             if not (needed := set(needed) - self._cache.writes):
                 return
-        is_alone = self._directories.is_eager and directory in self._cache.writes
-        if is_alone and not self._refused.isdisjoint(needed):
-            self._closed |= self._refused.intersection(self._cache.names(directory).values())
+        known = self._cache.inode(directory)
+        is_small = (
+            known is not None and known.size_bytes <= RECALLED_ENTRIES_MAX and directory not in self._cache.shared
+        )
+        recalls = self._directories.is_eager and (is_small or directory in self._cache.writes)
+        again = tuple(self._refused) if recalls and not self._refused.isdisjoint(needed) else ()
+        self._closed.update(again)
         count = self._count() - len(needed)
         if count <= 0 or not self.has_room or (self._until_s.keys() & needed) - self._closed or self._in_use(needed):
             return
         self._keep(needed)
-        likely = chain(self._cache.names(directory).values(), self._entries_ahead())
-        await self._request(needed, self._worth(likely, count), recalls=is_alone)
+        likely = chain(self._cache.names(directory).values(), again, self._entries_ahead())
+        await self._request(needed, self._worth(likely, count), recalls=recalls)
 
     async def ask_free(self, directory: InodeId) -> None:
         """Request the write lease of a directory, if that takes no recall. Its names are then looked up one by one."""
@@ -124,7 +128,7 @@ class EntryLeases:
     def _worth(self, inos: Iterable[InodeId | None], count: int) -> tuple[InodeId, ...]:
         writes, asked, closed = self._cache.writes, self._until_s, self._closed
         free = (ino for ino in inos if ino and ino not in writes and (ino not in asked or ino in closed))
-        some = list(islice(free, count))
+        some = list(dict.fromkeys(islice(free, count)))
         busy = self._in_use(some)
         return tuple([ino for ino in some if ino not in busy])
 

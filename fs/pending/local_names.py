@@ -275,8 +275,6 @@ class LocalNames:
         """Request the write leases that a change of these names needs. False: they would be of no use."""
         directories = dict.fromkeys([directory for directory, _ in names])
         for directory in directories:
-            if self._directories.changes_per_s():
-                await self._directories.ask_first(directory)
             await self._directories.before_change(directory)
         found = [self._cache.name(*name) for name in names]
         inos = [InodeId(ino) for ino in found if isinstance(ino, int)]

@@ -22,6 +22,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
+from shoalfs.fs.vfs.link_targets import LinkTargets
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.whole_files import WholeFiles
@@ -60,6 +61,7 @@ class Vfs:
         self._changing = core.changing
         self._pending = pending
         self._scans = scans
+        self._targets = LinkTargets()
 
     # --- names -------------------------------------------------------------------------------------------------------
 
@@ -89,10 +91,18 @@ class Vfs:
 
     async def symlink(self, who: m.Credentials, parent: InodeId, name: bytes, target: bytes) -> m.Inode:
         request = m.Symlink(who, parent, name, target)
-        return await self._pending.change_name(request) or await self.attributes.change(m.Op.SYMLINK, request)
+        made = await self._pending.change_name(request) or await self.attributes.change(m.Op.SYMLINK, request)
+        self._targets.put(made, target)
+        return made
 
     async def readlink(self, ino: InodeId) -> bytes:
-        return (await self._metadata.read(m.READLINK, m.ReadLink(ino))).body.target
+        known = self._metadata.known(ino)
+        if known is not None and (target := self._targets.get(known)) is not None:
+            return target
+        target = (await self._metadata.read(m.READLINK, m.ReadLink(ino))).body.target
+        if known is not None:
+            self._targets.put(known, target)
+        return target
 
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
         request = m.Link(who, ino, new_parent, new_name)

@@ -17,6 +17,7 @@ from shoalfs.base.limits import (
     RANGE_AHEAD_BYTES_MAX,
     RANGE_REPEATS_MAX,
     RANGES_PER_SESSION_MAX,
+    RECALLED_ENTRIES_MAX,
 )
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.base.versions import SHARED_WRITES
@@ -120,14 +121,16 @@ class WriteLeases:
             await self._coherence.recalls.write_back_all(creator)
 
     async def _recall_small(self, request: m.LeaseFree) -> None:
-        """Only small files, because a mount that has one open drops its pages."""
+        """Only small files and directories, because a mount drops the pages of one and the names of the other."""
         session, table, asked = request.session, self._coherence.table, (*request.needed, *request.wanted)
         if len(asked) > m.LEASED_TOGETHER_MAX or self._state.sessions.in_grace(session):
             return
-        held = [ino for ino in asked if not {table.writer(ino) or session, *table.holders(ino)} <= {session}]
+        held = [
+            ino for ino in asked if not {table.writer(ino) or session, *table.holders(ino, names=True)} <= {session}
+        ]
         with self._view() as txn:
-            small = [ino for ino in held if _is_small(txn, ino)]
-        await self._coherence.bulk.recall(session, small)
+            small = [inode for ino in held if (inode := _if_small(txn, ino)) is not None]
+        await self._coherence.bulk.recall(session, [one.ino for one in small], [one.ino for one in small if one.is_dir])
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
@@ -264,11 +267,12 @@ def _to_create_in(txn: ReadTxn, who: m.Credentials, parent: InodeId) -> m.Inode 
     return None
 
 
-def _is_small(txn: ReadTxn, ino: InodeId) -> bool:
+def _if_small(txn: ReadTxn, ino: InodeId) -> m.Inode | None:
     with suppress(PosixError):
         inode = inodes.load(txn, ino)
-        return not inode.is_dir and inode.size_bytes <= CLOSED_BYTES_MAX
-    return False
+        if inode.size_bytes <= (RECALLED_ENTRIES_MAX if inode.is_dir else CLOSED_BYTES_MAX):
+            return inode
+    return None
 
 
 def _is_kind(txn: ReadTxn, ino: InodeId, *, is_dir: bool) -> bool:

@@ -24,13 +24,14 @@ class BulkRecalls:
         self._leases = leases
         self._now_ms = now_ms
 
-    async def recall(self, session: SessionId, inos: Iterable[InodeId]) -> None:
-        """Have other sessions commit and drop these inodes, unless they are contended or being changed."""
+    async def recall(self, session: SessionId, inos: Iterable[InodeId], directories: Iterable[InodeId]) -> None:
+        """Have other sessions commit and drop these inodes, and the names in the ``directories`` among them, unless
+        they are contended or being changed."""
         table, now_ms = self._leases.table, self._now_ms()
         quiet = {
             ino for ino in inos if not table.others_change(session, ino) and not table.written_by_many(ino, now_ms)
         }
-        change = table.begin(session, WriteSet(inodes=quiet), now_ms)
+        change = table.begin(session, WriteSet(inodes=quiet, directories=quiet.intersection(directories)), now_ms)
         if not change.recalls and not change.writers:
             self._leases.end(change)
             return

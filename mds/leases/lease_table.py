@@ -191,7 +191,7 @@ class LeaseTable:
         if ino in self._writers:
             return self._writers[ino] == session
         is_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.holders(ino)
-        if is_shown(ino) or (is_cached and not {*self.holders(ino), *self._names_holders.get(ino, ())} <= {session}):
+        if is_shown(ino) or (is_cached and not self.holders(ino, names=True) <= {session}):
             return False
         held = self._held_by(session)
         if len(held.writes) >= self._max:
@@ -208,9 +208,11 @@ class LeaseTable:
         """Whether none of the inodes is marked, or leased for writing."""
         return self._changing_inodes.keys().isdisjoint(inos) and self._writers.keys().isdisjoint(inos)
 
-    def holders(self, ino: InodeId) -> Set[SessionId]:
-        """The sessions that may cache the inode."""
+    def holders(self, ino: InodeId, *, names: bool = False) -> Set[SessionId]:
+        """The sessions that may cache the inode; ``names``: or names in it."""
         holders, compact = self._inode_holders.get(ino, _UNHELD), self._compact.holders(ino)
+        if names:
+            return holders.union(compact, self._names_holders.get(ino, ()))
         return holders.union(compact) if compact else holders
 
     def writer(self, ino: InodeId) -> SessionId | None:

@@ -253,7 +253,7 @@ LEASED_TOGETHER_MAX: Final = 2_048
 class LeaseFree(Message, frozen=True):
     """Request write leases on inodes that no other session caches, at most LEASED_TOGETHER_MAX. Unless all of
     ``needed`` are granted, none of ``wanted`` is. What is granted counts as open until its RELEASE. ``recalls``: other
-    sessions are first asked to drop the small files among them."""
+    sessions are first asked to drop the small files and directories among them."""
 
     session: SessionId
     needed: tuple[InodeId, ...]

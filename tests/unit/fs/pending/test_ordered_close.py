@@ -64,7 +64,7 @@ async def fill(client, monkeypatch, count):
 @pytest.mark.parametrize("directory", ["small and cached elsewhere", "large"])
 async def test_the_first_file_in_a_directory_takes_one_command(mounts, monkeypatch, directory):
     async with mounts() as (one, two):
-        monkeypatch.setattr(directory_leases, "_SMALL_ENTRIES_MAX", 2)
+        monkeypatch.setattr(directory_leases, "RECALLED_ENTRIES_MAX", 2)
         if directory == "large":
             for name in (b"a", b"b", b"c"):
                 await one.vfs.mknod(ROOT, ROOT_INODE, name, 0o100644, 0)
@@ -90,7 +90,7 @@ async def test_a_handle_of_a_new_file_is_valid_on_other_mounts_at_once(mounts):
 
 async def test_one_file_does_not_take_the_names_of_a_large_directory_from_its_readers(mounts, monkeypatch):
     async with mounts() as (one, two):
-        monkeypatch.setattr(directory_leases, "_SMALL_ENTRIES_MAX", 2)
+        monkeypatch.setattr(directory_leases, "RECALLED_ENTRIES_MAX", 2)
         await fill(two, monkeypatch, 3)
         known = await two.vfs.lookup(ROOT, ROOT_INODE, b"0")
         await one.write_file(b"f", b"new")
