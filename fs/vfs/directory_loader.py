@@ -110,7 +110,7 @@ class DirectoryLoader:
         if (inode is not None and not inode.is_file) or parent in self._core.cache.shared:
             return  # the listing of a shared directory would make all its writers commit, and could not be cached
         before, now_s = self._misses.find(parent), trio.current_time()
-        is_read = before is not None and (before.is_loading or now_s < before.opened_s + 1)
+        is_read = found.content or (before is not None and (before.is_loading or now_s < before.opened_s + 1))
         if inode is not None and is_read and self._native is not None:
             return  # its names come with its files
         if self._misses.directory(parent, now_s).name_missed(exists=inode is not None):
