@@ -110,6 +110,10 @@ def test_a_folder_has_a_subject():
     }:
         docstring = ast.get_docstring(ast.parse((folder / "__init__.py").read_text())) or ""
         purpose = " ".join(docstring.split("\n\n")[0].split()).rstrip(".").replace("``", "`")
+        assert purpose, name(folder)
+        top, *below = name(folder).split("/")
+        if len(below) > (top not in ("cli", "s3", "client")):
+            continue  # the page lists the folders of the filesystem itself
         assert f"| `{name(folder)}` | {purpose} |" in page, "docs/internals/architecture.md has other words, or no row"
 
 

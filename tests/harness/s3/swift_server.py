@@ -13,7 +13,6 @@ import socket
 import subprocess
 import sys
 import time
-from functools import partial
 from pathlib import Path
 
 KEY, SECRET = "test:tester", "secret-of-the-test"
@@ -41,7 +40,7 @@ use = egg:swift#{kind}
 """
 _PROXY = """
 [pipeline:main]
-pipeline = catch_errors gatekeeper healthcheck delay cache listing_formats bulk s3api tempauth copy slo proxy-server
+pipeline = catch_errors gatekeeper healthcheck cache listing_formats bulk s3api tempauth copy slo proxy-server
 
 [app:proxy-server]
 use = egg:swift#proxy
@@ -56,9 +55,6 @@ use = egg:swift#gatekeeper
 
 [filter:healthcheck]
 use = egg:swift#healthcheck
-
-[filter:delay]
-paste.filter_factory = __main__:delayed
 
 [filter:cache]
 use = egg:swift#memcache
@@ -144,11 +140,6 @@ class Swift:
         for process in self._processes.values():
             os.killpg(process.pid, signal.SIGSTOP if stopped else signal.SIGCONT)
 
-    def delay(self, seconds: float) -> None:
-        """Every request waits so long first, as in a store that is farther away."""
-        (self._directory / "delay.new").write_text(str(seconds))
-        (self._directory / "delay.new").rename(self._directory / "delay")
-
     def _run(self, name: str, command: list[str]) -> None:
         with open(self._directory / f"{name}.log", "ab") as log:
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
@@ -195,7 +186,6 @@ class Swift:
     def _write(self) -> None:
         (self._directory / "devices/disk").mkdir(parents=True)
         (self._directory / "swift.conf").write_text(_SWIFT)
-        self.delay(0)
         user = os.environ.get("USER") or "root"
         for kind in _KINDS:
             common = _COMMON.format(port=self._ports[kind], user=user, directory=self._directory)
@@ -229,17 +219,6 @@ def make_rings(directory: str, ports: list[str]) -> None:
         ring.add_dev({"id": 0, "region": 1, "zone": 1, "weight": 1.0, **place})
         ring.rebalance()
         ring.get_ring().save(f"{directory}/{kind}.ring.gz")
-
-
-def delayed(configuration: dict[str, str], **_: str):
-    """The filter in the proxy's pipeline for :meth:`Swift.delay`."""
-    import eventlet
-
-    def answer(application, environment, start_response):
-        eventlet.sleep(float(Path(configuration["swift_dir"], "delay").read_text()))
-        return application(environment, start_response)
-
-    return lambda application: partial(answer, application)
 
 
 def serve(kind: str, directory: str) -> None:

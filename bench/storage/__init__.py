@@ -1,1 +1,0 @@
-"""Benchmarks of chunkservers and of the transport."""
