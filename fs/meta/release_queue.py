@@ -45,6 +45,12 @@ class ReleaseQueue:
         """Another client is about to need what is queued."""
         self._hurry.set()
 
+    async def wait_sent(self, ino: InodeId) -> None:
+        """Wait a moment at most for the leader to get a queued release."""
+        with trio.move_on_after(_DELAY_S):
+            while ino in self:
+                await self._sent.wait()
+
     def add(self, ino: InodeId, *, is_counted: bool = True) -> None:
         """The last handle on ``ino`` is closed, or its write lease is released. ``is_counted`` False: the leader may
         not count it as open. The queue is bounded by the number of inodes that were open or leased."""
@@ -98,7 +104,7 @@ class ReleaseQueue:
             batch = tuple(ino for ino, _ in zip(self._pending, range(_BATCH_MAX), strict=False))
             for ino in batch:
                 del self._pending[ino]
-            self._sending, self._sent = frozenset(batch), trio.Event()
+            self._sending = frozenset(batch)
             try:
                 await self._metadata.read(RELEASE, Release(self._metadata.session, batch))
             except SessionGone:
@@ -107,6 +113,7 @@ class ReleaseQueue:
                 log.warning("cannot report %d closed files: %s", len(batch), error)
             finally:
                 self._sending = frozenset()
-                self._sent.set()
+                sent, self._sent = self._sent, trio.Event()
+                sent.set()
             for ino in batch:
                 self._on_sent(ino)

@@ -102,7 +102,7 @@ class EntryLeases:
             await self._came.wait()
             if not (needed := set(needed) - self._cache.writes):
                 return
-        known = self._cache.inode(directory)
+        known = self._cache.inode(directory) if directory in needed else None
         is_small = (
             known is not None and known.size_bytes <= RECALLED_ENTRIES_MAX and directory not in self._cache.shared
         )

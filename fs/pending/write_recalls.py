@@ -207,7 +207,7 @@ class WriteRecalls:
         if isinstance(child, int) and (child in self._steps or child in self._steps.files):
             await self._commits.commit_all_in(ino)  # the leader would ask for that next, and then for the file
             self._entries.release_own()
-            await self._releases.send_all()
+            await self._releases.wait_sent(InodeId(child))
         if name is not None:
             return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0))
         is_done = await self._commits.commit_all_in(ino)

@@ -260,6 +260,7 @@ class LockClient:
     @contextmanager
     def _requesting(self, ino: InodeId) -> Iterator[None]:
         self._requests[ino] += 1
+        self.lease_ended(ino)
         if self.is_leased(ino):
             self._delegated[ino] = False
         try:

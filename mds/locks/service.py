@@ -9,7 +9,7 @@ poll.
 """
 
 import errno
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Set
 from contextlib import suppress
 from typing import Final
 
@@ -103,6 +103,9 @@ class LeaderLocks:
 
     def is_locked(self, ino: InodeId) -> bool:
         return self._table.is_locked(ino)
+
+    def holders(self, ino: InodeId) -> Set[SessionId]:
+        return self._table.holders(ino)
 
     def holder(self, session: SessionId, lock: m.Lock) -> SessionId:
         return self._table.holder(session, lock)
@@ -285,8 +288,11 @@ class LockService:
                 return None
             if not self._locks.knows_all(self._now_ms()):
                 return self._answer(m.LockOutcome.GRACE)
-            if self._writer(lock.ino) in (None, session):
-                return None
+            writer = self._writer(lock.ino)
+            if writer in (None, session) or self._locks.holders(lock.ino) - {writer}:
+                return None  # the file is private only while no other session has a lock on it
+            if self._locks.test(session, lock) is not None:
+                return None  # the writer releases that lock only after it has sent all others
             await self._recall(session, lock.ino)
 
     def _answer(self, outcome: m.LockOutcome, conflict: m.Lock | None = None) -> m.LockAnswer:

@@ -70,6 +70,9 @@ class LockTable:
     def is_locked(self, ino: InodeId) -> bool:
         return (ino, True) in self._held or (ino, False) in self._held
 
+    def holders(self, ino: InodeId) -> set[SessionId]:
+        return {held.owner[0] for flock in (False, True) for held in self._held.get((ino, flock), ())}
+
     def conflict(self, session: SessionId, lock: Lock) -> Lock | None:
         held = next(self._conflicts((session, lock.owner), lock), None)
         return held and _as_lock(session, lock, held)

@@ -10,6 +10,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import entry_leases
+from shoalfs.fs.vfs import directory_loader
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
@@ -151,3 +152,58 @@ async def test_locks_exclude_each_other_while_the_lease_moves(tmp_path, monkeypa
             for owner, client in enumerate((one, one, two), 1):
                 nursery.start_soon(work, client, owner)
     assert len(turns) == 3 * 12 * 4
+
+
+async def test_a_tree_that_another_mount_has_read_is_removed_after_few_recalls(mounts):  # noqa: F811
+    async with mounts() as (one, two):
+        names = [b"%d" % number for number in range(30)]
+        top = (await two.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino
+        for name in names:
+            await two.write_file(name, b"old", top)
+        for name in names:
+            await one.vfs.lookup(ROOT, top, name)
+        await one.vfs.attributes.getattr(top)
+        sent = counted(one)
+        for name in names:
+            await one.vfs.unlink(ROOT, top, name)
+        assert changes(sent).count(m.Op.UNLINK) <= 10
+        assert not (await two.vfs.attributes.getattr(top)).size_bytes
+
+
+async def test_a_lookup_brings_the_content_while_programs_open_what_they_find(mounts, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(directory_loader.DirectoryLoader, "_ask", lambda self, work: False)
+    async with mounts() as (one, two):
+        for name, data in (b"first", b""), (b"inline", b"old"), (b"chunk", LARGE), (b"changed", b"old"):
+            await one.write_file(name, data)
+        await one.pending.commit_closed()
+        await two.vfs.attributes.getattr(ROOT_INODE)
+        await two.vfs.attributes.getattr((await two.vfs.lookup(ROOT, ROOT_INODE, b"first")).ino)
+        await two.read_file(b"first")
+        await one.releases.send_all()
+        sent = counted(two)
+        assert [await two.read_file(name) for name in (b"inline", b"chunk")] == [b"old", LARGE]
+        assert [what for what in requests(sent) if what != "mds.release"] == ["mds.lookup"] * 2
+        await two.vfs.lookup(ROOT, ROOT_INODE, b"changed")
+        await write(one, b"changed", APPEND, b" and new")
+        assert await two.read_file(b"changed") == b"old and new"
+
+
+async def test_the_target_of_a_symlink_is_requested_once(mounts):  # noqa: F811
+    async with mounts() as (one, two):
+        await one.vfs.symlink(ROOT, ROOT_INODE, b"link", b"target")
+        ino = (await two.vfs.lookup(ROOT, ROOT_INODE, b"link")).ino
+        await two.vfs.attributes.getattr(ino)
+        sent, sent_by_maker = counted(two), counted(one)
+        assert [await client.vfs.readlink(ino) for client in (one, two, two)] == [b"target"] * 3
+        assert (sent.count("mds.readlink"), sent_by_maker.count("mds.readlink")) == (1, 0)
+
+
+async def test_a_lock_of_a_session_that_has_one_there_recalls_nothing(mounts):  # noqa: F811
+    """Else two mounts that send their locks in a write-back could wait for each other."""
+    async with mounts() as (one, two):
+        ino, _ = await synced(one, b"db")
+        assert await two.session.locks.set(lock(ino)) is None
+        await write(one, b"db", APPEND, b"new")
+        assert await two.session.locks.set(lock(ino)) is None
+        assert one.metadata.has_write_lease(ino)
+        assert await one.session.locks.set(lock(ino)) is not None

@@ -26,6 +26,7 @@ async def mount(cluster, monkeypatch):  # noqa: F811
     monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
     monkeypatch.setattr(step_list, "_HELD_UP_S", 3600.0)
     monkeypatch.setattr(step_list, "_OPEN_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", 3600.0)  # a release waits for the file's steps
     async with alone(cluster) as (one, top):
         await one.write_file(b"first", LARGE, top)  # for chunk numbers
         await sync(one)
