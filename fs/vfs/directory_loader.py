@@ -113,6 +113,8 @@ class DirectoryLoader:
         is_read = found.content or (before is not None and (before.is_loading or now_s < before.opened_s + 1))
         if inode is not None and is_read and self._native is not None:
             return  # its names come with its files
+        if inode is None and before is None and (known := self._core.cache.inode(parent)) is not None:
+            self._pay_tree(known)  # as in a cache that is named by hashes
         if self._misses.directory(parent, now_s).name_missed(exists=inode is not None):
             self._ask(partial(self._list, who, parent))
 
@@ -255,7 +257,7 @@ class DirectoryLoader:
                 inode = entry.inode
                 if inode.is_file and not entry.damaged:
                     files.append(NamedFile(inode.ino, directory.ino, entry.name))
-                elif inode.is_dir and (0 < inode.size_bytes <= FEW_ENTRIES or inode.nlink > _WITHOUT_SUBDIRECTORIES):
+                elif inode.is_dir and (inode.size_bytes <= FEW_ENTRIES or inode.nlink > _WITHOUT_SUBDIRECTORIES):
                     found.append((inode, 0))
                     native.offer_directory(directory.ino, entry.name, inode.ino)
             if page.entries and not page.eof:

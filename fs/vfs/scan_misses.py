@@ -2,6 +2,7 @@
 
 **Misses pay.** Two opens pay for a page of their directory. One in a small directory also pays for ENTRIES_PER_MISS
 entries of the *tree* that the job reads: the lowest directory above it of which it has used several subdirectories.
+So does the first missing name in a directory.
 What was loaded is loaded again only after many more misses, and less and less often if that adds little.
 
 **Hits pay too.** A miss costs the leader as much as a page that it has built for another mount. So in a directory that
@@ -111,7 +112,7 @@ class ScanMisses:
         return found
 
     def tree(self, below: Inode, now_s: float) -> Tree | None:
-        """An open in this directory has missed. Returns the tree that has got credit, if any."""
+        """An open or a lookup in this directory has missed. Returns the tree that has got credit, if any."""
         for _ in range(_LEVELS_MAX if below.size_bytes <= SMALL_ENTRIES else 1):
             top = self._cached(below.parent)
             if top is None or top.ino == below.ino:

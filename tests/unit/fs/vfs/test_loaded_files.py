@@ -293,3 +293,18 @@ async def test_name_is_not_looked_up_natively_after_leases_end(cluster):
         two.metadata.drop_everything()
         assert ino in forgotten
         assert looked_up(two, number) is None
+
+
+async def test_missing_names_in_a_tree_of_small_directories_list_the_others(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        made = [await one.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % n, 0o755) for n in range(7)]
+        await two.vfs.attributes.getattr(ROOT_INODE)
+        for directory in made[:4]:
+            await two.vfs.attributes.getattr(directory.ino)
+            assert await two.vfs.lookup_or_none(ROOT, directory.ino, b"key") is None
+        with trio.fail_after(20):
+            while not two.cache.is_complete(made[-1].ino):
+                await trio.sleep(0.01)
+        added = await one.vfs.mkdir(ROOT, made[-1].ino, b"key", 0o755)
+        assert (await two.vfs.lookup(ROOT, made[-1].ino, b"key")).ino == added.ino
