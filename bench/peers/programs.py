@@ -43,7 +43,8 @@ SCRIPTS = {
     "pip": Script(
         "`venv` and `pip install`",
         """"$PYTHON" -m venv --without-pip venv
-        venv/bin/python "$INPUTS/installer/pip" install -q --no-index --no-cache-dir --no-compile "$INPUTS"/*.whl""",
+        venv/bin/python "$INPUTS/installer/pip" install -qI --no-index --no-cache-dir --no-compile "$INPUTS"/*.whl
+        test -x venv/bin/pip""",
     ),
     "compileall": Script(
         "`compileall` of the small modules",
