@@ -31,7 +31,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise, takewhile
+from itertools import takewhile
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -40,7 +40,7 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import NO_SESSION, ChunkId, TargetId
-from shoalfs.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced, Write
@@ -49,7 +49,16 @@ from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.merging.merger import Merger
-from shoalfs.fs.data.pending_writes import Backlog, Held, Unit, commits_of, give_up_refused, patches_of, syncs_needed
+from shoalfs.fs.data.pending_writes import (
+    Backlog,
+    Held,
+    Unit,
+    commits_of,
+    fit_in_create,
+    give_up_refused,
+    patches_of,
+    syncs_needed,
+)
 from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
@@ -177,7 +186,8 @@ class Committer:
             return None
         units = self._backlog.units
         if not self._fits_inline(self._backlog.end_bytes):
-            return WholeFile(self, units) if _fit_in_create(units) else None
+            fits = all(unit.parts for unit in units) and fit_in_create([part for unit in units for part in unit.parts])
+            return WholeFile(self, units) if fits else None
         if self._in_flight:
             return None
         data = bytearray(self._backlog.end_bytes)
@@ -538,13 +548,6 @@ class WholeFile(NamedTuple):
     def linked(self) -> Held:
         """What to send with a file whose units are stored."""
         return Held(b"", _extents(self.units), _receipts(self.units))
-
-
-def _fit_in_create(units: Sequence[Unit]) -> bool:
-    """Whether the request that creates a file can contain these units: few parts, in order and without overlap."""
-    parts = [part for unit in units for part in unit.parts]
-    in_order = all(one.end_bytes <= other.offset_bytes for one, other in pairwise(parts))
-    return 0 < len(parts) <= CREATE_EXTENTS_MAX and all(unit.parts for unit in units) and in_order
 
 
 def _extents(units: Iterable[Unit]) -> tuple[Extent, ...]:

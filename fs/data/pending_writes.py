@@ -9,13 +9,13 @@ The main rule: units are committed in the order in which they were taken, so tha
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import CREATE_EXTENTS_MAX, DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent, Patch, Receipt
 
@@ -204,3 +204,9 @@ def commits_of(units: Iterable[Unit]) -> Iterator[list[Unit]]:
         count += extents
     if batch:
         yield batch
+
+
+def fit_in_create(parts: Sequence[Part | Extent]) -> bool:
+    """Whether the request that creates a file can contain these: few, in order and without overlap."""
+    in_order = all(one.end_bytes <= other.offset_bytes for one, other in pairwise(parts))
+    return 0 < len(parts) <= CREATE_EXTENTS_MAX and in_order

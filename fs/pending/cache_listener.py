@@ -76,7 +76,7 @@ class CacheListener:
         """Commit what matters to the request. Returns its reply if it was sent with the creation of its file."""
         if not (self._steps.files or self._steps.steps):
             return None
-        if isinstance(request, m.CommitInline) and request.ino in self._steps.files:
+        if isinstance(request, m.CommitInline | m.CommitExtents) and request.ino in self._steps.files:
             committed = await self._commits.commit_with_bytes(request)
             if committed is not None:
                 return committed

@@ -207,11 +207,15 @@ class PendingChanges:
             return None
         if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
             return pending
-        renamed = None
-        if self._core.cache.name(request.parent, request.name) in self._steps.files:
+        renamed, source = None, self._core.cache.name(request.parent, request.name)
+        if source in self._steps.files:
             renamed = await self._names.rename(request, is_synced=False)
         if renamed is None:
             await sync_source()
+            if self._directories.is_eager and isinstance(source, int) and source in self._closes:
+                # It counts as open until its batch has ended. If other files delay that, the leader renames it.
+                with trio.move_on_after(step_list.STEPS_MS / 1000):
+                    await self._closes.settle((source,))
             renamed = await self._names.rename(request, is_synced=True)
         if renamed is not None:
             self._records.applied(m.Op.RENAME, renamed)

@@ -19,7 +19,7 @@ from shoalfs.fs.meta.lease_table import UNKNOWN
 from shoalfs.fs.meta.op_effects import names_of
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.new_file import bytes_of, is_final
+from shoalfs.fs.pending.new_file import content_of, is_final
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
@@ -112,14 +112,18 @@ class Commits:
         if self._steps.places or self._steps.rewritten:
             self._closes.hurry()
 
-    async def commit_with_bytes(self, request: m.CommitInline) -> m.Committed | None:
+    async def commit_with_bytes(self, request: m.CommitInline | m.CommitExtents) -> m.Committed | None:
         """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
         Raises ShoalError."""
-        held = bytes_of(request)
+        may_have_quotas = self._cache.has_quotas or self._new_files[request.ino].has_claim  # a claim does not say
+        if isinstance(request, m.CommitExtents) and may_have_quotas:
+            return None  # a CREATE may exceed a quota, and this caller can still be refused
+        held = content_of(request)
         created = None if held is None else await self.commit(request.ino, held)
         if created is None:
             return None
-        return m.Committed(created.inode, request.patches[0].offset_bytes, previous_data_version=1)
+        first = request.patches[0] if isinstance(request, m.CommitInline) else request.extents[0]
+        return m.Committed(created.inode, first.offset_bytes, previous_data_version=1)
 
     async def commit_all_in(self, ino: InodeId) -> bool:
         """Commit every step that has changed the inode before this call, and every file that was created in it. Returns

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import BadMessage, PosixError, ShoalError
-from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.data.pending_writes import NOTHING, Held, fit_in_create
 from shoalfs.fs.meta.step_records import RecordedFile, StepRecords
 from shoalfs.mds import messages as m
 
@@ -136,10 +136,15 @@ def can_be_made(directory: m.Inode, mode: int, map_: m.ClusterMap) -> bool:
     return not any(pool.closing_epoch and pool.id == directory.pool for pool in map_.pools)
 
 
-def bytes_of(request: m.CommitInline) -> Held | None:
-    """The content of a file that was empty before this commit; None if it cannot be determined."""
+def content_of(request: m.CommitInline | m.CommitExtents) -> Held | None:
+    """The content of a file that was empty before this commit; None if a CREATE cannot carry it."""
     if request.append:
         return None
+    if isinstance(request, m.CommitExtents):
+        if request.size_bytes is not None or request.inline_version is not None or not fit_in_create(request.extents):
+            return None
+        # A CREATE counts any receipt, so for a durable commit it gets only the durable ones.
+        return Held(b"", request.extents, tuple(one for one in request.receipts if one.durable or not request.durable))
     data = bytearray()
     for patch in request.patches:
         data.extend(bytes(max(0, patch.offset_bytes - len(data))))

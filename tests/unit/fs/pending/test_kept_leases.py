@@ -3,13 +3,15 @@
 import os
 import random
 import struct
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import entry_leases
+from shoalfs.fs.pending import entry_leases, step_list
+from shoalfs.fs.pending.new_file import content_of
 from shoalfs.fs.vfs import directory_loader
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -207,3 +209,31 @@ async def test_a_lock_of_a_session_that_has_one_there_recalls_nothing(mounts):  
         assert await two.session.locks.set(lock(ino)) is None
         assert one.metadata.has_write_lease(ino)
         assert await one.session.locks.set(lock(ino)) is not None
+
+
+async def test_a_synced_new_file_with_chunks_takes_one_command(mounts):  # noqa: F811
+    async with mounts() as (one, two):
+        sent = counted(one)
+        _, number = await synced(one, b"f", LARGE)
+        assert changes(sent) == [m.Op.CREATE]
+        await one.vfs.files.write(number, len(LARGE), b"more")
+        assert await two.read_file(b"f") == LARGE + b"more"
+        await one.close(number)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_create_for_an_fsync_counts_only_durable_receipts(durable):
+    receipts = tuple(Mock(m.Receipt, durable=is_on_disk) for is_on_disk in (True, False))
+    held = content_of(m.CommitExtents(7, (Mock(m.Extent),), receipts, durable=durable))
+    assert held.receipts == (receipts[:1] if durable else receipts)
+
+
+async def test_a_file_with_chunks_replaces_another_by_a_step(mounts, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(step_list, "STEPS_MS", 60_000)
+    async with mounts() as (one, two):
+        await one.close((await synced(one, b"f"))[1])
+        sent = counted(one)
+        await one.write_file(b"next", LARGE)
+        await one.vfs.rename(ROOT, ROOT_INODE, b"next", ROOT_INODE, b"f", 0)
+        assert (changes(sent), one.pending.counts.steps) == ([m.Op.CREATE], 1)
+        assert await two.read_file(b"f") == LARGE
