@@ -17,7 +17,6 @@ def python(*arguments):
 @pytest.mark.long
 def test_every_program_can_be_imported():
     programs = programs_in(ROOT / "bench") | programs_in(ROOT / "tests/long_runs")
-    del programs["rdma"]  # needs pyverbs
     modules = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in programs.values()]
     done = python("-c", f"import {', '.join(modules)}")
     assert done.returncode == 0, done.stderr
