@@ -50,7 +50,6 @@ _COPY_MAX: Final = (1 << 31) - (1 << 20)  # the most that the reply to the older
 
 # Frequent, and mostly answered from memory: a task for each would cost more than the answer.
 _IN_WORKER: Final = frozenset({Opcode.READDIR, Opcode.READDIRPLUS, Opcode.STATX, Opcode.SETXATTR, Opcode.SETLK})
-_WAITING_WORKERS_MAX: Final = 16  # so is SETLKW, but its waits must leave workers for the calls that unlock
 
 _WHOLE: Final = Root()
 
@@ -161,8 +160,7 @@ class NativeOps:
         if opcode == Opcode.SETLKW:
             self._waiting[unique] = trio.CancelScope()
         request = wire.Request(opcode, unique, ino, uid, gid, pid, body)
-        has_worker = opcode in _IN_WORKER or (opcode == Opcode.SETLKW and len(self._waiting) <= _WAITING_WORKERS_MAX)
-        if has_worker and self.run_next is not None:
+        if opcode in _IN_WORKER and self.run_next is not None:
             self.run_next(partial(self._carry_out, self._handlers[opcode], request))
         else:
             self._nursery.start_soon(self._carry_out, self._handlers[opcode], request)
