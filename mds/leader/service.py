@@ -306,7 +306,7 @@ class MdsService:
 
     def _hear(self, call: Call, session: SessionId) -> None:
         """A request of this session came. Raises SessionGone if it is not alive, NotAllowed if it belongs to another
-        client."""
+        client, PeerUnreachable if it has replaced this connection."""
         if not self._state.sessions.accepts(session):
             raise SessionGone
         if not self._state.sessions.belongs(session, call.connection.proved):

@@ -19,7 +19,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import PeerUnreachable, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
     RECALL_TIMEOUT_TTLS,
@@ -80,10 +80,20 @@ class Recalls:
         self.items_recalled = 0  # names, inodes and directories in these messages
 
     def heard(self, session: SessionId, connection: Connection) -> None:
-        """Note that a request of the session came over this connection: recalls go back over it."""
-        if self._links.get(session) is not connection:
-            self._links[session] = connection
-            self._end_attempts(session)
+        """Note that a request of the session came over this connection: recalls go back over it.
+
+        A session has one connection, the newest. After a cut, TCP still delivers what was queued on an older one, and
+        such a request would undo what the client has done since. Raises PeerUnreachable for it."""
+        known = self._links.get(session)
+        if known is connection:
+            return
+        if known is not None:
+            older, reason = min(known, connection, key=lambda one: one.number), "the session has a newer connection"
+            older.close(reason)
+            if older is connection:
+                raise PeerUnreachable(reason)
+        self._links[session] = connection
+        self._end_attempts(session)
 
     def _end_attempts(self, session: SessionId) -> None:
         """No reply will come over the connection that they use."""

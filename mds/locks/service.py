@@ -6,11 +6,15 @@ TTL is over. When a session ends, its locks are released at once, after it was f
 
 A request that waits stays here, for at most LOCK_PARK_MS, and is answered when its lock is granted: clients do not
 poll.
+
+A client repeats a request that got no reply, and the first attempt may still be waiting here. So when a request is
+carried out, all others of its owner for those bytes are sent back. The client repeats those that it still wants.
 """
 
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Set
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -29,6 +33,7 @@ LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a ne
 LOCK_WAITS_PER_SESSION_MAX: Final = 128  # lock requests that wait at the leader; half of CREDITS_DEFAULT; ENOLCK beyond
 
 _KINDS = frozenset(m.LockKind)
+_FINAL = frozenset({m.LockOutcome.DONE, m.LockOutcome.CONFLICT, m.LockOutcome.CANCELLED, m.LockOutcome.DEADLOCK})
 
 Find = Callable[[InodeId], m.Inode | None]
 
@@ -45,6 +50,15 @@ class _Parked:
         if self.outcome is None:
             self.outcome = outcome
             self.ended.set()
+
+
+@dataclass(slots=True, eq=False)
+class _Attempt:
+    """A request to set a lock that has no reply yet."""
+
+    lock: m.Lock
+    is_overtaken: bool = False
+    parked: _Parked | None = None
 
 
 class LeaderLocks:
@@ -154,7 +168,7 @@ class LeaderLocks:
         ):
             raise PosixError(errno.ENOLCK)
         if (before := self._parked.get(key)) is not None:
-            self._leave(before)  # the same request again, over another connection
+            self.leave(before)  # the same request again, over another connection
         answer = self._table.wait(session, lock, number)
         self._was_taken(lock)
         self._answer_granted()
@@ -170,16 +184,14 @@ class LeaderLocks:
         parked = self._parked.get((session, number))
         if parked is not None:
             parked.end(m.LockOutcome.CANCELLED)
+            self.leave(parked)
 
     def leave(self, parked: _Parked) -> None:
         """The request is about to be answered: it does not wait any more."""
-        self._leave(parked)
-
-    def _leave(self, parked: _Parked) -> None:
         parked.end(m.LockOutcome.WAITING)
-        self._table.cancel(parked.wait)
         key = (parked.wait.owner[0], parked.wait.number)
-        if self._parked.get(key) is parked:
+        if self._parked.get(key) is parked:  # otherwise an equal wait in the table is that of a later attempt
+            self._table.cancel(parked.wait)
             del self._parked[key]
 
     def _answer_granted(self) -> None:
@@ -210,6 +222,7 @@ class LockService:
         self._lead = lead
         self._hear = hear
         self._now_ms = now_ms
+        self._attempts: dict[tuple[SessionId, InodeId, int, bool], list[_Attempt]] = {}  # by owner; no empty lists
 
     def install(self, service: Service) -> None:
         service.add(m.SET_LOCK, self._set)
@@ -219,6 +232,25 @@ class LockService:
 
     async def _set(self, call: Call, request: m.SetLock, payload: memoryview) -> m.LockAnswer:
         lock = request.lock
+        attempts = self._attempts.setdefault(key := (request.session, lock.ino, lock.owner, lock.flock), [])
+        attempts.append(attempt := _Attempt(lock))
+        try:
+            await trio.lowlevel.checkpoint()  # the tasks of requests that arrive together start in any order
+            answer = await self._carry_out(call, request, attempt)
+        finally:
+            attempts.remove(attempt)
+            if not attempts:
+                del self._attempts[key]
+        if answer.outcome in _FINAL:
+            for other in attempts:
+                if other.lock.start_bytes <= lock.end_bytes and lock.start_bytes <= other.lock.end_bytes:
+                    other.is_overtaken = True
+                    if other.parked is not None:
+                        self._locks.leave(other.parked)
+        return answer
+
+    async def _carry_out(self, call: Call, request: m.SetLock, attempt: _Attempt) -> m.LockAnswer:
+        lock = request.lock
         if (early := await self._check(call, request.session, request.term, lock)) is not None:
             return early
         if lock.kind == m.LockKind.UNLOCK:
@@ -227,6 +259,8 @@ class LockService:
             await self._locks.let_others_first(lock, pause_ms)
             if (early := await self._check(call, request.session, request.term, lock)) is not None:
                 return early
+        if attempt.is_overtaken:
+            return self._answer(m.LockOutcome.GRACE)
         if not request.wait or lock.kind == m.LockKind.UNLOCK:
             conflict = self._locks.set(request.session, lock)
             is_free = self._locks.knows_all(self._now_ms()) and not self._locks.is_locked(lock.ino)
@@ -237,6 +271,7 @@ class LockService:
         parked = self._locks.wait(request.session, lock, request.wait)
         if isinstance(parked, m.LockOutcome):
             return self._answer(parked)
+        attempt.parked = parked
         holder = self._locks.holder(request.session, lock)
         try:
             with (

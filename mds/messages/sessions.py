@@ -151,7 +151,7 @@ class LockOutcome(enum.IntEnum):
     WAITING = 2  # not granted yet: repeat the request
     CANCELLED = 3
     DEADLOCK = 4  # waiting would never end
-    GRACE = 5  # the leader is new and does not know all locks yet: repeat the request soon
+    GRACE = 5  # a new leader does not know all locks yet, or a request of the owner has overtaken this: repeat it soon
     RECLAIM = 6  # the leader is new: reclaim the session's locks, then repeat the request
 
 

@@ -9,7 +9,7 @@ import trio
 import trustme
 
 from harness.in_process.node_options import node_options
-from shoalfs.base.errors import NotAllowed
+from shoalfs.base.errors import NotAllowed, PeerUnreachable
 from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
@@ -108,6 +108,19 @@ async def test_nobody_speaks_for_the_session_of_another(tmp_path, machines):
         assert made.inode.is_dir, "its owner goes on"
 
 
+async def test_late_requests_on_a_replaced_connection_are_refused(tmp_path, machines):
+    """After a cut, TCP still delivers what was queued on a connection that the client has closed since."""
+    async with node(tmp_path, machines) as address, network(machines, "gpu-1") as new:
+        for method, question in OF_SESSION.items():
+            async with network(machines, "gpu-1") as old:
+                await old.hello(address)
+                await new.drop(address)
+                async with open_session(new, [address], "gpu-1") as session:
+                    await session.read(m.GETATTR, OF_SESSION[m.GETATTR](session.session))
+                    with pytest.raises(PeerUnreachable):
+                        await old.call(address, method, question(session.session))
+
+
 async def test_the_next_leader_knows_whose_it_is(tmp_path, machines):
     nonce = b"n" * 16
     async with node(tmp_path, machines) as address, network(machines, "gpu-1") as one:
@@ -125,6 +138,8 @@ async def test_the_next_leader_knows_whose_it_is(tmp_path, machines):
             await two.call(address, m.RENEW, m.Renew(session))
         await one.call(address, m.RENEW, m.Renew(session))
         # Who knows the nonce comes after a mount that was killed, perhaps with another certificate.
+        await one.drop(address)
+        await two.drop(address)
         await two.call(address, m.MUTATE, opening)
         await two.call(address, m.RENEW, m.Renew(session))
         with pytest.raises(NotAllowed):

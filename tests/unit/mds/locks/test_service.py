@@ -30,6 +30,7 @@ class Group:
         self.now_ms = 0
         self.inodes = {}
         self.lose_answers = False
+        self.hold_next = None  # an event that the next request waits for, as it would for a recall
         self.fail_over()
 
     def fail_over(self):
@@ -38,13 +39,18 @@ class Group:
         self.locks.lead(self.term, self.sessions, self.now_ms + SESSION_TTL_MS)
         self.service = LockService(
             self.locks,
-            trio.lowlevel.checkpoint,
+            self.lead,
             self.hear,
             lambda: self.now_ms,
             self.inodes.get,
             lambda ino: None,
             None,
         )
+
+    async def lead(self):
+        held, self.hold_next = self.hold_next, None
+        if held is not None:
+            await held.wait()
 
     def hear(self, call, session):
         if session not in self.sessions:
@@ -158,6 +164,42 @@ async def test_an_interrupt_that_comes_too_late_is_none(group):
             await two.locks.wait(ex())
             taken = two.locks.holds(F, 1, flock=False)
     assert taken
+
+
+@pytest.mark.parametrize(("first", "then"), [(ex(), un()), (un(), ex())], ids=["lock", "unlock"])
+async def test_an_attempt_that_was_given_up_does_not_undo_later_requests(group, first, then):
+    one = group.client()
+    group.hold_next = held = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.read, m.SET_LOCK, m.SetLock(one.session, group.term, first))
+        await settled()
+        await one.locks.set(first)
+        await one.locks.set(then)
+        held.set()
+    assert group.locks.is_locked(F) == (then == ex())
+
+
+@pytest.mark.parametrize(("method", "end"), [(m.CANCEL_LOCK, m.CancelLock(2, 9)), (m.SET_LOCK, m.SetLock(2, 1, un()))])
+async def test_a_wait_that_has_ended_gets_no_lock(group, method, end):
+    one, two = group.client(), group.client()
+    await one.locks.set(ex())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(two.read, m.SET_LOCK, m.SetLock(two.session, group.term, ex(), 9))
+        await settled()
+        await two.read(method, end)
+        group.locks.set(one.session, un())
+    assert not group.locks.is_locked(F)
+
+
+async def test_a_repeated_wait_stays_in_the_queue(group, autojump_clock):
+    one, two = group.client(), group.client()
+    await one.locks.set(ex())
+    async with trio.open_nursery() as nursery:
+        for _ in range(2):
+            nursery.start_soon(two.read, m.SET_LOCK, m.SetLock(two.session, group.term, ex(), 9))
+            await settled()
+        await one.locks.set(un())
+    assert group.locks.holders(F) == {two.session}
 
 
 async def test_a_new_leader_gives_nothing_out_until_it_knows_all(group, autojump_clock):
