@@ -154,8 +154,8 @@ class LoadedFiles:
         directories, waiting = names.directories, names.waiting
         parent = min(directories) if len(directories) == 1 else 0
         while inos and await self.make_room(1):
-            request = m.FetchFiles(metadata.session, tuple(inos[: names.batch]), is_compact=True)
-            fetched, payload = await metadata.read(packed_replies.FETCH_FILES, request)
+            request = m.FetchFiles(metadata.session, tuple(inos[: names.batch]), is_compact=True, may_relay=True)
+            fetched, payload = await self._fetch(request)
             counters["scanned_requests"] += 1
             if asking.everything or not metadata.left_s():
                 break
@@ -178,6 +178,15 @@ class LoadedFiles:
             counters["scanned_decoded"] += len(others)
             del inos[: max(1, count)]
         return added
+
+    async def _fetch(self, request: m.FetchFiles) -> tuple[packed_replies.PackedFiles, memoryview]:
+        fetched, payload = await self._core.metadata.read(packed_replies.FETCH_FILES, request)
+        if not fetched.relayed:
+            return fetched, payload
+        if (data := await self._core.session.relays.read(fetched.relayed)) is not None:
+            return fetched, memoryview(data)
+        direct = msgspec.structs.replace(request, may_relay=False)
+        return await self._core.metadata.read(packed_replies.FETCH_FILES, direct)
 
     def _is_busy(self, asking: Asking, ino: InodeId) -> bool:
         """Whether the inode has changed since the request, or an open needs Python."""

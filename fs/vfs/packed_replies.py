@@ -19,6 +19,7 @@ class PackedFiles(Message, frozen=True):
     """As :class:`m.FetchedMany`."""
 
     items: msgspec.Raw
+    relayed: tuple[m.InlineBatch, ...] = ()
 
 
 FETCH_FILES: Final = replace(cast("Method[m.FetchFiles, PackedFiles]", m.FETCH_FILES), reply=PackedFiles)

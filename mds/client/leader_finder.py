@@ -78,7 +78,7 @@ class LeaderFinder:
         """``on_failure`` is called for each attempt that failed and is repeated."""
         assert addresses
         self._on_failure = on_failure
-        self._network = network
+        self.network = network
         self._addresses = list(addresses)
         self._at = 0
         self._moved = trio.Event()  # set when requests go to another member; then there is a new one
@@ -101,7 +101,7 @@ class LeaderFinder:
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(wait, self._moved.wait)
-            nursery.start_soon(wait, self._network.wait_broken, self.address)
+            nursery.start_soon(wait, self.network.wait_broken, self.address)
 
     def note_contact(self) -> None:
         """A leader has renewed the session. Calls that it has not answered are waiting for other clients."""
@@ -122,14 +122,14 @@ class LeaderFinder:
             left_ms = int((give_up - asked_at) * 1000) if asked in tried else self._retry_ms
             timeout_ms = attempt_ms or max(1, min(_ATTEMPT_MS, left_ms))
             try:
-                return await self._network.call(asked, method, request, timeout_ms=timeout_ms)
+                return await self.network.call(asked, method, request, timeout_ms=timeout_ms)
             except NotLeader as error:
                 hinted = self._follow(asked, str(error))
                 failure: ShoalError = PeerUnreachable("the metadata service has no leader")
             except DeadlineExceeded as error:
                 # A member that sent other messages since is alive, and has a reason: a new leader waits for old leases
                 # to end.
-                if self._network.heard_at(asked) < asked_at:
+                if self.network.heard_at(asked) < asked_at:
                     self._on_silence(asked)
                     self._pass_over(asked)
                 hinted, failure = False, error
@@ -160,13 +160,13 @@ class LeaderFinder:
             for count in range(_PROBES_MAX):
                 is_reachable = False
                 with trio.move_on_after(_PROBE_S):
-                    is_reachable = await self._network.is_reachable(address)
+                    is_reachable = await self.network.is_reachable(address)
                     if not is_reachable:
                         await trio.sleep_forever()
-                is_silent = self._network.heard_at(address) < since
+                is_silent = self.network.heard_at(address) < since
                 if is_reachable and is_silent and count:
                     self._reconnected_at = trio.current_time()
-                    await self._network.drop(address)
+                    await self.network.drop(address)
                 if is_reachable or not is_silent:
                     break
             probed.remove(address)
@@ -204,7 +204,7 @@ class LeaderFinder:
         while True:
             await trio.sleep(_POLL_MS / 1000)
             address = self.address
-            if trio.current_time() - self._network.heard_at(address) < _POLL_MS / 1000:
+            if trio.current_time() - self.network.heard_at(address) < _POLL_MS / 1000:
                 busy_polls += 1
                 if busy_polls % _POLLS_PER_REFRESH == 0:
                     await self._learn(busy_polls // _POLLS_PER_REFRESH)
@@ -242,11 +242,11 @@ class LeaderFinder:
         newest = max(replies, key=lambda one: one.term, default=None)
         if newest is not None and newest.address != silent:
             self._follow(silent, newest.address)
-            await self._network.drop(silent)
+            await self.network.drop(silent)
 
     async def _who_leads(self, address: str) -> LeaderIs | None:
         try:
-            reply: Reply[LeaderIs] = await self._network.call(address, WHO_LEADS, WhoLeads(), timeout_ms=_POLL_MS)
+            reply: Reply[LeaderIs] = await self.network.call(address, WHO_LEADS, WhoLeads(), timeout_ms=_POLL_MS)
         except ShoalError:
             return None
         members = reply.body.members

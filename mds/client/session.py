@@ -42,6 +42,7 @@ from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.permits import Permits
+from shoalfs.mds.client.relays import Relays
 from shoalfs.mds.client.request_batcher import Carried, RequestBatcher, would_wait
 from shoalfs.mds.client.slots import STEPS_SLOTS, Slots
 from shoalfs.mds.client.waiting_places import WaitingPlaces
@@ -171,6 +172,7 @@ class MdsClient:
         self._reopening = trio.Lock()
         self._reserving = trio.Lock()
         self.permits = Permits()
+        self.relays = Relays(leader.network, lambda: self._map)
         self.ids = IdMapping()
         self.locks = LockClient(self, owner.on_locks_lost)
         self._adopt(opened)

@@ -114,7 +114,7 @@ def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
         inode = reach.find(ino)
         return ino if inode is not None and reach.covering(inode) and reach.may_lease(inode) else _NO_INODE
 
-    return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])))
+    return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])), may_relay=False)
 
 
 def _readdir_many(reach: Reach, request: m.ReadDirMany) -> m.ReadDirMany:

@@ -3,17 +3,24 @@
 All mounts of a job ask for the same pages. From the second mount on, a page is built once and sent to all
 (`mds/leases/kept_replies.py`). A request may name several batches of files. Its reply has as many as are kept, or else
 the first one, so no request takes longer than building one batch.
+
+Inline bytes are most of such replies. So the leader only names those of kept batches, and chunkservers relay them
+(`chunkserver/inline_relay.py`).
 """
 
+import errno
+import secrets
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
+import xxhash
 
 from shoalfs.base.buffers import Payload
-from shoalfs.base.errors import BadMessage
+from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import NO_SESSION
-from shoalfs.base.limits import FETCH_BATCH_MAX, LISTING_BYTES_MAX
+from shoalfs.base.limits import FETCH_BATCH_MAX, KIB, LISTING_BYTES_MAX, MIB
+from shoalfs.base.method import Nothing
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.read_ahead import ReadAhead
@@ -25,10 +32,21 @@ from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredListing
 from shoalfs.mds.store.txn import BulkTxn
 
 _FETCH_MAX: Final = 4 * FETCH_BATCH_MAX
-_HEAD: Final = b"\x91\xdc"  # of a FetchedMany in MessagePack: an array of one array, whose length follows in 16 bits
+_HEAD: Final = b"\x92\xdc"  # of a FetchedMany in MessagePack: two fields, of which the first has a length of 16 bits
+_RELAYED_BYTES_MIN: Final = 128 * KIB  # of a batch; fewer cost the leader less than a request does
+_RELAYED_BYTES_MAX: Final = 4 * MIB  # of a reply
 _SHARED_MS: Final = 5_000
 _KEY_BYTES: Final = 40  # of an inode number in a tuple
 _encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class _Batch(NamedTuple):
+    """The body of a kept batch. Its payload is left out when memory is short, because it can be read again."""
+
+    files: int
+    items: bytes
+    payload_bytes: int
+    name: m.InlineBatch
 
 
 class BulkReads:
@@ -57,9 +75,9 @@ class BulkReads:
         """``count_max``: of a reply that has to be built; 0: none."""
         if len(request.inos) > (limit := _FETCH_MAX if request.is_compact else FETCH_BATCH_MAX):
             raise BadMessage(f"at most {limit} files are fetched at a time")
-        if request.is_compact and (batches := self._kept_batches(coherence, request)):
+        if request.is_compact and (joined := self._from_kept(coherence, request)):
             self._shared_until_ms = self._now_ms() + _SHARED_MS
-            return _joined(batches)
+            return joined
         table, inos = coherence.table, request.inos[:FETCH_BATCH_MAX]
         is_wanted = request.is_compact and bool(inos)
         if is_wanted and self._now_ms() >= self._shared_until_ms:
@@ -73,31 +91,52 @@ class BulkReads:
         if not is_wanted or reply is not built or not table.are_at_rest(answered) or any(map(is_shown, answered)):
             return reply, payload
         items, data = b"".join(map(_encode, built.items)), b"".join(payload)
-        size_bytes = len(items) + len(data) + _KEY_BYTES * len(inos)
         masks = masks_of(ino for ino, item in zip(answered, built.items, strict=True) if item.leased)
-        kept = Kept((len(answered), items), data, masks, size_bytes, self._now_ms())
-        table.replies.put(inos, kept)
-        return _joined([kept])
+        name = m.InlineBatch(secrets.token_bytes(16), xxhash.xxh3_128_digest(data))
+        batch = _Batch(len(answered), items, len(data), name)
+        if table.replies.get(inos, now_ms := self._now_ms()) is None:
+            held = b"" if table.replies.is_half_full and len(data) >= _RELAYED_BYTES_MIN else data
+            if data:
+                table.replies.put(name, Kept(answered, held, masks, 0, now_ms))
+            table.replies.put(inos, Kept(batch, held, masks, len(items) + len(held) + _KEY_BYTES * len(inos), now_ms))
+        return _joined([batch], ()), data
 
-    def _kept_batches(self, coherence: Coherence, request: m.FetchFiles) -> list[Kept]:
-        """From the start of the request, as many as fit one reply. Their files are leased."""
-        batches: list[Kept] = []
+    def inline(self, coherence: Coherence, txn: BulkTxn, name: m.InlineBatch) -> tuple[Nothing, Payload]:
+        """Raises PosixError(ESTALE) if the batch is not kept any more."""
+        if (kept := coherence.table.replies.get(name, self._now_ms())) is not None:
+            data = kept.payload or b"".join(reads.fetch_files(txn, m.FetchFiles(NO_SESSION, kept.body))[1])
+            if kept.payload or xxhash.xxh3_128_digest(data) == name.checksum:
+                return Nothing(), data
+        raise PosixError(errno.ESTALE)
+
+    def _from_kept(self, coherence: Coherence, request: m.FetchFiles) -> tuple[msgspec.Raw, Payload] | None:
+        """A reply with as many kept batches from the start of the request as fit. Their files are leased."""
+        batches: list[_Batch] = []
+        payload: list[bytes] = []
         start = items_bytes = payload_bytes = 0
+        is_relayed = False
         while inos := request.inos[start : start + FETCH_BATCH_MAX]:
             if (kept := coherence.table.replies.get(inos, self._now_ms())) is None:
                 break
-            count, items = kept.body
-            start += count
-            items_bytes += len(items)
-            payload_bytes += len(kept.payload)
-            is_full = items_bytes > LISTING_BYTES_MAX or payload_bytes > m.FETCH_FILES.reply_payload_bytes_max
+            batch: _Batch = kept.body
+            if not batches:
+                is_relayed = request.may_relay and batch.payload_bytes >= _RELAYED_BYTES_MIN
+            if not is_relayed and len(kept.payload) < batch.payload_bytes:
+                break
+            start += batch.files
+            items_bytes += len(batch.items)
+            payload_bytes += batch.payload_bytes
+            bytes_max = _RELAYED_BYTES_MAX if is_relayed else m.FETCH_FILES.reply_payload_bytes_max
+            is_full = items_bytes > LISTING_BYTES_MAX or payload_bytes > bytes_max
             if (is_full and batches) or not coherence.lease_kept(request.session, inos, kept):
                 break
-            batches.append(kept)
-        return batches
+            batches.append(batch)
+            if kept.payload and not is_relayed:
+                payload.append(kept.payload)
+        names = tuple(batch.name for batch in batches if is_relayed and batch.payload_bytes)
+        return (_joined(batches, names), payload) if batches else None
 
 
-def _joined(batches: list[Kept]) -> tuple[msgspec.Raw, Payload]:
-    counts, items = zip(*(batch.body for batch in batches), strict=True)
-    body = b"".join((_HEAD, sum(counts).to_bytes(2), *items))
-    return msgspec.Raw(body), [batch.payload for batch in batches if batch.payload]
+def _joined(batches: list[_Batch], relayed: tuple[m.InlineBatch, ...]) -> msgspec.Raw:
+    count = sum(batch.files for batch in batches)
+    return msgspec.Raw(b"".join((_HEAD, count.to_bytes(2), *(batch.items for batch in batches), _encode(relayed))))

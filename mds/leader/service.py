@@ -180,6 +180,7 @@ class MdsService:
             (m.STATUS, self._status),
             (m.OPEN, self._open),
             (m.FETCH_FILES, self._fetch_files),
+            (m.READ_INLINE, lambda txn, batch: self._bulk.inline(self._coherence, txn, batch)),
             (m.RENEW, self._renew),
             (m.RELEASE, self._release),
             (m.LEASE_FREE, self._writes.lease_free),

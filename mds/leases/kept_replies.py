@@ -29,9 +29,13 @@ class Kept(NamedTuple):
 
 class KeptReplies:
     def __init__(self, bytes_max: int = KEPT_BYTES_MAX) -> None:
-        self._room_bytes = bytes_max
+        self._room_bytes = self._bytes_max = bytes_max
         self._replies: dict[Hashable, Kept] = {}  # the oldest first
         self._by_block: dict[int, set[Hashable]] = {}  # Invariant: the keys whose masks have the block; none is empty
+
+    @property
+    def is_half_full(self) -> bool:
+        return 2 * self._room_bytes < self._bytes_max
 
     def get(self, key: Hashable, now_ms: int) -> Kept | None:
         self.expire(now_ms)

@@ -73,6 +73,7 @@ class FetchFiles(Message, frozen=True):
     session: SessionId
     inos: tuple[InodeId, ...]
     is_compact: bool = False  # of the leases: mds/leases/compact_leases.py
+    may_relay: bool = False  # the reply may name its payload instead of carrying it
 
 
 class Fetched(Message, frozen=True):
@@ -87,10 +88,18 @@ class Fetched(Message, frozen=True):
     permits: tuple[bytes, ...] = ()  # as in ExtentMap
 
 
+class InlineBatch(Message, frozen=True):
+    """The name of the inline bytes of some files. ``token`` is random, so only who got it can ask for them."""
+
+    token: bytes
+    checksum: bytes
+
+
 class FetchedMany(Message, frozen=True):
     """May be shorter than the request, to limit the size of the reply."""
 
     items: tuple[Fetched, ...]
+    relayed: tuple[InlineBatch, ...] = ()  # the parts of the payload, if chunkservers serve it
 
 
 class GetAttr(Message, frozen=True):

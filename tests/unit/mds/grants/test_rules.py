@@ -24,7 +24,7 @@ KEY = bytes(range(32))
 
 def test_every_method_of_clients_has_a_rule_or_is_refused_on_purpose():
     methods = {one for one in vars(m).values() if isinstance(one, Method) and m.CLIENT in one.roles}
-    assert methods - requests.RULES.keys() - requests.FOR_ALL == {m.MUTATE, m.READ_CHANGES}
+    assert methods - requests.RULES.keys() - requests.FOR_ALL == {m.MUTATE, m.READ_CHANGES, m.READ_INLINE}
     for method in requests.FOR_ALL - {m.RELEASE}:
         assert "InodeId" not in str(typing.get_type_hints(method.request)), method
 
