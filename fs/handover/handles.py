@@ -84,13 +84,21 @@ class KeptHandles(OpenHandles):
     """``on_locks_lost`` gets the files on which locks were lost."""
 
     def __init__(self, native: Tables, records: Records, opens_fd: int, takeovers: int) -> None:
-        super().__init__(native=native, _next=first_number(takeovers))
+        super().__init__(native=native, on_watched=self._record_watched, _next=first_number(takeovers))
         self.files = Table[int, OpenFile](records, "file", int, OpenFile)
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
         self.natively = NativeOpens(opens_fd)
         self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None
         self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)
         self.losses = self._loss_table.read()
+        self._watched_table = Table[InodeId, None](records, "watched", InodeId, None)
+        self.watched = set(self._watched_table.read())  # open files that others may have changed without a recall
+
+    def _record_watched(self, ino: InodeId) -> None:
+        if ino not in self.watched:
+            self.watched.add(ino)
+            self._watched_table.put(ino, None)  # in place of a removal that is not committed yet
+            self._watched_table.put_now({ino: None})
 
     def add_file(self, handle: FileHandle) -> int:
         number = super().add_file(handle)
@@ -132,4 +140,7 @@ class KeptHandles(OpenHandles):
         is_last = super().unhold(ino)
         if is_last:
             self.forget_loss(ino)
+            if ino in self.watched:
+                self.watched.remove(ino)
+                self._watched_table.remove(ino)
         return is_last

@@ -174,6 +174,8 @@ class Succession(Handover):
         self._inherited = list({*handles.open_inodes(), *journal.inodes})
         for ino in self._inherited:
             handles.hold(ino)
+            if ino in handles.watched:
+                core.changing.inherit(ino)
         locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
         parts.pending.inherit(self.steps.take(journal.inodes))

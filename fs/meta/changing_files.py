@@ -110,12 +110,19 @@ class ChangingFiles:
         """The file may change without a further recall. ``inode``: as the kernel has it, if that is known."""
         if ino in self._files:
             return
+        self._handles.on_watched(ino)
         self._files[ino] = state = _KernelState()
         if (file := self._find(ino)) is not None:
             inode, state.foreign_changes = file.inode, (ref(file), file.foreign_changes)
         if inode is not None:
             state.data_version, state.size_bytes_min = inode.data_version, inode.size_bytes
             state.rights = _rights(inode)
+
+    def inherit(self, ino: InodeId) -> None:
+        """The mount's previous process watched the file, so nothing is known of what the kernel has."""
+        self._files[ino] = _KernelState()
+        self._unleased.add(ino)
+        self._pollers.unpark()
 
     def recalled(self, ino: InodeId, inode: Inode | None) -> None:
         """As :meth:`watch`, and have the pages dropped: mappings and splice(2) use them without any request."""

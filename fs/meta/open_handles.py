@@ -65,6 +65,7 @@ class OpenHandles:
     mappings: Mappings = field(default_factory=Mappings)
     inode_of: Callable[[int], InodeId] = InodeId
     end_gathering: Callable[[], object] = lambda: None  # see `fs/vfs/write_gathering.py`
+    on_watched: Callable[[InodeId], None] = lambda ino: None  # see :meth:`ChangingFiles.watch`
     invalidator: Invalidator = field(init=False)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)

@@ -66,6 +66,8 @@ class WriteRecalls:
         self._cache = core.cache
         self._files = core.files
         self._kernel = core.kernel
+        self._handles = core.handles
+        self._changing = core.changing
         self._steps = steps
         self._native = native
         self._commits = commits
@@ -128,6 +130,8 @@ class WriteRecalls:
         if ino in self._cache.writes:
             self._owed.add(ino)
         self._cache.drop_write(ino)
+        if self._handles.is_held(ino) and self._cache.inode(ino) is None:
+            self._changing.watch(ino)  # no recall of its attributes will follow
         self._ranges.recalled(ino)
         for file in self._steps.files_in(ino).values():
             file.is_recalled = True

@@ -80,6 +80,7 @@ class OpenFiles:
         file = self._file_table.file(inode)
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
+        self._attributes.watch_unless_leased(inode)
         self.fresh.add(file.ino)
         return inode, self._add(file, flags, keep=False), _caching(flags, keep=False)
 

@@ -58,6 +58,7 @@ async def process(tmp_path, monkeypatch):
 
     with ours, theirs:
         async with world(tmp_path, chunkservers=1, replicas=1) as cluster:
+            start.cluster = cluster
             yield start
     for fd in memory:
         os.close(fd)
@@ -73,6 +74,23 @@ async def test_what_was_committed_and_not_synced_is_synced_by_the_successors_fsy
             assert files.find(inode.ino).needs_fsync is is_unsynced
             await vfs.files.fsync(number)
             held.files.unsynced.commit()
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+async def test_a_successor_knows_of_which_files_the_kernel_has_an_old_state(process, is_shared):
+    """No recall says so again, and the reply to its own commit has a size that the kernel never gets."""
+    async with process.cluster.client() as other:
+        async with process() as (_, vfs, _):
+            inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR | os.O_SYNC)
+            if is_shared:
+                await other.vfs.attributes.setattr(m.SetAttr(ROOT, inode.ino, size_bytes=9_000))
+        async with process() as (held, vfs, _):
+            kernel = held._parts.core.kernel
+            kernel.extend = AsyncMock()
+            await vfs.files.write(number, 0, b"x")
+            await vfs.attributes.stat(inode.ino, is_for_read=True)
+            assert [call.args for call in kernel.extend.await_args_list] == [(inode.ino, 9_000)] * is_shared
+            assert (inode.ino in kernel.pages) == is_shared
 
 
 async def test_an_outcome_outlasts_its_slot_and_several_successors(process):
