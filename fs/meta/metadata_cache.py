@@ -100,7 +100,7 @@ class MetadataCache:
         handles: OpenHandles,
         changing: ChangingFiles,
         listener: Callable[[], Listener],
-        looked_up: Callable[[m.Credentials, InodeId, m.LookedUp], None],
+        looked_up: Callable[[m.Lookup, m.LookedUp], None],
         applied_before: Callable[[int], bytes | None],
         clock: Callable[[], float],
     ) -> None:
@@ -234,7 +234,7 @@ class MetadataCache:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
                 self._learn(asking, found.inode)
-        self._looked_up(who, parent, found)
+        self._looked_up(request, found)
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
         return found.inode if found.inode is None else self._listener.view(found.inode)

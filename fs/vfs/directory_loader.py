@@ -67,7 +67,7 @@ class DirectoryLoader:
         self._misses = ScanMisses(core.cache.inode, files.FIRST_MISSES, core.cache.share)
         self._waiting: dict[Directory, Waiting] = {}  # of those that are being loaded
         self._together_max = m.LISTED_TOGETHER_MAX
-        self._contents_left = 0
+        self._contents_left = self._opens = 0
         self._send, self._receive = trio.open_memory_channel[Callable[[], Awaitable[None]]](_QUEUED_MAX)
 
     # --- what programs do --------------------------------------------------------------------------------------------
@@ -101,11 +101,16 @@ class DirectoryLoader:
         self._begin(ino, directory)
         return True
 
-    def looked_up(self, who: m.Credentials, parent: InodeId, found: m.LookedUp) -> None:
+    def looked_up(self, request: m.Lookup, found: m.LookedUp) -> None:
         """A name had to be requested."""
-        inode = found.inode
+        who, parent, inode, native = request.who, request.parent, found.inode, self._native
         if inode is not None and found.content is not None:
             self._contents_left -= 1
+            if native and native.is_full() and native.load_briefly(parent, request.name, inode, found.content):
+                if (opens := native.opens()) > self._opens:  # Python does not see these
+                    self._opens, self._contents_left = opens, _CONTENTS_MAX
+                    self.missed(inode.ino)
+                return
             self._core.fetched.put(inode.ino, FetchedFile(inode, found.content.data, found.content.extents, True))
         if (inode is not None and not inode.is_file) or parent in self._core.cache.shared:
             return  # the listing of a shared directory would make all its writers commit, and could not be cached

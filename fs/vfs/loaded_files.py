@@ -7,7 +7,7 @@ The extension parses the replies. Python decodes only the files of which it know
 waits, and those with holes, fragments or times before 1970.
 
 When memory is short, directories that are in use stay: evicting the least recently used would leave a shuffled epoch
-with no hits at all.
+with no hits at all. A further file is loaded from the reply to its lookup, just for the open and the reads that follow.
 """
 
 import math
@@ -22,7 +22,7 @@ from shoalfs.base.limits import FETCH_BATCH_MAX
 from shoalfs.base.machine_memory import room_bytes
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
-from shoalfs.fs.native.interface import Loading
+from shoalfs.fs.native.interface import Loading, Part
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
@@ -37,6 +37,7 @@ Waiting = dict[bytes, trio.Event]
 _IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
 _BOUND_S: Final = 5.0  # between two looks at the free memory
 _DIRECTORY_FILES_MAX: Final = 1_500_000  # a recall unloads them in one step
+_PASSING_MAX: Final = 512  # files that are loaded beyond the bound
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 _NAMES: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, InodeId]])
 
@@ -76,6 +77,7 @@ class LoadedFiles:
         self._bytes_max = bytes_max
         self._bound_bytes, self._bound_s = 0, -math.inf
         self._is_evicting = False
+        self._passing: list[InodeId] = []
 
     def opens(self) -> int:
         """How many loaded files have been opened."""
@@ -124,6 +126,23 @@ class LoadedFiles:
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
+    def load_briefly(self, directory: InodeId, name: bytes, inode: m.Inode, content: m.Content) -> bool:
+        """Call this in the step that has cached the reply to the lookup. False: Python has to open the file."""
+        core = self._core
+        if (
+            self._admit
+            or core.cache.inode(inode.ino) is None
+            or not core.metadata.keeps_name(directory, name, inode.ino)
+        ):
+            return False
+        if len(self._passing) >= _PASSING_MAX:
+            core.handles.invalidator.invalidate(self._passing[: _PASSING_MAX // 2], (), Part.LOADED)
+            del self._passing[: _PASSING_MAX // 2]
+        self._passing.append(inode.ino)
+        with core.cache.asking() as asking:
+            item = m.Fetched(inode, len(content.data), content.extents, leased=True)
+            return self._add(asking, directory, name, item, content.data, is_awaited=False)
+
     async def load_named(self, files: Sequence[NamedFile]) -> None:
         """Those whose names are cached. Raises ShoalError."""
         leased = [one for one in files if self._core.metadata.keeps_name(one.directory, one.name, one.ino)]
@@ -170,7 +189,8 @@ class LoadedFiles:
                 parent, names.packed, request.inos, left_out, bytes(fetched.items), payload
             )
             added += count - len(others)
-            for node, name, item, data in others:
+            for node, name, packed, data in others:
+                item = _FETCHED.decode(packed)
                 if (came := waiting.pop(name, None)) is not None:
                     came.set()
                 added += self._add(asking, directories[node], name, item, data, is_awaited=came is not None)
@@ -219,9 +239,8 @@ class LoadedFiles:
         return not core.pages.are_older(inode) and self._admit(inode)
 
     def _add(
-        self, asking: Asking, directory: InodeId, name: bytes, packed: bytes, data: bytes, *, is_awaited: bool
+        self, asking: Asking, directory: InodeId, name: bytes, item: m.Fetched, data: bytes, *, is_awaited: bool
     ) -> bool:
-        item = _FETCHED.decode(packed)
         inode, extents = item.inode, item.extents
         if not (item.leased and inode and asking.may_learn_name(directory, name) and self._is_current(asking, inode)):
             return False

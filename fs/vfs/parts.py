@@ -140,8 +140,7 @@ class Parts:
         core, engine, budget = self.core, self.core.files.engine, options.budget
         if native is None:
             return PrefetchedFiles(core, self._opens.has_all, min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2))
-        pack = engine.pack if engine is not None else lambda extents, start, end: b""
-        return LoadedFiles(core, self.pending, attributes, native, pack, budget.loaded_bytes, options.admit)
+        return LoadedFiles(core, self.pending, attributes, native, engine.pack, budget.loaded_bytes, options.admit)
 
     def _make_core(
         self,
@@ -169,7 +168,7 @@ class Parts:
             handles,
             changing,
             listener=lambda: self.pending.listener,
-            looked_up=lambda who, directory, found: self._scans.looked_up(who, directory, found),
+            looked_up=lambda request, found: self._scans.looked_up(request, found),
             applied_before=self._handover.applied_before,
             clock=options.clock,
         )

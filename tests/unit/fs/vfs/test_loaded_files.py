@@ -9,6 +9,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.vfs import loaded_files
 from shoalfs.fs.vfs.access_times import DAY_NS
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import Credentials, SetAttr
@@ -101,6 +102,24 @@ async def test_it_is_removed_elsewhere_while_it_is_open_here(cluster, has_chunk)
         assert bytes(await two.vfs.files.read(native, 0, 1 << 20)) == content(number)
         await two.vfs.files.flush(native)
         await two.vfs.files.release(native, ino)
+
+
+async def test_beyond_the_bound_a_lookup_loads_its_file_for_a_moment(cluster, monkeypatch):
+    monkeypatch.setattr(loaded_files.LoadedFiles, "is_full", lambda *_: True)
+    monkeypatch.setattr(loaded_files, "_PASSING_MAX", 4)
+    async with cluster.client() as maker:
+        await filled(maker)
+        await maker.parts.commit_all()
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        await read_all(two, range(1))
+        for number in range(1, 12):
+            ino = (await two.vfs.lookup(ROOT, ROOT_INODE, b"f%d" % number)).ino
+            assert await read_natively(two, ino) == (None if is_large(number) else content(number))
+            assert len(two.compiled.loaded) <= 4
+        await one.vfs.attributes.setattr(SetAttr(ROOT, ino, size_bytes=3))
+        assert two.compiled.open(ino) is None
+        assert await two.read_file(b"f%d" % number) == content(number)[:3]
 
 
 async def test_a_truncation_here_takes_it_back(cluster, has_chunk):
