@@ -146,8 +146,7 @@ def slowdowns(lines: list[Line]) -> dict[str, list[tuple[float, str]]]:
 
 def _slowdowns(lines: list[Line]) -> Table:
     def named(slower: list[tuple[float, str]]) -> str:
-        worst = "; ".join(f"{title} ({times:.{int(times < 10)}f})" for times, title in slower[:4])
-        return worst + f"; and {len(slower) - 4} more" * (len(slower) > 4)
+        return "; ".join(f"{title} ({times:.{int(times < 10)}f})" for times, title in slower)
 
     return [
         {"With": cause, "More than twice as slow, and how many times": named(slower)}
