@@ -169,13 +169,13 @@ class Succession(Handover):
         """Step 2; step 5 runs in ``nursery``. Returns the locks of the mount."""
         core, handles, journal = parts.core, self.handles, self.files.journal
         self._parts, self._table, self._nursery = parts, core.files, nursery
+        for ino in handles.watched:  # first, because the recorded attributes do not say what the kernel has
+            core.changing.recalled(ino, None)
         self.files.restore(core.files)
         self._restore_handles(core.kernel)
         self._inherited = list({*handles.open_inodes(), *journal.inodes})
         for ino in self._inherited:
             handles.hold(ino)
-            if ino in handles.watched:
-                core.changing.inherit(ino)
         locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
         parts.pending.inherit(self.steps.take(journal.inodes))

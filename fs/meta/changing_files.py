@@ -118,12 +118,6 @@ class ChangingFiles:
             state.data_version, state.size_bytes_min = inode.data_version, inode.size_bytes
             state.rights = _rights(inode)
 
-    def inherit(self, ino: InodeId) -> None:
-        """The mount's previous process watched the file, so nothing is known of what the kernel has."""
-        self._files[ino] = _KernelState()
-        self._unleased.add(ino)
-        self._pollers.unpark()
-
     def recalled(self, ino: InodeId, inode: Inode | None) -> None:
         """As :meth:`watch`, and have the pages dropped: mappings and splice(2) use them without any request."""
         self.watch(ino, inode)
