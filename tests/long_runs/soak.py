@@ -1,6 +1,6 @@
 """Looks for what grows with age: files come and go, logs are seldom synced, a data set is read again and again.
 
-    python -m bench soak [--minutes 5] [--every 30]
+    python -m tests.long_runs soak [--minutes 5] [--every 30]
 
 Needs root. Every so many seconds it has garbage deleted and prints a line: what was done so far, and what is kept for
 it. All columns but the first three should be flat after some lines. At the end it takes the mount off.
