@@ -28,13 +28,13 @@ from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.named_files import NamedFile
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_misses import PAGE_FILES, Directory
+from shoalfs.fs.vfs.scan_misses import PAGE_FILES, Directory, Rounds
 from shoalfs.mds import messages as m
 
 Waiting = dict[bytes, trio.Event]
 """Lookups that wait for their directory, by name."""
 
-_IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
+_IDLE_S: Final = 60.0  # a directory that was not used for so long, and for a round, may be unloaded
 _BOUND_S: Final = 5.0  # between two looks at the free memory
 _DIRECTORY_FILES_MAX: Final = 1_500_000  # a recall unloads them in one step
 _PASSING_MAX: Final = 512  # files that are loaded beyond the bound
@@ -77,6 +77,7 @@ class LoadedFiles:
         self._bytes_max = bytes_max
         self._bound_bytes, self._bound_s = 0, -math.inf
         self._is_evicting = False
+        self._rounds = Rounds()
         self._passing: list[InodeId] = []
 
     def opens(self) -> int:
@@ -112,7 +113,9 @@ class LoadedFiles:
         if not self._is_evicting:
             self._is_evicting = True
             try:
-                idle = self._native.idle_files(_IDLE_S, int(self._bound() * share))
+                # Far above the bound, programs need the memory.
+                round_s = 0.0 if self.is_full(9 / 8) else trio.current_time() - self._rounds.last_began_s
+                idle = self._native.idle_files(max(_IDLE_S, round_s), int(self._bound() * share))
                 for _ in self._core.handles.invalidator.evict_in_steps(idle):
                     await trio.lowlevel.checkpoint()
             finally:
@@ -122,6 +125,7 @@ class LoadedFiles:
     async def evict_idle(self) -> Never:
         while True:
             await trio.sleep(_IDLE_S)
+            self._rounds.advance(self.opens(), self._native.loaded_bytes(), trio.current_time())
             await self.make_room(1)
 
     # --- loading -----------------------------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ _AWAITED_ENTRIES_MAX: Final = 2 * PAGE_FILES
 _AGAIN_SHARE: Final = 64  # one in this many files must miss before a directory is loaded again
 _NAMES_MISSED: Final = 6  # names requested before the directory is listed
 _BRANCHES: Final = 4  # subdirectories with misses, from which on a directory is the top of a job's tree
+_ROUND_BYTES: Final = 12_000  # a round has one open for so much memory, which is that of 32 loaded files
 _LEVELS_MAX: Final = 8
 _DIRECTORIES_MAX: Final = 65_536
 _TREES_MAX: Final = 4_096
@@ -86,6 +87,24 @@ class Tree:
     branches: set[InodeId] = field(default_factory=set)
     credit: int = 0
     is_loading: bool = False
+
+
+@dataclass(slots=True)
+class Rounds:
+    """A *round* is the time in which a shuffled epoch comes to nearly every directory. With millions of files that is
+    far more than a minute, above all while they are being loaded."""
+
+    last_began_s: float = -math.inf  # of the last whole round: a directory that was not used since is idle
+    began_s: float = -math.inf
+    opens_at_start: int = 0
+    opens: int = 0
+
+    def advance(self, opens: int, loaded_bytes: int, now_s: float) -> None:
+        """Call this about once a minute. ``opens``: of all loaded files so far."""
+        has_ended, self.opens = opens == self.opens, opens
+        if has_ended or (opens - self.opens_at_start) * _ROUND_BYTES >= loaded_bytes:
+            self.last_began_s = now_s if has_ended else self.began_s
+            self.began_s, self.opens_at_start = now_s, opens
 
 
 class ScanMisses:

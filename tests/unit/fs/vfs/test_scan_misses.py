@@ -1,7 +1,7 @@
 """Which lookups wait for their directory, and that only hits pay for more of them."""
 
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.vfs.scan_misses import CREDIT_FILES_MAX, PAGE_FILES, ScanMisses
+from shoalfs.fs.vfs.scan_misses import CREDIT_FILES_MAX, PAGE_FILES, Rounds, ScanMisses
 from shoalfs.mds.messages import Inode
 
 
@@ -38,3 +38,15 @@ def test_a_directory_that_was_loaded_is_not_waited_for_again():
     misses = reading(4)
     misses.find(10).end_pass()
     assert not misses.may_await(directory(10), 0, 1)
+
+
+def test_directories_of_a_large_epoch_are_not_idle_after_a_minute():
+    rounds, million_files = Rounds(), 375_000_000
+    for minute in (1, 2, 3):
+        rounds.advance(5_000 * minute, million_files, 60.0 * minute)
+    assert rounds.last_began_s < 0
+    rounds.advance(40_000, million_files, 240.0)
+    rounds.advance(80_000, million_files, 300.0)
+    assert rounds.last_began_s == 240.0
+    rounds.advance(80_000, million_files, 360.0)
+    assert rounds.last_began_s == 360.0, "the job has ended"
