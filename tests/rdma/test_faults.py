@@ -2,6 +2,7 @@
 
 import errno
 import os
+import struct
 import subprocess
 import sys
 from contextlib import suppress
@@ -13,13 +14,12 @@ import pytest
 import trio
 
 from harness.in_process.echo_server import ANYBODY, ECHO, KEEP, Number, Place
-from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.errors import PeerUnreachable, ProtocolViolation
 from shoalfs.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES, RDMA_CREDITS
 from shoalfs.base.method import Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rdma.link import VerbsLink
-from shoalfs.transport.rdma.memory import OUT_AT, Pool
-from shoalfs.transport.rdma.messages import HEADER_BYTES, MessageHeader, encode_header
+from shoalfs.transport.rdma.memory import IN_AT, OUT_AT, Pool
 from shoalfs.transport.rdma.negotiation import Accepted, Dialled
 from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
 
@@ -81,6 +81,7 @@ GIVE = Method(60, "test.give", Number, Number, 0, 64 * MIB, ANYBODY)
 
 PEER = """
 import os, signal, sys, trio
+from shoalfs.transport.carriers import payloads
 from harness.in_process.echo_server import Place, Server
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.base.limits import MIB
@@ -88,6 +89,7 @@ from shoalfs.base.method import Method
 from harness.in_process.echo_server import ANYBODY, ANYBODY, Number
 
 transport, dies_when = sys.argv[1:]
+payloads.JOBS_MAX = 0  # a job would move all before it can die
 
 def mortal(link):
     '''The process dies in the middle of what is received, or of what is sent.'''
@@ -163,9 +165,8 @@ async def test_a_key_that_is_revoked_during_a_write_path(place):
     ours, theirs = await linked()
     await send(ours, b"head", bytes(MIB))
     ours._path._pair.outgoing.close()
-    assert await theirs.receive_into(memoryview(bytearray(4))) == 4
     text = await fails_within(60, partial(receive_all, theirs, MIB))
-    assert "rem access" in text, text
+    assert "remote access" in text, text
     theirs.close()
     ours.close()
 
@@ -179,7 +180,7 @@ async def test_a_key_that_is_revoked_during_a_read_path():
         await receive_all(theirs, 1)
 
     text = await fails_within(60, answer)
-    assert "rem access" in text, text
+    assert "remote access" in text, text
     theirs.close()
     ours.close()
 
@@ -193,11 +194,23 @@ def break_pair(link):
     link._path._pair._pair.modify(QPAttr(qp_state=verbs.IBV_QPS_ERR), verbs.IBV_QP_STATE)
 
 
+def post(pair, at, data, remote=None):
+    """Go past the extension, with the memory ``at`` this place of the block. ``remote``: key and address of a WRITE."""
+    from pyverbs.wr import SGE, SendWR
+
+    from shoalfs.transport.rdma.ports import verbs
+
+    pair._block.view[at : at + len(data)] = data
+    part = SGE(pair._block.address + at, len(data), pair._key)
+    request = SendWR(1 << 56, verbs.IBV_WR_RDMA_WRITE if remote else verbs.IBV_WR_SEND, 1, [part])
+    if remote:
+        request.set_wr_rdma(*remote)
+    pair._pair.post_send(request)
+
+
 def rogue_message(link):
-    """Send a message without a credit for it."""
-    pair = link._path._pair
-    encode_header(MessageHeader(1, 0, 0, 0, end=False), pair.message())
-    pair.post_message(HEADER_BYTES + 1, None, 0, last=True)
+    """Send a message of one byte without a credit for it."""
+    post(link._path._pair, IN_AT - 64, struct.pack("<IHHHHx", 0, 1, 0, 0, 0))
 
 
 async def test_a_peer_without_receives_is_not_waited_for():
@@ -210,28 +223,24 @@ async def test_a_peer_without_receives_is_not_waited_for():
         await receive_all(theirs, 1)
 
     text = await fails_within(60, flood)
-    assert "rnr retry exc" in text, text
+    assert "RNR retry counter exceeded" in text, text
     theirs.close()
     ours.close()
 
 
 async def test_a_peer_that_ignores_its_credits_is_cut_off():
     """Its surplus came out of the shared receives; they are given back."""
-    ours, theirs = await linked()
-    for _ in range(RDMA_CREDITS - 4):
+    (ours, theirs), (other, others) = await linked(), await linked()
+    for _ in range(RDMA_CREDITS + 4):
         rogue_message(ours)
-    await trio.sleep(0.5)
-    spare = theirs._path._pair._receives
-    theirs._path._flow._held = RDMA_CREDITS - 3  # as if the others were not taken yet
-    for _ in range(8):
-        rogue_message(ours)
-    with pytest.raises(Exception, match="credits do not add up"), trio.fail_after(60):
+    with pytest.raises(ProtocolViolation, match="credits do not add up"), trio.fail_after(60):
         while True:
-            theirs._path._progress()
+            theirs.send_now([])  # polls, and takes no message
             await trio.sleep(0.01)
-    theirs.close()
-    ours.close()
-    assert spare is not None
+    await send(other, b"served")
+    await receive_all(others, 6)
+    for link in ours, theirs, other, others:
+        link.close()
 
 
 async def test_retries_that_are_exceeded():
@@ -246,7 +255,7 @@ async def test_retries_that_are_exceeded():
         await receive_all(ours, 1)
 
     text = await fails_within(60, ask)
-    assert "retry exc" in text, text
+    assert "transport retry counter exceeded" in text, text
     ours.close()
     theirs.close()
 
@@ -278,25 +287,21 @@ async def test_a_partial_write_is_never_seen():
     """The acceptor writes into the dialler's memory, whole slots and a part of one, and dies before it says so."""
     ours, theirs = await linked()
     pair = theirs._path._pair
-    landing = ours._path._pair.bulk_in
-    requests = pair._requests
-    from shoalfs.transport.rdma.ports import verbs
-    from shoalfs.transport.rdma.queue_pair import _aim as aim
-
-    for slot, size in ((0, RDMA_BULK_SLOT_BYTES), (1, 100 * KIB)):
-        pair.bulk_out(slot)[:size] = bytes([slot + 1]) * size
-        write = requests.read  # a request that is not chained to a SEND
-        aim(requests.read_part, pair._block.address + OUT_AT + slot * RDMA_BULK_SLOT_BYTES, size, pair._key)
-        write.opcode, write.send_flags, write.wr_id = verbs.IBV_WR_RDMA_WRITE, 0, 0
-        address, key = pair._peer_landing
-        write.set_wr_rdma(key, address + slot * RDMA_BULK_SLOT_BYTES)
-        pair._post(write)
+    landing, (address, key, *_) = ours._path._pair._block.view[IN_AT:], pair._peer_slots
+    size = RDMA_BULK_SLOT_BYTES + 100 * KIB
+    post(pair, OUT_AT, b"\7" * size, (key, address))
     with trio.fail_after(60):
-        while landing(0)[-1] != 1 or landing(1)[100 * KIB - 1] != 2:  # it is there
+        while bytes(landing[:size]) != b"\7" * size:
             await trio.sleep(0.01)
-    theirs._path._pair.close()
+    die(theirs)
     await fails_or_ends(ours)
     ours.close()
+
+
+def die(link):
+    link._path._release()
+    link._path._pair.close()
+    link._below.close()
 
 
 async def fails_or_ends(link):
@@ -470,7 +475,7 @@ async def test_receive_that_completes_during_the_close_is_posted_again(monkeypat
     monkeypatch.setattr(pair._receives, "post", lambda number: (posted.append(number), post(number)))
     pair._queue = SimpleNamespace(poll=lambda _: (1, [visible.pop()]) if visible else (0, []))
     pair._closing.insert(0, SimpleNamespace(close=visible.clear))
-    pair.close()
+    die(theirs)
     ours.close()
     assert posted == [late[0].wr_id]
 

@@ -12,6 +12,7 @@
 
 #include "tls_context.h"
 #include "tls_records.h"
+#include "transport/native/channel.h"
 #include "transport/native/checksum.h"
 #include "transport/native/constants.h"
 #include "transport/native/stream.h"
@@ -30,8 +31,9 @@ struct job {
     bool has_thread;
     atomic_bool is_stopped;
     int64_t until_ms;
-    PyObject *session_owner;
+    PyObject *owner; /* of the session or the channel */
     struct session *session; /* NULL: no TLS, or the job is joined */
+    struct channel *channel; /* instead of the socket, over RDMA */
 
     size_t done_bytes;
     struct window rest; /* in ``scratch``: the hashes, or cipher text that is not sent or not decrypted */
@@ -139,11 +141,31 @@ static bool receive_encrypted(struct job *job, struct window *plain)
     }
 }
 
+/* The channel keeps a failure for Python's next call. */
+static void move_over_channel(struct job *job)
+{
+    struct iovec all[IOV_MAX];
+    struct parts parts = {all, 0};
+
+    for (Py_ssize_t i = 0; i < Py_MIN(job->count, IOV_MAX); i++) {
+        all[i] = (struct iovec){job->buffers[i].buf, job->buffers[i].len};
+        parts.bytes += all[i].iov_len;
+    }
+    job->done_bytes = parts.bytes;
+    job->channel->move(job->channel, job->kind == JOB_SEND ? SENDING : RECEIVING, &parts,
+                       (struct turn){&job->is_stopped, job->wake, QUIET_MS, job->until_ms});
+    job->done_bytes -= parts.bytes;
+}
+
 static void move_buffers(struct job *job)
 {
     bool goes_on = true;
 
     job->until_ms = stream_now_ms() + TURN_MS;
+    if (job->channel) {
+        move_over_channel(job);
+        return;
+    }
     for (Py_ssize_t i = 0; goes_on && i < job->count; i++) {
         struct window plain = {job->buffers[i].buf, job->buffers[i].len};
 
@@ -195,7 +217,7 @@ static void job_free(struct job *job)
     assert(!job->session);
     while (job->count)
         PyBuffer_Release(&job->buffers[--job->count]);
-    Py_XDECREF(job->session_owner);
+    Py_XDECREF(job->owner);
     free(job->scratch);
     free(job);
 }
@@ -245,7 +267,7 @@ static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
     struct job *job;
 
     if (!PyArg_ParseTuple(arguments, "iO!iOi", &kind, &PyTuple_Type, &buffers, &socket, &owner, &wake) ||
-        (owner != Py_None && !as_session(owner, &session)))
+        (owner != Py_None && !channel_in(owner) && !as_session(owner, &session)))
         return NULL;
     if (kind < JOB_HASH || kind > JOB_GATHER || (kind == JOB_GATHER && !PyTuple_GET_SIZE(buffers)))
         return PyErr_Format(PyExc_ValueError, "there is no job of kind %d", kind);
@@ -258,10 +280,11 @@ static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
     }
     job->socket = socket;
     job->wake = wake;
+    job->channel = channel_in(owner);
     job->session = session;
     if (session)
         session_hold(session);
-    job->session_owner = Py_NewRef(owner);
+    job->owner = Py_NewRef(owner);
     if (wake < 0) {
         Py_BEGIN_ALLOW_THREADS
         run[kind](job);

@@ -19,6 +19,7 @@ from shoalfs.base.limits import KIB
 from shoalfs.transport.native import loading
 
 JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
+BUFFERS_MAX: Final = 1024  # that are sent at a time: IOV_MAX of Linux
 JOBS_MAX: Final = max(32, 2 * len(os.sched_getaffinity(0)))  # of one process at a time
 
 Chunk: TypeAlias = Sequence[Buffer]
@@ -92,7 +93,7 @@ def is_job(size_bytes: int) -> bool:
 
 async def run_job(kind: Kind, buffers: Sequence[Buffer], socket: int = -1, session: object = None) -> Result:
     """Call this only if :func:`is_job`. A job that is cancelled once it has begun returns what it has done, so that no
-    byte is lost; the caller's next wait is cancelled."""
+    byte is lost; the caller's next wait is cancelled. ``session``: of TLS, or the channel of an RDMA link."""
     await trio.lowlevel.checkpoint_if_cancelled()
     native, wake = extension(), -1
     try:

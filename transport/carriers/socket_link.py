@@ -13,11 +13,10 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PeerUnreachable
-from shoalfs.transport.carriers.payloads import Kind, Result, is_job, run_job, stop_jobs
+from shoalfs.transport.carriers.payloads import BUFFERS_MAX, Kind, Result, is_job, run_job, stop_jobs
 from shoalfs.transport.wire.link import LinkInfo, size_of, stall_limit, unsent_part
 
 TCP_USER_TIMEOUT_MS: Final = 20_000  # bytes that the peer does not take for so long break the connection (tcp(7))
-_BUFFERS_PER_SEND: Final = 1024  # IOV_MAX of Linux
 _SOCKET_BUFFER_BYTES: Final = 4 << 20  # asked for; the kernel's wmem_max and rmem_max may allow less
 
 
@@ -76,7 +75,7 @@ class SocketLink:
 
     def _send(self, buffers: Sequence[Buffer]) -> bool:
         try:
-            sent = self._sock.sendmsg(buffers[:_BUFFERS_PER_SEND])
+            sent = self._sock.sendmsg(buffers[:BUFFERS_MAX])
         except BlockingIOError:
             sent = 0
         except OSError as error:
@@ -99,7 +98,7 @@ class SocketLink:
 
     async def move(self, kind: Kind, buffers: Sequence[Buffer], session: object = None) -> Result:
         """Send or fill the buffers in a job, as far as that gets; with a ``session``, over TLS."""
-        result = await run_job(kind, buffers[:_BUFFERS_PER_SEND], self._sock.fileno(), session)
+        result = await run_job(kind, buffers[:BUFFERS_MAX], self._sock.fileno(), session)
         if result.failure:
             raise PeerUnreachable(f"{self._name}: {result.failure}")
         return result

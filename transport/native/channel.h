@@ -12,7 +12,25 @@
 
 #define CHANNEL_CAPSULE "shoalfs channel"
 
-/* The functions are as those of stream.h. */
+enum direction {
+    SENDING,
+    RECEIVING
+};
+
+/* Buffers to send or to fill, which are used up from the front. */
+struct parts {
+    struct iovec *first;
+    size_t bytes;
+};
+
+/* When a job ends early (transport/carriers/payloads.c). ``stop_fd`` becomes readable after ``is_stopped`` is set. */
+struct turn {
+    const atomic_bool *is_stopped;
+    int stop_fd, quiet_ms;
+    int64_t until_ms;
+};
+
+/* The last function is for jobs. The others are as those of stream.h. */
 struct channel {
     int socket_fd; /* of the stream, whose end is that of the channel; -1 until one has adopted it */
     atomic_bool is_interrupted;
@@ -20,8 +38,9 @@ struct channel {
     int (*send)(struct channel *, struct iovec *parts, size_t count, int timeout_ms);
     int (*receive)(struct channel *, void *buffer, size_t size, int64_t deadline_ms);
     int (*take)(struct channel *, void *buffer, size_t size, size_t *count);
-    int (*watch)(struct channel *); /* a descriptor that becomes readable; -1: there is none */
+    int (*watch)(struct channel *); /* a descriptor that becomes readable */
     bool (*has_news)(struct channel *);
+    void (*move)(struct channel *, enum direction, struct parts *, struct turn);
 };
 
 #ifdef Py_PYTHON_H

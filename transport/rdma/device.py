@@ -38,19 +38,19 @@ _HAS_ACCESSOR: Final = hasattr(QP, "qp")
 _IS_AS_DECLARED: Final = QP.__base__ is PyverbsCM and QP.__basicsize__ == PyverbsCM.__basicsize__ + _DECLARED_BYTES
 
 
-def native_address(pair: QP) -> int | None:
-    """Where the pair's `struct ibv_qp` is. None: this pyverbs does not expose it."""
+def native_address(pair: QP) -> int:
+    """Where the pair's `struct ibv_qp` is; 0 once it is closed."""
     if _HAS_ACCESSOR:
         return int(pair.qp)
-    return ctypes.c_void_p.from_address(id(pair) + PyverbsCM.__basicsize__).value if _IS_AS_DECLARED else None
+    return ctypes.c_size_t.from_address(id(pair) + PyverbsCM.__basicsize__).value
 
 
 class Device:
-    """One opened device."""
+    """One opened device. Raises NoVerbs, PyverbsError."""
 
     def __init__(self, name: str) -> None:
         if not _HAS_ACCESSOR and not _IS_AS_DECLARED:
-            log.warning("Python reads over %s, on one core: this pyverbs is unknown: install release 39 or newer", name)
+            raise NoVerbs("this pyverbs is unknown: install release 39 or newer")
         self._inline_bytes: tuple[int, ...] = _INLINE_BYTES
         self.context = Context(name=name)
         self.domain = PD(self.context)
@@ -94,8 +94,7 @@ class Device:
 
     def await_last_receive(self, pair: QP) -> None:
         """For an accepted pair in the error state. Raises OSError."""
-        native, address = extension(), native_address(pair)
-        if native and address and not self.last_receives.wait(pair.qp_num, partial(native.next_event, address)):
+        if not self.last_receives.wait(pair.qp_num, partial(extension().next_event, native_address(pair))):
             log.debug("%s has not reported the last receive of queue pair %d", self.context.name, pair.qp_num)
 
     def register(self, block: Block) -> Any:
@@ -120,13 +119,12 @@ class SharedReceives:
         self.queue = SRQ(device.domain, attributes)
         self.table = ReceiveTable(_CONNECTIONS_PER_QUEUE * RDMA_CREDITS)
         self._requests: list[Any] = []
-        self._views: list[memoryview] = []
-        self._fresh: list[tuple[memoryview, int, int]] = []  # never posted: view, address, key
+        self._fresh: list[tuple[int, int]] = []  # never posted: address, key
         self._spare = 0
 
     @property
     def has_room(self) -> bool:
-        return len(self._views) - self._spare < _CONNECTIONS_PER_QUEUE * RDMA_CREDITS
+        return len(self._requests) - self._spare < _CONNECTIONS_PER_QUEUE * RDMA_CREDITS
 
     def join(self, pool: Pool) -> None:
         """Provide receives for one more connection. Raises NoVerbs."""
@@ -136,9 +134,8 @@ class SharedReceives:
         if len(self._fresh) < RDMA_CREDITS:
             self._fill(pool)
         for _ in range(RDMA_CREDITS):
-            view, address, key = self._fresh.pop()
-            number = len(self._views)
-            self._views.append(view)
+            address, key = self._fresh.pop()
+            number = len(self._requests)
             self._requests.append(RecvWR(wr_id=number, num_sge=1, sg=[SGE(address, RDMA_MESSAGE_BYTES, key)]))
             self.table.note(number, address, key)
             self.post(number)
@@ -148,9 +145,6 @@ class SharedReceives:
 
     def close(self) -> None:
         self.queue.close()
-
-    def view(self, number: int) -> memoryview:
-        return self._views[number]
 
     def post(self, number: int) -> None:
         self.queue.post_recv(self._requests[number])
@@ -166,4 +160,4 @@ class SharedReceives:
             pool.give_back(block)
             raise
         for start in range(0, BLOCK_BYTES - RDMA_MESSAGE_BYTES + 1, RDMA_MESSAGE_BYTES):
-            self._fresh.append((block.view[start : start + RDMA_MESSAGE_BYTES], block.address + start, key))
+            self._fresh.append((block.address + start, key))

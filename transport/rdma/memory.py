@@ -10,7 +10,7 @@ import logging
 import mmap
 import os
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from shoalfs.base.limits import (
     KIB,
@@ -37,22 +37,12 @@ _MAP_HUGE_2MB: Final = 21 << 26  # otherwise the default size, which may be larg
 _MEMORY_SHARE: Final = 4  # one process takes at most one of this many bytes
 
 
-class Block:
-    """``view`` is the memory of the block, which begins at ``address``. Slots are memoryviews into it, so taking one
-    copies nothing."""
+class Block(NamedTuple):
+    """``view`` is the memory of the block, which begins at ``address``."""
 
-    def __init__(self, number: int, view: memoryview, address: int) -> None:
-        self.number = number
-        self.view = view
-        self.address = address
-        self.receives = _cut(view, RECEIVE_AT, RDMA_CREDITS, RDMA_MESSAGE_BYTES)
-        self.sends = _cut(view, SEND_AT, SEND_SLOTS, RDMA_MESSAGE_BYTES)
-        self.bulk_in = _cut(view, IN_AT, RDMA_BULK_SLOTS, RDMA_BULK_SLOT_BYTES)
-        self.bulk_out = _cut(view, OUT_AT, RDMA_BULK_SLOTS, RDMA_BULK_SLOT_BYTES)
-
-
-def _cut(view: memoryview, start: int, count: int, size_bytes: int) -> list[memoryview]:
-    return [view[start + n * size_bytes : start + (n + 1) * size_bytes] for n in range(count)]
+    number: int
+    view: memoryview
+    address: int
 
 
 def blocks_of_machine() -> int:

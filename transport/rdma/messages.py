@@ -1,4 +1,4 @@
-"""The messages that set up a verbs connection, and the header of each message on it. Pure.
+"""The messages that set up a verbs connection. Pure.
 
 The set-up goes over the TCP connection, before the first frame. Each message is a magic number, a length and msgpack:
 
@@ -8,12 +8,10 @@ The set-up goes over the TCP connection, before the first frame. Each message is
 
 A dialler that does not want verbs sends none of these. Their magic number differs from that of a frame, so the acceptor
 can distinguish them after four bytes.
-
-On the queue pair each SEND carries a header, then stream bytes. More stream bytes may be in the next bulk slot.
 """
 
 import struct
-from typing import Final, NamedTuple, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
@@ -27,11 +25,8 @@ MAGIC: Final = b"\x89SHR"
 RDMA_VERSION: Final = 1
 _PREFIX: Final = struct.Struct("<4sH")
 PREFIX_BYTES: Final = _PREFIX.size
-_HEADER: Final = struct.Struct("<IHHHH")
-HEADER_BYTES: Final = _HEADER.size
-INLINE_BYTES_MAX: Final = RDMA_MESSAGE_BYTES - HEADER_BYTES
-_END: Final = 1
 _T = TypeVar("_T", bound=Message)
+_Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Endpoint(Message, frozen=True):
@@ -52,10 +47,10 @@ class Offer(Message, frozen=True):
 
     version: int
     endpoint: Endpoint
-    landing_address: int
-    landing_key: int
-    outgoing_address: int
-    outgoing_key: int
+    landing_address: _Unsigned
+    landing_key: _Unsigned
+    outgoing_address: _Unsigned
+    outgoing_key: _Unsigned
     credits: int = RDMA_CREDITS
     message_bytes: int = RDMA_MESSAGE_BYTES
     bulk_slots: int = RDMA_BULK_SLOTS
@@ -111,30 +106,3 @@ def decode_setup(kind: type[_T], body: bytes) -> _T:
     if endpoint is not None and (len(endpoint.gid) != 16 or not 1 <= endpoint.mtu <= 5):
         raise ProtocolViolation(f"{kind.__name__}: a malformed end point")
     return message
-
-
-class MessageHeader(NamedTuple):
-    """``credits`` and ``slots`` are returned to the message's receiver: receives posted again, bulk slots emptied.
-    ``end``: the stream ends with this message."""
-
-    inline_bytes: int
-    bulk_bytes: int
-    credits: int
-    slots: int
-    end: bool
-
-
-def encode_header(header: MessageHeader, into: memoryview) -> None:
-    _HEADER.pack_into(
-        into, 0, header.bulk_bytes, header.inline_bytes, header.credits, header.slots, _END if header.end else 0
-    )
-
-
-def decode_header(message: memoryview) -> MessageHeader:
-    """Raises ProtocolViolation."""
-    if len(message) < HEADER_BYTES:
-        raise ProtocolViolation(f"a verbs message of {len(message)} bytes")
-    bulk_bytes, inline_bytes, credits_back, slots, flags = _HEADER.unpack_from(message)
-    if bulk_bytes > RDMA_BULK_SLOT_BYTES or inline_bytes != len(message) - HEADER_BYTES or flags & ~_END:
-        raise ProtocolViolation("a malformed verbs message")
-    return MessageHeader(inline_bytes, bulk_bytes, credits_back, slots, bool(flags))

@@ -1,17 +1,19 @@
-"""Offers a connected queue pair to a native stream, which then posts and polls without Python (verbs_channel.h)."""
+"""The interface of the extension that drives connected queue pairs (verbs_channel.h)."""
 
-import logging
+import enum
 import struct
 from array import array
 from collections.abc import Callable
 from functools import cache
 from typing import Final, NamedTuple, Protocol, cast
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import RDMA_MESSAGE_BYTES
 from shoalfs.transport.native import loading
+from shoalfs.transport.rdma.port_table import NoVerbs
 
-log: Final = logging.getLogger("shoal.transport.rdma")
+COUNTERS: Final = ("messages_sent", "messages_received", "bulk_sent_bytes", "bulk_received_bytes")
 _BUFFER: Final = struct.Struct("=QII")  # struct ibv_sge
 
 
@@ -26,23 +28,26 @@ class ReceiveTable:
         _BUFFER.pack_into(self._table, number * _BUFFER.size, address, RDMA_MESSAGE_BYTES, key)
 
 
-class Handover(NamedTuple):
-    """``bulk_address``: of the slots that an acceptor sends from, or a dialler receives in. ``landing``: the dialler's,
-    as the acceptor knows them."""
+class Direction(enum.IntEnum):
+    SENDING = 0
+    RECEIVING = 1
+
+
+class Layout(NamedTuple):
+    """Where the memory of a pair is. The last four are those of the dialler's offer, for an acceptor."""
 
     is_acceptor: bool
     inline_bytes_max: int
     local_key: int
     sends_address: int
-    bulk_address: int
+    in_address: int
+    out_address: int
+    receives_address: int  # of a ReceiveTable
+    traffic_address: int  # of the values of COUNTERS
     landing_address: int
     landing_key: int
-    receives_address: int  # of a ReceiveTable
-    traffic_address: int  # of four counters, in the order of those of a link
-    sends: int
-    completed: int
-    credits: int
-    credits_owed: int
+    outgoing_address: int
+    outgoing_key: int
 
     def packed(self) -> bytes:
         return struct.pack(f"={len(self)}Q", *self)
@@ -51,8 +56,21 @@ class Handover(NamedTuple):
 class Extension(Protocol):
     """``pair`` is the address of a `struct ibv_qp`."""
 
-    def channel(self, pair: int, number: int, handover: bytes, destroy: Callable[[], None], /) -> object:
-        """If a stream adopts the channel, ``destroy`` is called when the last reference to the channel goes."""
+    def channel(self, pair: int, number: int, socket: int, layout: bytes, destroy: Callable[[], None], /) -> object:
+        """If a stream adopts the channel, ``destroy`` is called when the last reference to the channel goes. For the
+        functions here it is closed from then on, as None is. Raises OSError."""
+
+    def descriptors(self, channel: object, /) -> tuple[int, int]:
+        """By direction: what becomes readable after :meth:`expect` has returned False."""
+
+    def expect(self, channel: object, direction: Direction, was_woken: bool, /) -> bool: ...
+
+    def move(self, channel: object, direction: Direction, buffers: tuple[Buffer, ...], /) -> int:
+        """Returns how many bytes. Raises OSError; with EBADMSG if the peer has broken the protocol."""
+
+    def flush(self, channel: object, is_end: bool, /) -> None: ...
+
+    def end(self, channel: object, /) -> None: ...
 
     def next_event(self, pair: int, timeout_ms: int, /) -> int | None:
         """Take an asynchronous event of the pair's device. Returns the number of the queue pair for which it says
@@ -62,23 +80,9 @@ class Extension(Protocol):
 
 
 @cache
-def extension() -> Extension | None:
-    """None if it is not there: it is built only where the headers of libibverbs are."""
+def extension() -> Extension:
+    """Raises NoVerbs: it is built only where the headers of libibverbs are."""
     try:
         return cast("Extension", loading.load("shoalfs.transport.rdma._verbs_channel", Extension))
     except UserError as error:
-        why = error.__cause__
-        log.warning("Python reads over RDMA, on one core (%s): install libibverbs-dev, then shoalfs again", why)
-        return None
-
-
-class Offered(NamedTuple):
-    """``traffic`` counts what goes through ``channel``. ``leave`` is called in place of closing an adopted pair."""
-
-    channel: object
-    traffic: "array[int]"
-    leave: Callable[[], None]
-
-    @property
-    def is_adopted(self) -> bool:
-        return (native := extension()) is not None and native.is_adopted(self.channel)
+        raise NoVerbs(f"no RDMA extension ({error.__cause__}): install libibverbs-dev, then shoalfs again") from error

@@ -69,16 +69,12 @@ class Pair(QueuePair, Protocol):
         """Connect to the peer's queue pair. An acceptor passes the dialler's ``offer``. Raises NoVerbs."""
         ...
 
-    def keep(self, beside: Link) -> None:
-        """Close this TCP link together with the pair."""
-        ...
-
 
 class Devices(Protocol):
     """The RDMA devices of a machine."""
 
-    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool, fabric: Fabric) -> Pair:
-        """A queue pair on the port that ``local_ip`` belongs to. ``fd`` is that of the TCP socket. Raises NoVerbs."""
+    def pair(self, local_ip: str, name: str, *, pulls: bool, fabric: Fabric) -> Pair:
+        """A queue pair on the port that ``local_ip`` belongs to. Raises NoVerbs."""
         ...
 
 
@@ -107,6 +103,8 @@ class Choice:
                 self._verbs = queue_pair.process_verbs()
             except ImportError as error:
                 self._unavailable = f"pyverbs cannot be loaded: {error}"
+            except NoVerbs as error:
+                self._unavailable = str(error)
             except OSError as error:
                 self._unavailable = f"no memory for RDMA: {error.strerror}"
         if transport is Transport.RDMA and self._verbs is not None:
@@ -129,7 +127,7 @@ class Choice:
         if not pulls and self.transport is Transport.AUTO and _is_loopback(local_ip):
             raise PeerUnreachable("a loopback address")
         try:
-            return self._verbs.pair(local_ip, sock.fileno(), name, pulls=pulls, fabric=self.fabric)
+            return self._verbs.pair(local_ip, name, pulls=pulls, fabric=self.fabric)
         except NoVerbs as error:
             raise PeerUnreachable(str(error)) from error
 
@@ -178,8 +176,8 @@ class _Switch:
 
     # --- the messages of the set-up ---
     async def _say(self, message: Message) -> None:
-        if not self._path.send_now([encode_setup(message)]):
-            await self._path.drain()
+        if not self._below.send_now([encode_setup(message)]):
+            await self._below.drain()
 
     async def _hear(self, kind: type[_T], have: bytes = _NO_DATA) -> _T:
         """Receive a set-up message; ``have`` is read already. Raises PeerUnreachable at the end of the stream,
@@ -204,8 +202,7 @@ class _Switch:
         view = memoryview(bytearray(size_bytes_max))
         return bytes(view[: await self._path.receive_into(view)])
 
-    def _use(self, link: VerbsLink, pair: Pair) -> None:
-        pair.keep(self._path)
+    def _use(self, link: VerbsLink) -> None:
         self._path = link
         log.info("%s: over verbs", link.name)
 
@@ -227,17 +224,13 @@ class Dialled(_Switch):
         except PeerUnreachable as error:
             self._stay(str(error))
             return
-        link = VerbsLink(pair)
         try:
-            self.reason = await self._connect(pair, link)
-        except BaseException:
-            pair.close()
-            raise
-        if self.reason:
-            pair.close()
-            self._stay(self.reason)
-        else:
-            self._use(link, pair)
+            reason = await self._connect(pair)
+        finally:
+            if self._path is self._below:
+                pair.close()
+        if reason:
+            self._stay(reason)
 
     async def receive_into(self, view: memoryview) -> int:
         with self._watched():
@@ -257,11 +250,11 @@ class Dialled(_Switch):
         try:
             yield
         except PeerUnreachable as error:
-            if isinstance(self._path, VerbsLink) and not self._path.peer_gone and not _has_hung_up(self._sock):
+            if isinstance(self._path, VerbsLink) and not _has_hung_up(self._sock):
                 self._choice.rests.begin(self._place, f"verbs broke: {error}", self._choice.clock())
             raise
 
-    async def _connect(self, pair: Pair, link: VerbsLink) -> str:
+    async def _connect(self, pair: Pair) -> str:
         """Set up verbs. Returns why not; empty if they work."""
         await self._say(pair.offer)
         answer = await self._hear(Answer)
@@ -270,8 +263,10 @@ class Dialled(_Switch):
         reason = ""
         try:
             pair.connect(answer.endpoint)
+            link = VerbsLink(pair, self._below, self._sock.fileno())
             with trio.fail_after(RDMA_PROBE_MS / 1000):
-                await link.probe()
+                await link.handshake()
+            self._use(link)
         except (NoVerbs, PeerUnreachable) as error:
             reason = str(error)
         except trio.TooSlowError:
@@ -324,14 +319,14 @@ class Accepted(_Switch):
         try:
             await self._say(Answer(pair.endpoint))
             verdict = await self._hear(Verdict)
-        except BaseException:
-            pair.close()
-            raise
-        if verdict.verbs:
-            self._use(VerbsLink(pair), pair)
-        else:
             self.reason = verdict.reason
-            pair.close()
+            if verdict.verbs:
+                self._use(VerbsLink(pair, self._below, self._sock.fileno()))
+        except NoVerbs as error:
+            raise PeerUnreachable(f"{self.name}: {error}") from error
+        finally:
+            if self._path is self._below:
+                pair.close()
 
     def _prepare(self, offer: Offer) -> Pair:
         if not offer.fits:

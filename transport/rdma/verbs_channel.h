@@ -1,44 +1,48 @@
 /*
- * Continues the byte stream of link.py on a queue pair that Python has connected, with the same messages, credits and
- * slots. So the peer may be Python. Python neither posts nor polls any more, and destroys the pair after
- * verbs_channel_end().
+ * Lets one sender and one receiver share a flow (verbs_flow.h), and wait for it. Each may be a task of Python, the
+ * thread of a job, or a native stream. They copy their bytes once, to or from registered memory, and without the lock.
  *
- * It is for reads: only the acceptor sends bulk data. Each side copies the bytes once, to or from registered memory.
+ * There is one completion queue, so either may find what the other waits for. Hence this holds whenever the lock is
+ * free: if one waits, the queue is armed and nothing is ready for it, or else its eventfd is set.
  */
 #pragma once
 
-#include <infiniband/verbs.h>
-
 #include "transport/native/channel.h"
-#include "transport/native/constants.h"
+#include "transport/native/threads.h"
+#include "transport/rdma/verbs_flow.h"
 
-#define SEND_SLOTS (2 * RDMA_CREDITS)
-
-/* `Handover` of native_channel.py. */
-struct handover {
-    uint64_t is_acceptor, inline_bytes_max, local_key, sends_address, bulk_address, landing_address, landing_key;
-    uint64_t receives_address, traffic_address;
-    uint64_t sends, completed;
-    uint64_t credits, credits_owed;
-};
-
-/* A message whose bytes are not all taken. */
-struct arrival {
-    uint64_t number; /* of its receive buffer */
-    struct iovec inlined, bulk;
+struct waiter {
+    int event_fd;
+    int epoll_fd; /* of that, the completion queue and the socket */
+    bool is_waiting;
 };
 
 struct verbs_channel {
     struct channel channel;
-    struct ibv_qp *pair;
-    struct handover state;
-    unsigned slot_next, slots_used, slots_owed; /* used: filled for the peer, or by it, and not returned */
-    unsigned first_arrival, arrival_count;
-    struct arrival arrivals[RDMA_CREDITS];
-    int epoll_fd, error;
-    bool is_armed, has_ended, is_kicked;
+    struct mutex lock;
+    struct flow flow;
+    struct waiter waiters[2]; /* by direction */
+    int queue_fd, socket_fd;
+    bool is_armed;
+    bool is_flushing; /* the sender waits for delivery, not for room */
+    bool is_peer_gone; /* the TCP connection has ended */
 };
 
-/* No bulk slot may have been used yet. */
-void verbs_channel_begin(struct verbs_channel *verbs, struct ibv_qp *pair, const struct handover *state);
-void verbs_channel_end(struct verbs_channel *verbs);
+/* Returns an errno, or 0. */
+int verbs_begin(struct verbs_channel *verbs, struct ibv_qp *pair, int socket_fd, const struct layout *layout);
+
+/* The pair is not used after this, which may be repeated. No other call may be under way. */
+void verbs_end(struct verbs_channel *verbs);
+
+/* Whether verbs_move() would move bytes, fail, or find the end. If not, the waiter's epoll_fd becomes readable when
+ * that may have changed: call verbs_wait() then. */
+bool verbs_expect(struct verbs_channel *verbs, enum direction direction);
+
+/* False: the time is up, or ``stop_fd`` is readable. */
+bool verbs_wait(struct verbs_channel *verbs, enum direction direction, int timeout_ms, int stop_fd);
+
+/* Moves as many bytes as it can without waiting. Returns the errno of the flow. */
+int verbs_move(struct verbs_channel *verbs, enum direction direction, struct parts *parts);
+
+/* As flow_flush(). Until its next move, the sender expects the delivery of all that it has sent. */
+void verbs_flush(struct verbs_channel *verbs, bool is_end);

@@ -33,7 +33,7 @@ async def gated(request, nursery, tmp_path, monkeypatch):
     monkeypatch.setattr(negotiation, "_is_loopback", lambda ip: False)
     transport, carrier = request.param
     port = DevicePort("rxe0", 1, "active", False, 5, 0, (Gid(0, gid_of("127.0.0.1"), True),))
-    choice = Choice(Transport(transport), SimulatedDevices(nursery, [port]))
+    choice = Choice(Transport(transport), SimulatedDevices([port]) if transport == "rdma" else None)
     carriers = certified(tmp_path, choice)
 
     async def served(call, request, payload):

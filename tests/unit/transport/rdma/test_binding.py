@@ -27,6 +27,7 @@ class Pair:
         write(1, b"freed by the parent\\n" if getpid() == parent else b"freed by the child\\n")
 
 pair = Pair()
+queue_pair.extension = lambda: None  # it may have been installed before the headers were
 queue_pair.process_verbs().pairs.add(pair)
 before = weakref.ref(queue_pair.process_verbs())
 if os.fork() == 0:

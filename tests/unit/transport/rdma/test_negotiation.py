@@ -69,7 +69,7 @@ class Both:
     """A dialler and an acceptor, with the devices and the wish of each."""
 
     def __init__(self, nursery, dialler, acceptor):
-        self.devices = SimulatedDevices(nursery, [roce("127.0.0.1")])
+        self.devices = SimulatedDevices([roce("127.0.0.1")])
         self.server = Server()
         self._nursery = nursery
         self._dialler, self._acceptor = dialler, acceptor
@@ -125,7 +125,7 @@ async def test_a_server_tells_which_release_its_peers_are(nursery):
 
 
 async def test_tcp_where_one_has_no_device(nursery, not_loopback):
-    without = SimulatedDevices(nursery, [])
+    without = SimulatedDevices([])
     link = await Both(nursery, "auto", "auto").chosen(dialler_devices=without)
     assert (link.carrier, link.reason) == ("tcp", "no RDMA device here")
     link = await Both(nursery, "auto", "auto").chosen(acceptor_devices=without)
@@ -143,7 +143,7 @@ async def test_tcp_where_the_device_reaches_nobody(nursery, not_loopback, monkey
 async def test_tcp_where_the_registered_memory_is_used_up(nursery, not_loopback):
     both = Both(nursery, "auto", "auto")
     for _ in range(8):
-        both.devices.pair("127.0.0.1", 0, "another", pulls=False)
+        both.devices.pair("127.0.0.1", "another", pulls=False).close()
     link = await both.chosen()
     assert (link.carrier, link.reason) == ("tcp", "all registered memory is in use")
 
@@ -172,7 +172,7 @@ async def test_after_verbs_broke_tcp_is_taken_for_a_while(nursery, not_loopback)
             for pair in list(both.devices.made.values()):
                 if not pair.closed and not pair.pulls:
                     pair.fail()  # while the peer is there
-                    with pytest.raises(PeerUnreachable, match="broken"):
+                    with pytest.raises(PeerUnreachable, match="fatal error"):
                         await network.call(both.server.address, ECHO, Number(2))
             return connection.status
 
@@ -194,7 +194,7 @@ async def test_a_peer_that_died_is_no_reason_to_leave_verbs(nursery, not_loopbac
     async with place.network() as network:
         await network.call(both.server.address, ECHO, Number(1))
         (connection,) = both.server.service.accepted
-        both.devices.made[2].beside._sock.shutdown(socket.SHUT_RDWR)
+        connection._link._sock.shutdown(socket.SHUT_RDWR)
         both.devices.made[1].fail()
         with pytest.raises(PeerUnreachable):
             await network.call(both.server.address, ECHO, Number(2))
@@ -219,7 +219,7 @@ async def test_rdma_or_nothing(nursery, not_loopback, monkeypatch, why):
     monkeypatch.setattr(negotiation, "RDMA_PROBE_MS", 50)
     both = Both(nursery, "rdma", "tcp" if why == "peer" else "auto")
     both.devices.cut = why == "path"
-    without = SimulatedDevices(nursery, []) if why == "device" else None
+    without = SimulatedDevices([]) if why == "device" else None
     with pytest.raises(ExceptionGroup) as met:
         await both.chosen(dialler_devices=without)
     error = met.value

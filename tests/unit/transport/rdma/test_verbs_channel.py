@@ -1,4 +1,4 @@
-"""The C that posts and polls for native streams, without a device. tests/rdma/test_native_reads.py has one."""
+"""The C that posts and polls, against a peer that breaks the protocol."""
 
 import subprocess
 
@@ -12,7 +12,10 @@ from shoalfs.transport.native.compile import LANGUAGE, VERBS, for_this_machine
 def test_fuzzed_messages_under_sanitizers(tmp_path):
     if VERBS not in for_this_machine():
         pytest.skip("the package libibverbs-dev is not installed")
-    sources = [ROOT / "tests/harness/native/verbs_fuzz.c", ROOT / "transport/rdma/verbs_channel.c"]
+    sources = [
+        ROOT / "tests/harness/native/verbs_fuzz.c",
+        *(ROOT / f"transport/rdma/verbs_{part}.c" for part in ("flow", "channel")),
+    ]
     flags = [*LANGUAGE, "-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", f"-I{ROOT}"]
     subprocess.run(["gcc", *flags, *sources, "-libverbs", "-o", tmp_path / "fuzz"], check=True)
     # The sanitizers of gcc 12 need addresses that newer kernels choose only without randomisation.
