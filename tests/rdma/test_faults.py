@@ -202,7 +202,7 @@ def post(pair, at, data, remote=None):
 
     pair._block.view[at : at + len(data)] = data
     part = SGE(pair._block.address + at, len(data), pair._key)
-    request = SendWR(1 << 56, verbs.IBV_WR_RDMA_WRITE if remote else verbs.IBV_WR_SEND, 1, [part])
+    request = SendWR(1 << 56, verbs.IBV_WR_RDMA_WRITE if remote else verbs.IBV_WR_SEND, num_sge=1, sg=[part])
     if remote:
         request.set_wr_rdma(*remote)
     pair._pair.post_send(request)
