@@ -676,11 +676,13 @@ class RaftMember:
             },
         )
         journal = self._journal
-        is_durable = not fitted.matches or fitted.index <= journal.durable_index
+        # A heartbeat is answered at once, with what is on the disk so far: a slow disk must not depose the leader.
+        index = min(fitted.index, journal.durable_index) if fitted.matches and not entries else fitted.index
+        is_durable = not fitted.matches or index <= journal.durable_index
         self._take_members(fitted)
         self._emit(
             sender,
-            Appended(append.term, append.sequence, fitted.matches, fitted.index),
+            Appended(append.term, append.sequence, fitted.matches, index),
             after=journal.hard_state_position if is_durable else journal.position,
         )
 

@@ -28,6 +28,7 @@ _REMEMBERED_MAX: Final = 4 * APPEND_IN_FLIGHT_MAX  # heartbeats to a member that
 class _Sent:
     time: float
     size_bytes: int
+    last_index: int  # 0: a heartbeat
 
 
 @dataclass(slots=True)
@@ -53,7 +54,7 @@ class Follower:
         """Record a message with these ``entries``, and return its number."""
         self._sequence += 1
         size_bytes = sum(len(command) for command, _, _ in entries)
-        self._sent[self._sequence] = _Sent(now, size_bytes)
+        self._sent[self._sequence] = _Sent(now, size_bytes, entries[-1][1] if entries else 0)
         self._in_flight_bytes += size_bytes
         if entries:
             self.next_index = entries[-1][1] + 1
@@ -63,7 +64,7 @@ class Follower:
 
     def agreed(self, sequence: SendNumber, index: int, now: float) -> None:
         """The follower has everything up to ``index`` on disk."""
-        self._answered(sequence, now)
+        self._answered(sequence, now, index)
         self.match_index = max(self.match_index, index)
         self.next_index = max(self.next_index, self.match_index + 1)
 
@@ -78,14 +79,14 @@ class Follower:
         self._sent.clear()
         self._in_flight_bytes = 0
 
-    def _answered(self, sequence: SendNumber, now: float) -> None:
+    def _answered(self, sequence: SendNumber, now: float, durable_index: float = float("inf")) -> None:
         self.answered_at = now
         sent = self._sent.get(sequence)
         if sent is None:
             return
         self.agreed_at = max(self.agreed_at, sent.time)
-        # Connections keep the order, so earlier messages without an answer were lost.
-        for older in [number for number in self._sent if number <= sequence]:
+        # Connections keep the order, so earlier messages without an answer were lost, or still wait for the disk.
+        for older in [n for n, one in self._sent.items() if n <= sequence and one.last_index <= durable_index]:
             self._forget(older)
 
     def _forget(self, sequence: int) -> None:

@@ -40,8 +40,7 @@ _PRIVATE_FIELDS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RaftTimes:
-    """In seconds. The defaults are for one site. Where an fdatasync often takes 200 ms, use 1.0 to 2.0 for
-    elections."""
+    """In seconds. The defaults are for one site."""
 
     election_min: float = 0.4
     election_max: float = 0.8

@@ -16,6 +16,7 @@ from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, PeerMessage, TermPassed, Vote
+from shoalfs.mds.raft.progress import APPEND_IN_FLIGHT_MAX
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 
 CLUSTER = bytes(16)
@@ -158,6 +159,22 @@ def test_an_acknowledgement_waits_for_the_followers_disk(group):
     group.nodes[2].sync(group.now)
     (answer,) = bodies(group.out(2), Appended)
     assert (answer.matches, answer.index) == (True, index)
+
+
+def test_slow_disks_of_all_followers_cost_no_election_and_get_no_more_than_a_window(group):
+    leader = group.elect()
+    committed = leader.commit_index
+    for _ in range(2 * APPEND_IN_FLIGHT_MAX):
+        index, _ = group.propose(b"x")
+        group.nodes[1].sync(group.now)
+        group.tick(0.05)
+        for node in group.nodes:
+            group.give(group.out(node))
+        assert leader.may_serve_reads(group.now)
+    assert leader.commit_index == committed
+    assert group.nodes[2].journal.last_index == committed + APPEND_IN_FLIGHT_MAX
+    group.pump()
+    assert (leader.term, leader.commit_index) == (1, index)
 
 
 def test_the_leader_does_not_commit_before_its_own_disk(group):
