@@ -206,7 +206,7 @@ class LeaseTable:
 
     def are_at_rest(self, inos: Sequence[InodeId]) -> bool:
         """Whether none of the inodes is marked, or leased for writing."""
-        return self._changing_inodes.keys().isdisjoint(inos) and self._writers.keys().isdisjoint(inos)
+        return all(table.keys().isdisjoint(inos) for table in (self._changing_inodes, self._writers) if table)
 
     def holders(self, ino: InodeId, *, names: bool = False) -> Set[SessionId]:
         """The sessions that may cache the inode; ``names``: or names in it."""
