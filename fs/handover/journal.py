@@ -79,6 +79,11 @@ class Journal:
     def used_bytes(self) -> int:
         return sum(entry.length_bytes for entries in self._entries.values() for entry in entries.values())
 
+    def is_written_since(self, ino: InodeId, mtime_ns: int, ctime_ns: int | None) -> bool:
+        """Whether a write has followed the call that set or showed these times."""
+        last = next(reversed(self._entries.get(ino, {}).values()), None)
+        return last is not None and last.length_bytes > 0 and mtime_ns != last.written_ns > (ctime_ns or 0)
+
     def read(self, ino: InodeId) -> Iterator[tuple[Entry, bytes]]:
         for position, entry in self._entries.get(ino, {}).items():
             yield entry, os.pread(self._fd, entry.length_bytes, position)

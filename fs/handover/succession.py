@@ -37,6 +37,7 @@ from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
+from shoalfs.fs.meta.step_records import RecordedFile
 from shoalfs.fs.native.interface import MadeCopies, Tables
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.parts import Handover, Parts
@@ -178,7 +179,7 @@ class Succession(Handover):
             handles.hold(ino)
         locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
-        parts.pending.inherit(self.steps.take(journal.inodes))
+        self._restore_steps()
         self._restore_losses()
         handles.on_locks_lost = locks.lost
         if self.requests.is_lost:
@@ -218,6 +219,16 @@ class Succession(Handover):
             kernel.forget_attributes(directory.ino)
         for ino in handles.open_inodes():
             kernel.forget_attributes(ino)  # the predecessor may have been about to invalidate its pages
+
+    def _restore_steps(self) -> None:
+        """The extension's writes have not removed the recorded times of pending files."""
+        journal, pending = self.files.journal, self._parts.pending
+        pending.inherit(left := self.steps.take(journal.inodes))
+        for file in (entry.request for entry in left.entries if isinstance(entry, RecordedFile)):
+            if (given := file.attributes) is None or given.mtime_ns is None:
+                continue
+            if journal.is_written_since(file.ino, given.mtime_ns, given.ctime_ns):
+                pending.written(file.ino)
 
     def _restore_losses(self) -> None:
         for ino, loss in list(self.handles.losses.items()):

@@ -133,8 +133,7 @@ class WriteGathering:
         ino = inode.ino
         if inode.mode & _SET_ID or (number not in permitted and len(permitted) == GATHERED_HANDLES_MAX):
             return False
-        # A holder has the times of a pending file, which only Python can change.
-        if ino in self._pending and (self._copy is not None or self._pending.has_changed(ino)):
+        if ino in self._pending and self._pending.has_changed(ino):
             return False
         start, end = self._pending.ranges.around(handle.file, offset_bytes)
         if offset_bytes + size_bytes > end or not self._changing.takes_writes_at_once(ino):

@@ -162,6 +162,22 @@ def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, open
 
 
 @pytest.mark.parametrize("held", ["ordered"], indirect=True)
+def test_write_that_only_the_extension_has_seen_ends_the_mtime_of_a_new_file(held: Held, mnt: Path, opened):
+    server, fds = held.status.server, [opened(held.point / name) for name in ("set", "shown", "kept")]
+    for fd in fds:
+        os.write(fd, bytes(2 * MIB))
+    os.utime(fds[0], ns=(1, 2))
+    shown_ns, kept_ns = (os.fstat(fd).st_mtime_ns for fd in fds[1:])
+    for fd in fds[:2]:
+        os.write(fd, b"later")
+    os.kill(server, signal.SIGKILL)
+    held.wait_serving(takeovers=1)
+    assert min((mnt / name).stat().st_mtime_ns for name in ("set", "shown")) > shown_ns
+    assert (mnt / "kept").stat().st_mtime_ns == kept_ns
+    assert (mnt / "set").read_bytes() == bytes(2 * MIB) + b"later"
+
+
+@pytest.mark.parametrize("held", ["ordered"], indirect=True)
 def test_claimed_files_survive(held: Held, mnt: Path):
     names = []
     for number in range(120):
