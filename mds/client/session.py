@@ -170,6 +170,7 @@ class MdsClient:
         self._owner = owner
         self._previous, self._ledger = start.previous, start.ledger
         self._reopening = trio.Lock()
+        self._until_close = trio.CancelScope()
         self._reserving = trio.Lock()
         self.permits = Permits()
         self.relays = Relays(leader.network, lambda: self._map)
@@ -406,12 +407,13 @@ class MdsClient:
         """Renew the session until cancelled. For a new leader, invalidate what is cached under the leases of the old
         one, then report the open inodes."""
         await self._ledger.wait_restored()
-        while True:
-            try:
-                await self._renew_until_lost()
-            except ShoalError as error:
-                log.warning("cannot renew the session, trying again: %s", error)
-                await trio.sleep(1)
+        with self._until_close:
+            while True:
+                try:
+                    await self._renew_until_lost()
+                except ShoalError as error:
+                    log.warning("cannot renew the session, trying again: %s", error)
+                    await trio.sleep(1)
 
     async def _renew_until_lost(self) -> None:
         """Returns when there is a new session. Raises ShoalError."""
@@ -460,7 +462,8 @@ class MdsClient:
                 await self._leader.wait_doubtful()
 
     async def close(self) -> None:
-        """End the session: the leader releases its locks and reservations at once."""
+        """End the session: the leader releases its locks and reservations at once. No other one follows."""
+        self._until_close.cancel()
         await self.mutate(Op.END_SESSION, EndSession(self.session), Nothing)
         self._previous.remember(b"")
 
@@ -470,8 +473,8 @@ class MdsClient:
 
     async def _reopen(self, lost: SessionId) -> None:
         async with self._reopening:
-            if self.session != lost:
-                return  # another task was first
+            if self.session != lost or self._until_close.cancel_called:
+                return  # another task was first, or this client ends
             log.warning("session %d has ended; opening a new session", lost)  # each loss is logged where it occurs
             self._owner.on_lost()
             self.locks.session_lost()

@@ -10,6 +10,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.method import Nothing
 from shoalfs.fs.pending import deferred_close, directory_leases, step_list
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
@@ -204,7 +205,7 @@ async def test_a_lost_overwrite_leaves_the_old_content_and_fails_the_next_fsync(
     async with mounts() as (one, two):
         ino = await two.write_file(b"f", b"old")
         await write(one, b"f", OVERWRITE, b"new")
-        await one.session.close()
+        await one.session.mutate(m.Op.END_SESSION, m.EndSession(one.session.session), Nothing)
         await one.pending.wait_closed(ino)
         assert await two.read_file(b"f") == b"old"
         number, _ = await one.open(b"f", os.O_WRONLY)
