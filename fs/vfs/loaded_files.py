@@ -27,6 +27,7 @@ from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.named_files import NamedFile
+from shoalfs.fs.vfs.packed_replies import Files
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.scan_misses import PAGE_FILES, Directory, Rounds
 from shoalfs.mds import messages as m
@@ -161,24 +162,27 @@ class LoadedFiles:
         metadata, directories = self._core.metadata, {self._core.handles.node_of(ino): ino}
         with self._core.cache.asking() as asking:
             request = m.ReadDir(m.MOUNT_CREDENTIALS, ino, directory.cookie, PAGE_FILES, metadata.session, True)
+            request = msgspec.structs.replace(request, with_files=not directory.has_pass)
             page, payload = await metadata.read(m.READDIR, request)
             packed = bytes(packed_replies.names_of(page, payload))
             inos, listed, cookie = self._native.not_loaded(packed, directory.lacks_data)
             if page.leased:
                 names = _Names(packed, directories, waiting, max(FETCH_BATCH_MAX, page.fetch_max))
-                directory.added += await self._load(asking, names, inos)
+                first = packed_replies.files_of(page, payload) if len(inos) == listed else None
+                directory.added += await self._load(asking, names, inos, first)
         directory.listed += listed
         directory.cookie = cookie
         return bool(page.leased and listed and not page.eof) and directory.listed < _DIRECTORY_FILES_MAX
 
-    async def _load(self, asking: Asking, names: _Names, inos: list[InodeId]) -> int:
-        """The names must have been leased since ``asking`` began. Returns how many files were added."""
+    async def _load(self, asking: Asking, names: _Names, inos: list[InodeId], first: Files | None = None) -> int:
+        """The names must have been leased since ``asking`` began. ``first`` replaces the first request. Returns how
+        many files were added."""
         metadata, counters, added = self._core.metadata, self._core.files.counters, 0
         directories, waiting = names.directories, names.waiting
         parent = min(directories) if len(directories) == 1 else 0
         while inos and await self.make_room(1):
             request = m.FetchFiles(metadata.session, tuple(inos[: names.batch]), is_compact=True, may_relay=True)
-            fetched, payload = await self._fetch(request)
+            (fetched, payload), first = await self._fetch(request, first), None
             counters["scanned_requests"] += 1
             if asking.everything or not metadata.left_s():
                 break
@@ -203,8 +207,8 @@ class LoadedFiles:
             del inos[: max(1, count)]
         return added
 
-    async def _fetch(self, request: m.FetchFiles) -> tuple[packed_replies.PackedFiles, memoryview]:
-        fetched, payload = await self._core.metadata.read(packed_replies.FETCH_FILES, request)
+    async def _fetch(self, request: m.FetchFiles, known: Files | None) -> Files:
+        fetched, payload = known or await self._core.metadata.read(packed_replies.FETCH_FILES, request)
         if not fetched.relayed:
             return fetched, payload
         if (data := await self._core.session.relays.read(fetched.relayed)) is not None:

@@ -58,6 +58,8 @@ def _covered_or_above(reach: Reach, request: above.Request) -> Any:
         return Answered(above.answer(reach, inode, request))
     if isinstance(request, m.Lookup) and request.with_content:  # FETCH_FILES has the checks and permits for that
         request = replace(request, with_content=False)
+    if isinstance(request, m.ReadDir) and request.with_files:  # likewise
+        request = replace(request, with_files=False)
     goes_up = isinstance(request, m.Lookup) and request.name == b".." and inode.is_dir
     if goes_up and (parent := above.parent_of(reach, inode)) is not None:
         return Answered(parent)

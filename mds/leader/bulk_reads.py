@@ -2,7 +2,8 @@
 
 All mounts of a job ask for the same pages. From the second mount on, a page is built once and sent to all
 (`mds/leases/kept_replies.py`). A request may name several batches of files. Its reply has as many as are kept, or else
-the first one, so no request takes longer than building one batch.
+the first one, so no request takes longer than building one batch. Kept names bring their kept batches along, which
+saves that request.
 
 Inline bytes are most of such replies. So the leader only names those of kept batches, and chunkservers relay them
 (`chunkserver/inline_relay.py`).
@@ -18,7 +19,7 @@ import xxhash
 
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import BadMessage, PosixError
-from shoalfs.base.ids import NO_SESSION
+from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, KIB, LISTING_BYTES_MAX, MIB
 from shoalfs.base.method import Nothing
 from shoalfs.base.snapshot_numbers import is_shown
@@ -37,6 +38,7 @@ _RELAYED_BYTES_MIN: Final = 128 * KIB  # of a batch; fewer cost the leader less 
 _RELAYED_BYTES_MAX: Final = 4 * MIB  # of a reply
 _SHARED_MS: Final = 5_000
 _KEY_BYTES: Final = 40  # of an inode number in a tuple
+_NAMES: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, InodeId]])
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -55,19 +57,30 @@ class BulkReads:
         self._read_ahead = ReadAhead()
         self._shared_until_ms = 0  # mounts share a job, so its other files are kept when the first one asks
 
-    def names(self, coherence: Coherence, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes]:
+    def names(self, coherence: Coherence, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         table, ino = coherence.table, request.ino
         key = msgspec.structs.replace(request, session=NO_SESSION)
         if (kept := table.replies.get(key, self._now_ms())) is not None:
-            return coherence.listed(request, kept.body), kept.payload
+            return self._kept_names(coherence, request, kept)
         listing, names = reads.read_names(txn, request)
         listing = msgspec.structs.replace(listing, fetch_max=_FETCH_MAX)
         reply = coherence.listed(request, listing)
-        is_wanted = bool(table.holders(ino) - {request.session}) and not is_shown(ino)
+        is_wanted = bool(table.holders(ino, names=True) - {request.session}) and not is_shown(ino)
         if is_wanted and reply.leased and table.are_at_rest((ino,)):
-            size_bytes = len(names) + len(listing.kinds)
-            table.replies.put(key, Kept(listing, names, masks_of((ino,)), size_bytes, self._now_ms()))
+            inos = tuple(entry[2] for entry in _NAMES.decode(names)) if request.with_files and names else ()
+            size_bytes = len(names) + len(listing.kinds) + _KEY_BYTES * len(inos)
+            table.replies.put(key, Kept((listing, inos), names, masks_of((ino,)), size_bytes, self._now_ms()))
         return reply, names
+
+    def _kept_names(self, coherence: Coherence, request: m.ReadDir, kept: Kept) -> tuple[StoredListing, Payload]:
+        (listing, inos), names = kept.body, kept.payload
+        reply = coherence.listed(request, listing)
+        fetch = m.FetchFiles(request.session, inos[:_FETCH_MAX], is_compact=True, may_relay=True)
+        room_bytes = m.READDIR.reply_payload_bytes_max - len(names)
+        if not reply.leased or (joined := self._from_kept(coherence, fetch, room_bytes)) is None:
+            return reply, names
+        files, data = joined
+        return msgspec.structs.replace(reply, files=files, files_payload_bytes=sum(map(len, data))), [names, *data]
 
     def files(
         self, coherence: Coherence, txn: BulkTxn, request: m.FetchFiles, count_max: int
@@ -75,9 +88,9 @@ class BulkReads:
         """``count_max``: of a reply that has to be built; 0: none."""
         if len(request.inos) > (limit := _FETCH_MAX if request.is_compact else FETCH_BATCH_MAX):
             raise BadMessage(f"at most {limit} files are fetched at a time")
-        if request.is_compact and (joined := self._from_kept(coherence, request)):
-            self._shared_until_ms = self._now_ms() + _SHARED_MS
-            return joined
+        room_bytes = m.FETCH_FILES.reply_payload_bytes_max
+        if request.is_compact and (joined := self._from_kept(coherence, request, room_bytes)):
+            return msgspec.Raw(joined[0]), joined[1]
         table, inos = coherence.table, request.inos[:FETCH_BATCH_MAX]
         is_wanted = request.is_compact and bool(inos)
         if is_wanted and self._now_ms() >= self._shared_until_ms:
@@ -99,7 +112,7 @@ class BulkReads:
             if data:
                 table.replies.put(name, Kept(answered, held, masks, 0, now_ms))
             table.replies.put(inos, Kept(batch, held, masks, len(items) + len(held) + _KEY_BYTES * len(inos), now_ms))
-        return _joined([batch], ()), data
+        return msgspec.Raw(_joined([batch], ())), data
 
     def inline(self, coherence: Coherence, txn: BulkTxn, name: m.InlineBatch) -> tuple[Nothing, Payload]:
         """Raises PosixError(ESTALE) if the batch is not kept any more."""
@@ -109,7 +122,9 @@ class BulkReads:
                 return Nothing(), data
         raise PosixError(errno.ESTALE)
 
-    def _from_kept(self, coherence: Coherence, request: m.FetchFiles) -> tuple[msgspec.Raw, Payload] | None:
+    def _from_kept(
+        self, coherence: Coherence, request: m.FetchFiles, room_bytes: int
+    ) -> tuple[bytes, list[bytes]] | None:
         """A reply with as many kept batches from the start of the request as fit. Their files are leased."""
         batches: list[_Batch] = []
         payload: list[bytes] = []
@@ -126,17 +141,18 @@ class BulkReads:
             start += batch.files
             items_bytes += len(batch.items)
             payload_bytes += batch.payload_bytes
-            bytes_max = _RELAYED_BYTES_MAX if is_relayed else m.FETCH_FILES.reply_payload_bytes_max
-            is_full = items_bytes > LISTING_BYTES_MAX or payload_bytes > bytes_max
-            if (is_full and batches) or not coherence.lease_kept(request.session, inos, kept):
+            bytes_max = _RELAYED_BYTES_MAX if is_relayed else room_bytes
+            is_full = payload_bytes > bytes_max or (items_bytes > LISTING_BYTES_MAX and bool(batches))
+            if is_full or not coherence.lease_kept(request.session, inos, kept):
                 break
             batches.append(batch)
+            self._shared_until_ms = self._now_ms() + _SHARED_MS
             if kept.payload and not is_relayed:
                 payload.append(kept.payload)
         names = tuple(batch.name for batch in batches if is_relayed and batch.payload_bytes)
         return (_joined(batches, names), payload) if batches else None
 
 
-def _joined(batches: list[_Batch], relayed: tuple[m.InlineBatch, ...]) -> msgspec.Raw:
+def _joined(batches: list[_Batch], relayed: tuple[m.InlineBatch, ...]) -> bytes:
     count = sum(batch.files for batch in batches)
-    return msgspec.Raw(b"".join((_HEAD, count.to_bytes(2), *(batch.items for batch in batches), _encode(relayed))))
+    return b"".join((_HEAD, count.to_bytes(2), *(batch.items for batch in batches), _encode(relayed)))

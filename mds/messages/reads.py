@@ -132,6 +132,7 @@ class ReadDir(Message, frozen=True):
     with_kinds: bool = False
     is_uncached: bool = False  # grant no leases, but name the inodes that would get none. Older leaders ignore it
     end_cookie: int = 0  # set: only entries before it. Older leaders ignore it
+    with_files: bool = False  # with ``names_only``: the reply may have Listing.files
 
     def after(self, page: "Listing") -> "ReadDir":
         """The request for the page after this one, which has entries."""
@@ -160,6 +161,9 @@ class Listing(Message, frozen=True):
     # its reader renames or creates entries. 0: there is no such bound.
     end_cookie: int = 0
     fetch_max: int = 0  # how many files a compact FETCH_FILES may name; 0: FETCH_BATCH_MAX
+    # The encoded reply to a compact FETCH_FILES for all these names. Its payload is the end of this one.
+    files: bytes = b""
+    files_payload_bytes: int = 0
 
 
 LISTED_TOGETHER_MAX: Final = 64

@@ -28,6 +28,8 @@ class StoredListing(Message, frozen=True):
     last_cookie: int = 0
     end_cookie: int = 0
     fetch_max: int = 0
+    files: bytes = b""
+    files_payload_bytes: int = 0
 
 
 class StoredListings(Message, frozen=True):

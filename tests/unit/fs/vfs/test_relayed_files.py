@@ -58,3 +58,20 @@ async def test_all_mounts_load_current_bytes(tmp_path, monkeypatch, case):
     assert relayed
     if case in ("plain", "short of memory"):
         assert (len(relayed), len(sent)) == (4, 2)
+
+
+@pytest.mark.parametrize("size_bytes", [100, 20_000])
+async def test_kept_files_come_with_their_names_and_are_recalled(tmp_path, monkeypatch, size_bytes):
+    fetches, files = [], BulkReads.files
+    monkeypatch.setattr(BulkReads, "files", lambda *arguments: fetches.append(1) or files(*arguments))
+    async with world(tmp_path) as cluster, AsyncExitStack() as stack:
+        async with cluster.client(durable_close=True) as maker:
+            inos = [await maker.write_file(b"%d" % n, data[:size_bytes]) for n, data in enumerate(CONTENTS[:10])]
+        readers = [await stack.enter_async_context(cluster.client()) for _ in range(3)]
+        await leased(*readers)
+        for reader in readers:
+            await reader.parts._scans._files.load_page(ROOT_INODE, Directory(0, 0), {})
+        assert len(fetches) == 2
+        assert [await read_natively(reader, ino) for ino in inos] == [data[:size_bytes] for data in CONTENTS[:10]]
+        await readers[0].close((await readers[0].open(b"3", os.O_WRONLY | os.O_TRUNC))[0])
+        assert inos[3] not in reader.compiled.loaded

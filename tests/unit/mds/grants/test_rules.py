@@ -65,6 +65,8 @@ def test_mapped_ids_lease_only_what_all_may_read_to_a_client_that_asks_to_write(
         )
         listed = requests.RULES[m.READDIR_MANY](reach, m.ReadDirMany(ROOT, (fs.team, ROOT_INODE), fs.session))
         assert (listed.who.uid, listed.inos) == (NOBODY, (fs.team, 0))
+        names = m.ReadDir(m.MOUNT_CREDENTIALS, fs.team, 0, 10, fs.session, names_only=True, with_files=True)
+        assert not requests.RULES[m.READDIR](reach, names).with_files, "they would pass without these checks"
 
 
 def test_retry_gets_its_recorded_outcome_although_its_directory_is_gone(fs):
