@@ -25,9 +25,12 @@ async def test_closing_opens_no_new_session(tmp_path, nursery, monkeypatch, mean
     ):
         first, mutate = client.session, client.mutate
 
-        async def end(*_):
+        async def end(*arguments):
             await mutate(m.Op.END_SESSION, m.EndSession(first), Nothing)
-            await (trio.sleep(0.3) if meanwhile == "a renewal" else mutate(*_))
+            if meanwhile == "a renewal":
+                await trio.sleep(0.3)
+            else:
+                await mutate(*arguments)
 
         client.mutate = end
     assert client.session == first
