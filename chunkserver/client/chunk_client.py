@@ -67,7 +67,7 @@ from shoalfs.chunkserver.client.put_batcher import PutBatcher
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
 from shoalfs.transport.carriers.bare_link import Bare
-from shoalfs.transport.carriers.payloads import hash_blocks
+from shoalfs.transport.native.payloads import hash_blocks
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.wire.link import buffers_of, size_of

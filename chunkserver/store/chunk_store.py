@@ -50,7 +50,7 @@ from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import RecordSlot, Segments
 from shoalfs.chunkserver.store.storage import Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile, TargetDirectory
-from shoalfs.transport.carriers.payloads import hash_blocks
+from shoalfs.transport.native.payloads import hash_blocks
 
 SEGMENT_BYTES_MAX: Final = 1024 * MIB  # a segment is sealed at this size
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from shoalfs.base.buffers import Buffer, aligned, is_aligned
 from shoalfs.base.limits import DIRECT_BYTES_MIN, KIB, MIB, PAGE_BYTES, PUT_MANY_BYTES_MAX
-from shoalfs.transport.carriers.payloads import gather
+from shoalfs.transport.native.payloads import gather
 
 _COPIED_BYTES_MAX: Final = 128 * KIB  # of one write; beyond, one through the page cache is cheaper
 _BATCH_BYTES: Final = PUT_MANY_BYTES_MAX + MIB  # with the heads of its records

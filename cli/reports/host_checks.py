@@ -283,9 +283,9 @@ def _rdma(machine: Machine, config: Config) -> Iterator[Line]:
             absent,
             "pyverbs",
             trouble,
-            f"{READY_MADE}; or: apt install rdma-core ibverbs-providers python3-pyverbs; in a virtual environment, "
-            "link /usr/lib/python3/dist-packages/pyverbs into its site-packages; for another Python than the "
-            "distribution's, build pyverbs from the source of rdma-core",
+            f"{READY_MADE}; or: apt install rdma-core ibverbs-providers python3-pyverbs libibverbs-dev; in a virtual "
+            "environment, link /usr/lib/python3/dist-packages/pyverbs into its site-packages; for another Python than "
+            "the distribution's, build pyverbs from the source of rdma-core",
         )
         return
     yield Line(Mark.OK, "pyverbs", "loaded")

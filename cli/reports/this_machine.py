@@ -163,12 +163,7 @@ class ThisMachine:
     def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
         from shoalfs.transport.rdma.queue_pair import process_verbs
 
-        async def make() -> None:
-            with socket.socket() as beside:
-                process_verbs().pair(local_ip, beside.fileno(), "doctor", pulls=False, fabric=fabric).close()
-            await trio.lowlevel.checkpoint()
-
-        trio.run(make)
+        process_verbs().pair(local_ip, "doctor", pulls=False, fabric=fabric).close()
 
     def tls(self, config: Config) -> datetime | None:
         return None if config.tls.paths is None else own_certificate_ends(config.tls.paths)

@@ -15,7 +15,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.fragments import Fragment
 from shoalfs.chunkserver.client.chunk_client import hash_chunk
 from shoalfs.mds.messages import Pool
-from shoalfs.transport.carriers.payloads import hash_blocks, hash_blocks_in_job
+from shoalfs.transport.native.payloads import hash_blocks, hash_blocks_in_job
 from shoalfs.transport.wire.link import size_of
 
 _log: Final = logging.getLogger("shoal.fs.chunks.encoding")

@@ -81,7 +81,7 @@ GIVE = Method(60, "test.give", Number, Number, 0, 64 * MIB, ANYBODY)
 
 PEER = """
 import os, signal, sys, trio
-from shoalfs.transport.carriers import payloads
+from shoalfs.transport.native import payloads
 from harness.in_process.echo_server import Place, Server
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.base.limits import MIB

@@ -47,7 +47,7 @@ SHARED = {
     "fs.handover.journal": "JOURNAL_SLOTS_AT JOURNAL_ENTRIES_MAX",
     "fs.vfs.write_gathering": "GATHERED_HANDLES_MAX",
     "process.config": "RECEIVERS_MAX",
-    "transport.carriers.payloads": "JOB=Kind",
+    "transport.native.payloads": "JOB=Kind",
     "transport.wire.frame": "FRAME_MAGIC=MAGIC FRAME_VERSION FRAME_HEADER_BYTES=HEADER_BYTES FRAME=Kind",
 }
 

@@ -145,9 +145,9 @@ static bool receive_encrypted(struct job *job, struct window *plain)
 static void move_over_channel(struct job *job)
 {
     struct iovec all[IOV_MAX];
-    struct parts parts = {all, 0};
+    struct parts parts = {all, Py_MIN(job->count, IOV_MAX), 0};
 
-    for (Py_ssize_t i = 0; i < Py_MIN(job->count, IOV_MAX); i++) {
+    for (size_t i = 0; i < parts.count; i++) {
         all[i] = (struct iovec){job->buffers[i].buf, job->buffers[i].len};
         parts.bytes += all[i].iov_len;
     }

@@ -1,7 +1,7 @@
 """A link over a connected stream socket, for the unix and the tcp carrier.
 
 It calls recv_into and sendmsg on the non-blocking socket itself: receiving through a stream object costs a copy of the
-payload and about 6 us more per round trip. Native threads move large payloads (payloads.py).
+payload and about 6 us more per round trip. Native threads move large payloads.
 """
 
 import os
@@ -13,7 +13,7 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PeerUnreachable
-from shoalfs.transport.carriers.payloads import BUFFERS_MAX, Kind, Result, is_job, run_job, stop_jobs
+from shoalfs.transport.native.payloads import BUFFERS_MAX, Kind, Result, is_job, run_job, stop_jobs
 from shoalfs.transport.wire.link import LinkInfo, size_of, stall_limit, unsent_part
 
 TCP_USER_TIMEOUT_MS: Final = 20_000  # bytes that the peer does not take for so long break the connection (tcp(7))

@@ -2,7 +2,7 @@
 
 A peer is accepted if the cluster's authority has signed its certificate. The dialler also checks that the listener's
 certificate has the name or IP address that it dialled. A session (tls_session.py) does no I/O, so the link below moves
-the bytes, and they are decrypted into the caller's buffer. Native threads move large payloads (payloads.py).
+the bytes, and they are decrypted into the caller's buffer. Native threads move large payloads.
 """
 
 import logging
@@ -19,9 +19,9 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import KIB
-from shoalfs.transport.carriers.payloads import JOB_BYTES_MIN, Kind, is_job
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, PeerCertificate, Settings
+from shoalfs.transport.native.payloads import JOB_BYTES_MIN, Kind, is_job
 from shoalfs.transport.wire.link import Link, LinkInfo, size_of, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")

@@ -1,4 +1,4 @@
-/* Whom a TLS session trusts, and which certificate it shows. payloads.py documents the function that Python calls. */
+/* Whom a TLS session trusts, and which certificate it shows. native/payloads.py documents what Python calls. */
 #pragma once
 
 #include <Python.h>

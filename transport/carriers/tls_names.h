@@ -3,5 +3,5 @@
 #include <Python.h>
 #include <openssl/x509.h>
 
-/* The result of `peer` in payloads.py. NULL: an exception is set. */
+/* The result of `peer` in native/payloads.py. NULL: an exception is set. */
 PyObject *describe_certificate(X509 *certificate);

@@ -1,4 +1,4 @@
-/* TLS sessions between buffers. payloads.py documents the functions that Python calls. */
+/* TLS sessions between buffers. native/payloads.py documents the functions that Python calls. */
 #pragma once
 
 #include <Python.h>

@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.transport.carriers.payloads import Attributes, extension
+from shoalfs.transport.native.payloads import Attributes, extension
 
 # 2^20 records. TLS 1.3 allows 2^24.5 for one key of AES-GCM, and OpenSSL does not count them.
 KEY_BYTES_MAX: Final = 16 << 30

@@ -1,1 +1,1 @@
-"""The C that all native extensions share, and how they are built and loaded."""
+"""The C that all native extensions share, how they are built and loaded, and the jobs of native threads."""

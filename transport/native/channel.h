@@ -20,7 +20,7 @@ enum direction {
 /* Buffers to send or to fill, which are used up from the front. */
 struct parts {
     struct iovec *first;
-    size_t bytes;
+    size_t count, bytes;
 };
 
 /* When a job ends early (transport/carriers/payloads.c). ``stop_fd`` becomes readable after ``is_stopped`` is set. */

@@ -178,7 +178,7 @@
 /* process/config.py */
 #define RECEIVERS_MAX 64
 
-/* transport/carriers/payloads.py */
+/* transport/native/payloads.py */
 #define JOB_HASH 0
 #define JOB_SEND 1
 #define JOB_RECEIVE 2

@@ -1,7 +1,7 @@
 """The link that both sides use once they have agreed on verbs.
 
 The extension drives the queue pair; verbs_flow.h describes the protocol. As over TCP, the event loop moves small
-frames, and a native thread moves each large payload (`transport/carriers/payloads.py`).
+frames, and a native thread moves each large payload (`transport/native/payloads.py`).
 """
 
 import errno
@@ -12,7 +12,7 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import Overloaded, PeerUnreachable, ProtocolViolation
-from shoalfs.transport.carriers.payloads import BUFFERS_MAX, Kind, is_job, run_job, stop_jobs
+from shoalfs.transport.native.payloads import BUFFERS_MAX, Kind, is_job, run_job, stop_jobs
 from shoalfs.transport.rdma.native_channel import COUNTERS, Direction, Extension
 from shoalfs.transport.rdma.port_table import NoVerbs
 from shoalfs.transport.wire.link import Link, LinkInfo, size_of, stall_limit, unsent_part

@@ -120,12 +120,16 @@ bool verbs_wait(struct verbs_channel *verbs, enum direction direction, int timeo
 static void copy(struct verbs_channel *verbs, enum direction direction, struct parts *parts, char *memory, size_t size)
 {
     leave(verbs);
-    for (parts->bytes -= size; size; parts->first += size > 0) {
+    for (parts->bytes -= size; size;) {
         struct iovec *part = parts->first;
-        size_t count = MIN(size, part->iov_len);
+        size_t count;
 
-        if (!count)
+        assert(parts->count > 0);
+        if (!(count = MIN(size, part->iov_len))) {
+            parts->first++;
+            parts->count--;
             continue;
+        }
         memcpy(direction == SENDING ? memory : part->iov_base, direction == SENDING ? part->iov_base : memory, count);
         *part = (struct iovec){(char *)part->iov_base + count, part->iov_len - count};
         memory += count;
@@ -226,7 +230,7 @@ static void wait_until(struct verbs_channel *verbs, enum direction direction, in
 static int send_parts(struct channel *channel, struct iovec *first, size_t count, int timeout_ms)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
-    struct parts parts = {first, 0};
+    struct parts parts = {first, count, 0};
 
     while (count--)
         parts.bytes += first[count].iov_len;
@@ -240,7 +244,7 @@ static int send_parts(struct channel *channel, struct iovec *first, size_t count
 static int receive(struct channel *channel, void *buffer, size_t size, int64_t deadline_ms)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
-    struct parts parts = {&(struct iovec){buffer, size}, size};
+    struct parts parts = {&(struct iovec){buffer, size}, 1, size};
 
     while (size && !verbs_move(verbs, RECEIVING, &parts) && parts.bytes)
         wait_until(verbs, RECEIVING, deadline_ms);
@@ -258,7 +262,7 @@ static bool has_news(struct channel *channel)
 static int take_arrived(struct channel *channel, void *buffer, size_t size, size_t *count)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
-    struct parts parts = {&(struct iovec){buffer, size}, size};
+    struct parts parts = {&(struct iovec){buffer, size}, 1, size};
 
     while (size && !verbs_move(verbs, RECEIVING, &parts) && parts.bytes && has_news(channel))
         continue;

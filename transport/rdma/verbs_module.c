@@ -107,7 +107,7 @@ static PyObject *move(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
     Py_buffer views[BUFFERS_MAX];
     struct iovec all[BUFFERS_MAX];
-    struct parts parts = {all, 0};
+    struct parts parts = {all, 0, 0};
     struct verbs_channel *verbs;
     PyObject *capsule, *buffers;
     int direction, count, error;
@@ -121,7 +121,7 @@ static PyObject *move(PyObject *Py_UNUSED(module), PyObject *arguments)
         if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, count), &views[count],
                                direction == RECEIVING ? PyBUF_WRITABLE : PyBUF_SIMPLE))
             break;
-        all[count] = (struct iovec){views[count].buf, views[count].len};
+        all[parts.count++] = (struct iovec){views[count].buf, views[count].len};
         parts.bytes += views[count].len;
     }
     before = parts.bytes;

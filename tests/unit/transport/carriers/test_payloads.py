@@ -14,10 +14,11 @@ from harness.in_process.gated_server import certified
 from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import BLOCK_BYTES, MIB
-from shoalfs.transport.carriers import payloads, socket_link, tls_session
-from shoalfs.transport.carriers.payloads import Kind
+from shoalfs.transport.carriers import socket_link, tls_session
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls import TlsLink
+from shoalfs.transport.native import payloads
+from shoalfs.transport.native.payloads import Kind
 
 DATA = random.Random(1).randbytes(3 * MIB)
 

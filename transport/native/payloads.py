@@ -1,4 +1,4 @@
-"""Hashes, encrypts, sends and receives payloads in the native extension (payloads.c, tls_records.c).
+"""Hashes, encrypts, sends and receives payloads in the native extension (`transport/carriers/payloads.c`).
 
 Work on a large payload is a *job*, which has a native thread while its task waits. A job is optional: if there is no
 thread, or if it ends early, its caller does the rest in the event loop.
