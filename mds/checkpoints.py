@@ -1,4 +1,4 @@
-"""When the metadata store makes checkpoints: regularly, and sooner when much has changed.
+"""When the metadata store commits, and when it makes checkpoints: regularly, and sooner when much has changed.
 
 Until the next checkpoint, the log since the last one is kept, also in memory, and the store keeps all changed pages.
 Both must stay bounded.
@@ -14,6 +14,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process.shared_timer import next_period
 
 CHECKPOINT_MS: Final = 30_000  # between checkpoints of the store; bounds the log that is replayed after a power loss
+COMMIT_MS: Final = 200  # between commits of its recent rows; likewise after a crash of the process
 
 _LOOK_S: Final = 1.0
 
@@ -23,6 +24,14 @@ class Log(Protocol):
 
     @property
     def appended_bytes(self) -> int: ...
+
+
+async def commit_regularly(store: LmdbStore) -> None:
+    """Until cancelled; closing the store commits the rest. Raises StorageFailed."""
+    store.commits_later = True
+    while True:
+        await next_period(COMMIT_MS / 1000)
+        store.commit()
 
 
 async def run(store: LmdbStore, log: Log) -> None:

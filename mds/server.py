@@ -312,6 +312,7 @@ async def _serve(
             await nursery.start(raft.run)
             for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers, history):
                 nursery.start_soon(part.run)
+            nursery.start_soon(checkpoints.commit_regularly, store)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             if options.machine is not None:

@@ -176,6 +176,7 @@ class CheckWorkers:
         alive = sum(not running.has_ended for running in self._running.values())
         if alive + self._opening >= INSPECTIONS_MAX:
             raise Overloaded(f"{INSPECTIONS_MAX} checks are under way: wait until one of them is done")
+        self._store.commit()  # the process must see all that was acknowledged
         self._number += 1
         number = self._number
         try:

@@ -110,6 +110,7 @@ class Comparers:
                 fcntl.fcntl(requests.fileno(), fcntl.F_SETPIPE_SZ, CONTROL_BYTES_MAX)
             while (work := await self._next_work()) is not None:
                 try:
+                    self._store.commit()  # the process must see each chunk that is in use by now
                     with trio.fail_after(ANSWER_S):
                         await requests.send_all(framed(work.parts))
                         answer = await _receive(answers)

@@ -18,6 +18,9 @@ new one. After a restart of the machine (the boot id differs), opening the store
 makes the file exactly T again, and the log is replayed from T's applied index. If only the process died (same boot id),
 the file is complete and is used as it is, unless a sync had begun and not ended: that is treated as a power loss.
 
+A running node does not even commit each transaction (`mds/store/recent_rows.py`). After a crash of the process, the log
+is replayed from the last commit.
+
 **A failed sync is final.** The next one would succeed and prove nothing. So this object makes no further checkpoint,
 not even when it closes: the last one counts, and the log is kept from there. `mds/store/store_files.py` says what a
 later start in the same boot may trust.
@@ -31,7 +34,7 @@ must not keep a transaction open for long, because it pins pages as a checkpoint
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice, repeat, takewhile
 from typing import Any, Final
@@ -44,9 +47,10 @@ from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
 from shoalfs.mds.store.long_values import PIECE_BYTES
 from shoalfs.mds.store.read_around import read_around
+from shoalfs.mds.store.recent_rows import RecentTxn, RecentView, Rows
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
-from shoalfs.mds.store.txn import Txn
+from shoalfs.mds.store.txn import BulkTxn, Txn
 from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
 from shoalfs.process import system
 
@@ -57,6 +61,10 @@ READERS_MAX: Final = 126  # transactions open at one time, over all processes
 _KEY_BYTES_MAX: Final = 509  # of LMDB's 511, two are for the further pieces of a long value
 _SHORT_BYTES_MAX: Final = PIECE_BYTES - SEAL_BYTES
 _VALUE_BYTES_MAX: Final = XATTR_VALUE_BYTES_MAX + SEAL_BYTES + 1024
+
+_Recent = tuple[int, Rows]
+"""The number of a commit of LMDB, and the rows written since. Any later commit has them. Never changed in place."""
+_NONE_RECENT: Final[_Recent] = (-1, {})
 
 
 class LmdbTxn:
@@ -179,17 +187,19 @@ class LmdbTxn:
 class LmdbView:
     """A read transaction. A class and not a generator, for speed: this is a fifth of the cost of a lookup."""
 
-    __slots__ = ("_env", "_txn")
+    __slots__ = ("_env", "_recent", "_txn")
 
-    def __init__(self, env: lmdb.Environment) -> None:
+    def __init__(self, env: lmdb.Environment, recent: _Recent = _NONE_RECENT) -> None:
         self._env = env
+        self._recent = recent
 
-    def __enter__(self) -> LmdbTxn:
+    def __enter__(self) -> BulkTxn:
         try:
             self._txn = self._env.begin(buffers=False)
         except lmdb.Error as error:
             raise _failed("read from", error) from error
-        return LmdbTxn(self._txn, self._env)
+        committed, (number, rows) = LmdbTxn(self._txn, self._env), self._recent
+        return RecentView(committed, rows) if rows and number == self._txn.id() else committed
 
     def __exit__(self, *_: object) -> None:
         self._txn.abort()
@@ -279,9 +289,11 @@ class LmdbStore:
         self._checkpointing = False
         self._checkpoint_file_bytes = 0  # when the last checkpoint began
         self._writing = False
+        self._recent = _NONE_RECENT
+        self.commits_later = False  # True: small transactions stay in memory, and the owner calls :meth:`commit`
         self._sync_failure = ""  # why no further checkpoint is made
         self.on_write: Callable[[bytes], None] | None = None  # is called with each key that is put or deleted
-        self.undo_logs: Final[list[UndoLog]] = []  # each gets all transactions that begin while it is here
+        self.undo_logs: Final[list[UndoLog]] = []  # each gets all commits of LMDB while it is here
 
     @classmethod
     def open(cls, path: str, *, boot_id: str | None = None, bytes_max: int = STORE_BYTES_MAX_DEFAULT) -> "LmdbStore":
@@ -323,12 +335,12 @@ class LmdbStore:
         return store
 
     def read(self) -> "LmdbView":
-        """A consistent view of the last committed state, for the length of the ``with`` block."""
-        return LmdbView(self._env)
+        """A consistent view of the present state, for the length of the ``with`` block. For any thread."""
+        return LmdbView(self._env, self._recent)
 
     @contextmanager
     def write(self) -> Iterator[Txn]:
-        """A write transaction: committed at the end of the block, undone if the block raises.
+        """A write transaction: it takes effect at the end of the block, unless the block raises.
 
         Raises StorageFailed when the disk is full or failing; then it has no effect.
         """
@@ -336,29 +348,54 @@ class LmdbStore:
         assert self._pin is not None, "no write before the first checkpoint"
         self._writing = True
         try:
+            if not self.commits_later:
+                with self._committing() as txn:
+                    yield self._watched(txn)
+                return
+            with ExitStack() as large, self._env.begin() as view:
+                number = view.id()
+                recent = RecentTxn(LmdbTxn(view), self._recent[1], lambda: large.enter_context(self._committing()))
+                yield self._watched(recent)
+            self._recent = number, recent.rows
+        except lmdb.Error as error:
+            raise _failed("read from", error) from error
+        finally:
+            self._writing = False
+
+    def commit(self) -> None:
+        """Write the recent rows to LMDB, where other processes see them. Raises StorageFailed: then they stay."""
+        assert not self._writing, "a commit lies between write transactions"
+        if rows := self._recent[1]:
+            with self._committing() as txn:
+                txn.write_many(rows)
+            self._recent = _NONE_RECENT
+
+    def _watched(self, txn: Txn) -> Txn:
+        return txn if self.on_write is None else WatchedTxn(txn, self.on_write)
+
+    @contextmanager
+    def _committing(self) -> Iterator[Txn]:
+        try:
             with self._env.begin(write=True) as txn:
                 recording = RecordingTxn(txn) if self.undo_logs else None
-                rows = LmdbTxn(recording or txn)
-                yield rows if self.on_write is None else WatchedTxn(rows, self.on_write)
+                yield LmdbTxn(recording or txn)
                 for undo_log in self.undo_logs:
                     assert recording is not None, "an undo log begins between write transactions"
                     undo_log.append(recording.before)
         except lmdb.Error as error:
             # LMDB reports a short write, which is how a full disk shows, as an I/O error. So say how much is free.
             raise StorageFailed(f"{_failed('write to', error)}: {self._free()}") from error
-        finally:
-            self._writing = False
 
     def checkpoint(self) -> Checkpoint:
         """Begin a checkpoint of the present state; quick. One at a time, not inside a write transaction.
 
         Its ``write`` makes it durable. Until then, and if ``write`` fails, the previous one counts. Raises
-        StorageFailed after a sync that failed.
+        StorageFailed as :meth:`commit`, and after a sync that failed.
         """
-        assert not self._writing, "a checkpoint lies between write transactions"
         assert not self._checkpointing, "one checkpoint at a time"
         if self._sync_failure:
             raise StorageFailed(f"an earlier sync of the metadata store failed: {self._sync_failure}")
+        self.commit()
         self._checkpointing = True
         self._checkpoint_file_bytes = self.size_bytes()
         pin = self._env.begin()
@@ -440,9 +477,9 @@ class LmdbStore:
         return capacity.backlog_bytes_max(self.room(), backlog_bytes)
 
     def image(self) -> Image:
-        """Pin the last committed state; quick. Not inside a write transaction. Raises StorageFailed and
+        """Pin the present state; quick. Not inside a write transaction. Raises StorageFailed and
         DamagedRecord."""
-        assert not self._writing, "an image lies between write transactions"
+        self.commit()
         try:
             meta_pages = store_files.read_meta_pages(self._path)
             meta = lmdb_meta.newest(meta_pages, self.size_bytes())

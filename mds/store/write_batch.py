@@ -102,13 +102,14 @@ class WriteBatch:
 
     def save(self) -> None:
         """Write all changes to the transaction below."""
-        for table in list(self._unsaved):
-            self._save(table)
+        self._save(*self._unsaved)
 
-    def _save(self, table: int) -> None:
-        if unsaved := self._unsaved.pop(table, None):
-            rows, decoded = self._rows, self.decoded
-            values = {key: rows[key] if encode is None else encode(decoded[key]) for key, encode in unsaved.items()}
+    def _save(self, *tables: int) -> None:
+        rows, decoded, values = self._rows, self.decoded, {}
+        for table in tables:
+            for key, encode in self._unsaved.pop(table, {}).items():
+                values[key] = rows[key] if encode is None else encode(decoded[key])
+            self.derived.pop(table, None)
+        if values:
             rows.update(values)
             self.below.write_many(values)
-        self.derived.pop(table, None)
