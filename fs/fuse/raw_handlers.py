@@ -1,6 +1,6 @@
 """NativeOps: handlers for requests that pyfuse3 does not know. Like `fs/fuse/handlers.py` they make no decisions.
 
-The native extension passes the requests. Each runs in a task of its own, so one that waits for a lock does not occupy a
+The native extension passes the requests. Slow ones run in tasks of their own, so waits for locks cannot occupy every
 worker. Each is answered exactly once, also if its handler fails, is interrupted, or is cancelled because the mount
 ends. The number of tasks is bounded by the threads that call into this mount, and by LOCK_WAITS_MAX for locks.
 """
@@ -51,6 +51,7 @@ _COPY_MAX: Final = (1 << 31) - (1 << 20)  # the most that the reply to the older
 # Frequent, and mostly answered from memory: a task for each would cost more than the answer.
 _IN_WORKER: Final = frozenset({Opcode.READDIR, Opcode.READDIRPLUS, Opcode.STATX, Opcode.SETXATTR, Opcode.SETLK})
 
+_WAITS_IN_WORKERS_MAX: Final = 32  # most locks are free; further waits must leave workers for the unlock
 _WHOLE: Final = Root()
 
 Handler = Callable[[wire.Request], Awaitable[bytes]]
@@ -160,7 +161,8 @@ class NativeOps:
         if opcode == Opcode.SETLKW:
             self._waiting[unique] = trio.CancelScope()
         request = wire.Request(opcode, unique, ino, uid, gid, pid, body)
-        if opcode in _IN_WORKER and self.run_next is not None:
+        is_brief = opcode in _IN_WORKER or (opcode == Opcode.SETLKW and len(self._waiting) <= _WAITS_IN_WORKERS_MAX)
+        if is_brief and self.run_next is not None:
             self.run_next(partial(self._carry_out, self._handlers[opcode], request))
         else:
             self._nursery.start_soon(self._carry_out, self._handlers[opcode], request)
