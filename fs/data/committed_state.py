@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.extent_map import ExtentMap
-from shoalfs.mds.messages import Committed, Extent, Inode, Patch, Storage
+from shoalfs.mds.messages import CommitInline, Committed, Extent, Inode, Patch, Storage
 
 
 class CommittedState:
@@ -31,6 +31,8 @@ class CommittedState:
         self.is_own = not inode.size_bytes
         # How often other clients were seen to have changed the bytes, including before this mount knew the file.
         self.foreign_changes = int(inode.extents > 0)
+        # The data version after this mount's last step. A reply from before that may have the same inode version.
+        self.stepped_version = 0
         self.learn(inode, inline)
 
     @property
@@ -51,7 +53,7 @@ class CommittedState:
     def learn(self, inode: Inode, inline: Buffer | None = None) -> bool:
         """Take over a reply about this file. False: it is older than what is known, and ignored."""
         assert inode.ino == self.inode.ino
-        if inode.version < self.inode.version:
+        if inode.version < self.inode.version or inode.data_version < self.stepped_version:
             return False
         if inode.data_version != self.inode.data_version:
             self._changed_elsewhere()
@@ -116,6 +118,11 @@ class CommittedState:
             self.mixed = True
             self._changed_elsewhere()
         self._adopt(reply.inode)
+
+    def stepped(self, inode: Inode, request: CommitInline) -> None:
+        """As :meth:`committed_inline`, for a step that will leave the file with these attributes."""
+        self.committed_inline(Committed(inode, 0, self.inode.data_version), request.patches, replaces=request.replaces)
+        self.stepped_version = inode.data_version
 
     def reshaped(self, inode: Inode) -> None:
         """This mount changed the size of the file, made holes in it, or cloned into it. The reply does not say whether

@@ -45,7 +45,7 @@ from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.kept_writes import KeptWrites
 from shoalfs.fs.data.merging.merger import Merger
-from shoalfs.fs.data.pending_writes import Backlog, Unit
+from shoalfs.fs.data.pending_writes import Backlog, Unit, patches_of
 from shoalfs.fs.data.read_merge import gaps_in, join
 from shoalfs.mds.messages import (
     NOW,
@@ -53,6 +53,7 @@ from shoalfs.mds.messages import (
     Allocate,
     Cloned,
     CloneRange,
+    CommitInline,
     Committed,
     Entry,
     Extent,
@@ -61,7 +62,6 @@ from shoalfs.mds.messages import (
     SetAttr,
 )
 
-YOUNG_BYTES_MAX: Final = 1 << 20
 UNDURABLE_CHUNKS_MAX: Final = 65_536  # of one file; beyond, write-back syncs what it stores, to keep fsync short
 
 log = logging.getLogger("shoal.fs.file_data")
@@ -158,11 +158,6 @@ class FileData:
         )
 
     @property
-    def is_young(self) -> bool:
-        """Whether nothing of the file is committed and little was written."""
-        return self._contents.inode.data_version == 1 and self.is_dirty and self.size_bytes <= YOUNG_BYTES_MAX
-
-    @property
     def is_solid(self) -> bool:
         """Whether all its bytes are still uncommitted here, without holes or appends."""
         size_bytes = self.size_bytes
@@ -180,15 +175,6 @@ class FileData:
         if self._appends:
             return not (self._dirty or self.backlog) and len(self._appends) <= CLOSED_BYTES_MAX
         return self.size_bytes <= CLOSED_BYTES_MAX and (inode.size_bytes > 0 or inode.data_version == 1)
-
-    @property
-    def dated_inode(self) -> Inode:
-        """The committed attributes, but with the times of :attr:`inode`, and the space that a file without holes
-        uses."""
-        now = self.inode
-        return msgspec.structs.replace(
-            self._contents.inode, used_bytes=now.size_bytes, mtime_ns=now.mtime_ns, ctime_ns=now.ctime_ns
-        )
 
     @property
     def size_bytes(self) -> int:
@@ -477,6 +463,29 @@ class FileData:
             self.kept.ended(kept)
             self._look_at_pieces()
 
+    def inline_changes(self) -> CommitInline | None:
+        """All its changes, for a step. None: not all are kept and fit into the inode, or a commit has had some."""
+        contents = self._contents
+        is_idle = self._lock.value and not (self.kept.pauses or self.backlog or self._lost or self._refused)
+        is_known = contents.is_inline and (contents.inline is not None or self._committer.truncation)
+        if not (self.kept and is_idle and is_known) or self.size_bytes > contents.inode.inline_bytes_max:
+            return None
+        patches = tuple(patches_of(sorted(self.in_memory(0, self.size_bytes)[0])))
+        return CommitInline(
+            self.ino, patches, written_ns=self.inode.mtime_ns, replaces=bool(self._committer.truncation)
+        )
+
+    def stepped(self, request: CommitInline, inode: Inode) -> None:
+        """From now on the changes count as committed, with this result."""
+        self._contents.stepped(inode, request)
+        self._drop_uncommitted(is_stepped=True)
+
+    def lose_steps(self, error: ShoalError, *, is_open: bool) -> None:
+        """They will not be committed after all. As :meth:`lose`."""
+        self.lose(error)
+        self._contents.stepped_version, self._contents.mixed = 0, True
+        self._lost = error if is_open else None
+
     def begin_whole(self) -> WholeFile | None:
         """All content of a file that the metadata service does not know, for the request that creates it. Until
         :meth:`end_whole` nothing else of the file is committed. None: it has to be flushed."""
@@ -526,14 +535,6 @@ class FileData:
         contents.learn_page(contents.inode, (stored.extent(contents.inode.size_bytes),), 0, None)
         contents.is_own, contents.foreign_changes = True, 0
         self._committer.undurable[stored.chunk] = stored.holders
-
-    async def commit_young(self) -> None:
-        """Commit a file that was just written before a program gets its times. Git and other programs take a file for
-        changed if one of its times, including the ctime, differs after the close."""
-        try:
-            await self.flush(durable=False)
-        except ShoalError:
-            log.debug("inode %d: commit before a stat failed", self.ino)  # writers get the error
 
     async def commit_backlog(self, *, is_stored: bool = False) -> None:
         """Commit what is already taken for chunks, but not the window that is still being filled. ``is_stored``: only
@@ -655,8 +656,8 @@ class FileData:
         self._committer.forget_undurable()
         self._drop_uncommitted()
 
-    def _drop_uncommitted(self) -> None:
-        self._contents.mixed |= self.is_dirty  # the kernel has pages that were never committed
+    def _drop_uncommitted(self, *, is_stepped: bool = False) -> None:
+        self._contents.mixed |= self.is_dirty and not is_stepped  # the kernel has pages that were never committed
         self._committer.truncation = None
         self._appends.clear()
         self._dirty.truncate(0)

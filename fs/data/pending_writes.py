@@ -176,7 +176,7 @@ class Backlog:
             yield piece.start, part.data[piece.start - part.offset_bytes : piece.end - part.offset_bytes]
 
 
-def patches_of(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[Patch]:
+def patches_of(pieces: Iterable[tuple[int, Buffer]]) -> Iterator[Patch]:
     """Join adjacent bytes."""
     start, data = 0, bytearray()
     for offset, view in pieces:

@@ -11,7 +11,7 @@ bottom up:
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the list
-`closed_steps`      makes complete steps of small new files
+`data_steps`        makes complete steps of what is written to small files
 `claimed_names`     puts new files there in shared directories
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
@@ -35,8 +36,8 @@ from shoalfs.fs.native.interface import Creates
 from shoalfs.fs.pending import step_list
 from shoalfs.fs.pending.cache_listener import CacheListener
 from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.closed_steps import ClosedSteps
 from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.data_steps import DataSteps
 from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
 from shoalfs.fs.pending.entry_leases import EntryLeases
@@ -121,7 +122,7 @@ class PendingChanges:
             core.files,
             lambda file: self.commit(file, durable=False),
             released,
-            lambda file: self._directories.is_eager and self._closed_steps.make(file),
+            lambda file: self._data_steps.create(file),
         )
         view = LeasedView(core, steps)
         self._native: NativeCreates = NativeCreates(
@@ -144,8 +145,10 @@ class PendingChanges:
         below = (core, steps, view, self._native, self._commits)
         self._creates: LocalCreates = LocalCreates(*below, self._directories, self._entries)
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
-        self._closed_steps: ClosedSteps = ClosedSteps(core, steps, self._names, released)
-        self.closing = self._closes.find
+        self._data_steps: DataSteps = DataSteps(
+            core, steps, self._closes, self._names, self._creates, released, is_enabled=self._directories.is_eager
+        )
+        self.make_step, self.closing = self._data_steps.write, self._closes.find
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
@@ -243,8 +246,10 @@ class PendingChanges:
             file.ino in self._steps.files or not _rewrites_later(self._core, self._directories)
         ):
             file.refresh(self._steps.shown(file.committed_inode))  # a plain file may have got a link
-            if file.is_solid and self._creates.settle_times(file.dated_inode):
-                return file.attributes_set(file.dated_inode, mtime=True)
+            now = file.inode
+            dated = replace(now, size_bytes=file.committed_inode.size_bytes, used_bytes=now.size_bytes)
+            if file.is_solid and self._creates.settle_times(dated):
+                return file.attributes_set(dated, mtime=True)
             await self._closes.settle((file.ino,))
         return None
 
@@ -257,7 +262,7 @@ class PendingChanges:
         if self._directories.is_eager:
             # Its old content is committed whole first, or the truncation could not wait for the new one.
             await self._closes.settle((file.ino,))
-            await self._commits.settle(m.GetAttr(file.ino))
+            await self._commits.commit_these(self._steps.files.keys() & {file.ino})
         await self._core.metadata.request_write_lease(file.ino)
 
     async def before_write(self, ino: InodeId) -> None:
@@ -277,6 +282,10 @@ class PendingChanges:
             return  # no client will ever open it
         is_hidden = new is not None and (new.request.parent in writes or new.is_claimed) and file.ino in writes
         is_rewritten = new is None and file.ino in writes and _rewrites_later(self._core, self._directories)
+        if not file.size_bytes and self._data_steps.takes(file):
+            return  # a shell closes a duplicate before it writes, so the truncation waits for the release
+        if file.may_commit_later and self.make_step(file):
+            return
         try:
             if is_rewritten and file.may_commit_later and self._closes.takes(file):
                 file.shown()  # programs may get these times while the commit is on its way
@@ -298,6 +307,8 @@ class PendingChanges:
         if self._closes.take_over(file.ino):
             return
         try:
+            if not file.size_bytes:
+                self.make_step(file)
             if self._core.handles.holders(file.ino) == 1:
                 self._steps.place(file.ino)  # the native extension may have answered the close
                 file.give_up()
@@ -330,6 +341,11 @@ class PendingChanges:
 
     async def wait_closed(self, ino: InodeId | None) -> ShoalError | None:
         """Wait for the commit that follows the close of the file (None: of all that are not new). Returns its error."""
+        if self._steps.writes:
+            try:
+                await self._commits.commit_steps()
+            except ShoalError as error:
+                return error
         return await self._closes.settle(tuple(self._steps.rewritten) if ino is None else (ino,))
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:

@@ -101,7 +101,7 @@ class LocalNames:
         else:
             op, inode = m.Op.SYMLINK, effects.new_symlink(parent, request, ino, at_ns)
         changed = (inode, effects.with_entries(parent, at_ns, 1, inode.is_dir))
-        self._add(step_of(op, request, ino, at_ns), changed, {name: ino})
+        self.add(step_of(op, request, ino, at_ns), changed, {name: ino})
         self._cache.born(inode)
         if inode.is_dir:
             self._directories.born(ino)
@@ -156,9 +156,7 @@ class LocalNames:
             return None
         request, at_ns = allowed, _now_ns(parent, inode)
         linked = effects.linked(inode, at_ns)
-        self._add(
-            step_of(m.Op.LINK, request, ino, at_ns), (linked, effects.with_entries(parent, at_ns, 1)), {name: ino}
-        )
+        self.add(step_of(m.Op.LINK, request, ino, at_ns), (linked, effects.with_entries(parent, at_ns, 1)), {name: ino})
         return linked
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
@@ -211,7 +209,7 @@ class LocalNames:
         at_ns = _now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
         changed = (removed, effects.with_entries(parent, at_ns, -1, -is_rmdir))
-        self._add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
+        self.add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
         if is_rmdir:
             self._entries.removed_directory(inode.ino)
         elif is_new:
@@ -258,7 +256,7 @@ class LocalNames:
         request, at_ns = allowed, _now_ns(source, target, moved, replaced or moved)
         changed = effects.renamed(source, target, moved, replaced, at_ns)
         step = step_of(m.Op.RENAME, request, moved.ino, at_ns, InodeId(0) if replaced is None else replaced.ino)
-        self._add(step, changed, {old: None, new: moved.ino})
+        self.add(step, changed, {old: None, new: moved.ino})
         return m.Renamed(changed[0], None if replaced is None else changed[1])
 
     def _may_replace(self, moved: m.Inode, replaced: m.Inode) -> bool:
@@ -305,7 +303,7 @@ class LocalNames:
             return None
         if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
             return None  # only the leader knows whether it fits
-        self._add(step_of(m.Op.SETATTR, allowed, ino, at_ns), (changed,), {})
+        self.add(step_of(m.Op.SETATTR, allowed, ino, at_ns), (changed,), {})
         return self._native.view(changed)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
@@ -326,7 +324,7 @@ class LocalNames:
             return None
         at_ns = _now_ns(inode)
         changed = self._xattrs.set(inode, request, at_ns)
-        self._add(step_of(m.Op.SETXATTR, allowed, inode.ino, at_ns), (changed,), {})
+        self.add(step_of(m.Op.SETXATTR, allowed, inode.ino, at_ns), (changed,), {})
         return changed
 
     async def _lease_inode(self, ino: InodeId) -> bool:
@@ -338,6 +336,11 @@ class LocalNames:
         return ino in self._cache.writes
 
     # --- what all steps share ----------------------------------------------------------------------------------------
+
+    def writable(self, ino: InodeId) -> m.Inode | None:
+        """The inode as the steps have left it, if this mount alone decides its next change, and the list has room."""
+        inode = self._view.under_lease(ino) if self._steps.room and ino not in self._at_leader else None
+        return inode if inode is not None and inode.nlink and effects.is_small(inode) else None
 
     def _is_at_rest(self, ino: InodeId, *, or_open: bool = False) -> bool:
         return not (
@@ -352,10 +355,7 @@ class LocalNames:
 
     def _changeable(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
         """As :meth:`_held`, without what the native extension has created in it."""
-        inode = self._view.under_lease(ino)
-        if inode is None or ino in self._at_leader or not self._steps.room:
-            return None
-        if not inode.nlink or not effects.is_small(inode):
+        if (inode := self.writable(ino)) is None:
             return None
         if or_pending and (file := self._steps.files.get(ino)) is not None:
             return inode if file.has_place and not file.was_sent else None
@@ -370,7 +370,7 @@ class LocalNames:
             return None
         return self._held(InodeId(ino), or_pending=True, or_open=or_open and ino in self._handles.registered)
 
-    def _add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
+    def add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""
         self._native.take_closed()  # they were closed before this call, so they get their places before it
         self._steps.add(step, changed)

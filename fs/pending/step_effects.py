@@ -130,3 +130,17 @@ def with_attributes(inode: m.Inode, request: m.SetAttr, at_ns: int) -> m.Inode |
                 return None
             fields[name] = at_ns if time_ns == m.NOW else time_ns
     return replace(inode, ctime_ns=at_ns, **fields) if fields else None
+
+
+def written(inode: m.Inode, request: m.CommitInline, at_ns: int) -> m.Inode:
+    """The patches have offsets, which rise. Programs that look for changes rely on a new ctime."""
+    end_bytes = request.patches[-1].offset_bytes + len(request.patches[-1].data) if request.patches else 0
+    size_bytes, used_bytes = (0, 0) if request.replaces else (inode.size_bytes, inode.used_bytes)
+    return replace(
+        inode,
+        size_bytes=max(size_bytes, end_bytes),
+        used_bytes=max(used_bytes, end_bytes),
+        mtime_ns=request.written_ns,
+        ctime_ns=max(at_ns, inode.ctime_ns + 1),
+        data_version=inode.data_version + 1,
+    )

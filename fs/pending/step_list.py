@@ -1,7 +1,7 @@
 """StepList: what this mount has changed under write leases and the leader has yet to apply, in the order of the calls.
 
-A **step** is a create, mkdir, symlink, link, unlink, rmdir, rename or change of attributes whose call has returned.
-Most are complete when they are made (`fs/pending/local_names.py`). That of a pending file (`fs/pending/new_file.py`) is
+A **step** is a create, mkdir, symlink, link, unlink, rmdir, rename, change of attributes or write to a small file.
+Most are complete when they are made (`local_names.py`, `data_steps.py`). That of a pending file (`new_file.py`) is
 not sent before a task commits the file, or NEW_FILE_MS have passed. Where names are ordered it has its **place** from
 the close on; until then it holds up nothing, and moves to the end of the list when it is sent.
 
@@ -9,8 +9,8 @@ The list is sent from its beginning, one batch at a time, STEPS_MS after the one
 or a task waits.
 
 * No step overtakes anything, and nothing overtakes a step. Only new files may overtake each other.
-* An older file whose close has not waited is **rewritten**. It has a place, too, which nothing overtakes until the
-  attempt to commit it has ended. That commit waits for no place, so these cannot wait for each other.
+* An older file whose close has neither waited nor made a step is **rewritten**. It has a place, too, which nothing
+  overtakes until the attempt to commit it has ended. That commit waits for no later place.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
 * While the list has only a few pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
@@ -77,6 +77,7 @@ _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
 _NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
 _CREATE: Final = int(m.Op.CREATE)
+_WRITE: Final = int(m.Op.COMMIT_INLINE)
 _NONE: Final = InodeId(0)
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -134,7 +135,8 @@ class StepList:
         self.places = 0  # how many of them have their places
         self.rewritten: dict[InodeId, _Rewrite] = {}
         self.steps = 0  # how many of the entries are complete steps
-        self._files = self._files_bytes = 0  # of those, the ones that create a file
+        self._files = self._files_bytes = 0  # of those, the ones with the bytes of a file
+        self.writes = 0  # and of these, the ones for an older file
         # The inodes that steps change: by how many, and as the last one has left them. Invariant: the same keys.
         self._changed: dict[InodeId, int] = {}
         self._shown: dict[InodeId, m.Inode] = {}
@@ -185,16 +187,17 @@ class StepList:
         """Append a step, with all inodes that it changes as they are afterwards."""
         self._append(_Step(step, tuple([inode.ino for inode in changed])))
         self._records.put(self._last, RecordedStep(step, tuple(changed)))
-        if step.op == _CREATE:
+        self.steps += 1
+        if step.op in (_CREATE, _WRITE):
             self._files += 1
             self._files_bytes += len(step.body)
-        else:
+            self.writes += step.op == _WRITE
+        if step.op != _CREATE:
             self._last_step = self._last
         for inode in changed:
             self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
             self._shown[inode.ino] = inode
             self._dated_ns.pop(inode.ino, None)
-        self.steps += 1
         are_many = self._files >= _FILES_SOON and not self.places  # else the list is sent when these are filled
         if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= _BYTES_SOON or are_many:
             self._hurry.set()
@@ -240,9 +243,10 @@ class StepList:
                 self._dated_ns.pop(request.parent, None)
             return
         self.steps -= 1
-        if entry.step.op == _CREATE:
+        if entry.step.op in (_CREATE, _WRITE):
             self._files -= 1
             self._files_bytes -= len(entry.step.body)
+            self.writes -= entry.step.op == _WRITE
         for ino in entry.inodes:
             if left := self._changed.pop(ino) - 1:
                 self._changed[ino] = left
@@ -524,7 +528,7 @@ class StepList:
         for entry in lost:
             self.remove(entry)
         if lost:
-            self._sender.lost({ino for entry in lost for ino in entry.inodes}, len(lost), error)
+            self._sender.lost({ino for entry in lost for ino in entry.inodes}, len(lost), error, lost)
 
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: nothing here can be applied any more. A batch without a reply may have been."""
@@ -532,7 +536,7 @@ class StepList:
             log.error("%d pending creates are lost: the session has ended", len(self.files))
         self._batch = None
         if count := self.steps + len(self.files):
-            self._sender.lost({*self._shown, *self._in}, count, error)
+            self._sender.lost({*self._shown, *self._in}, count, error, [*self._entries.values()])
         for entry in list(self._entries.values()):
             if isinstance(entry, NewFile) and entry.attempt is not None:
                 entry.attempt.result = error
@@ -551,6 +555,7 @@ class Sender:
         self._mutate = core.metadata.mutate_together
         self._files = core.files
         self._handles = core.handles
+        self._pages = core.pages
         self._releases = core.releases
         self._steps = steps
         self._losses = losses
@@ -589,13 +594,20 @@ class Sender:
             self._metadata.replies.invalidate((), None)
         return answers
 
-    def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
+    def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError, entries: Iterable[object]) -> None:
         """This many steps or new files, which had changed these inodes, will never be applied."""
-        log.error("%d changes of names or attributes are lost, the next fsync fails with EIO: %s", count, error)
+        log.error(
+            "%d changes of names, attributes or small files are lost, the next fsync fails with EIO: %s", count, error
+        )
         self._losses.add(inodes)
         self._metadata.drop_everything()
         for ino in inodes:
             self._cache.drop_write(ino)
+        # Another mount's next commit gets the data version that a lost write had here.
+        for ino in {entry.step.ino for entry in entries if isinstance(entry, _Step) and entry.step.op == _WRITE}:
+            if (file := self._files.find(ino)) is not None:
+                file.lose_steps(PosixError(errno.EIO, str(error)), is_open=self._handles.is_held(ino))
+            self._pages.spoiled(ino)
         self._metadata.replies.invalidate(inodes, ())
 
     async def send_files(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:

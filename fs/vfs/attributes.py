@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
@@ -20,6 +21,17 @@ from shoalfs.mds.client import permission
 log = logging.getLogger("shoal.fs.attributes")
 
 _POLL_S: Final = 0.1
+_YOUNG_BYTES_MAX: Final = 1 << 20
+
+
+async def _commit_young(file: FileData) -> None:
+    """Commit the first bytes of a file before a program gets its times. Git and other programs take a file for changed
+    if one of its times, including the ctime, differs after the close."""
+    try:
+        if file.size_bytes <= _YOUNG_BYTES_MAX:
+            await file.flush(durable=False)
+    except ShoalError:
+        log.debug("inode %d: commit before a stat failed", file.ino)  # writers get the error
 
 
 class Attributes:
@@ -39,8 +51,8 @@ class Attributes:
 
     async def getattr(self, ino: InodeId) -> m.Inode:
         file = self._file_table.find(ino)
-        if file is not None and file.is_young and ino not in self._pending:
-            await file.commit_young()
+        if file is not None and file.committed_inode.data_version == 1 and ino not in self._pending:
+            await _commit_young(file)
         if file is not None and (closed := await self._pending.closed_attributes(file)) is not None:
             return closed
         return self.seen(await self._metadata.getattr(ino))

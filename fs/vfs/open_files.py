@@ -158,7 +158,7 @@ class OpenFiles:
             await self._pending.before_overwrite(inode)
         known = self._metadata.known(ino) if may_wait and self._metadata.has_write_lease(ino) else None
         is_plain = known is not None and not (known.mode & _SET_ID or known.xattr_bytes or known.is_sealed)
-        may_wait = is_plain and self._handles.holders(ino) == 1 and not self._pending.has_changed(ino)
+        may_wait = is_plain and self._handles.holders(ino) == 1
         if known is not None and may_wait and ino not in self._pending:
             file.refresh(known)
             self._handles.invalidator.invalidate((ino,))
@@ -316,6 +316,7 @@ class OpenFiles:
     async def fsync(self, number: int) -> None:
         handle = self._handles.file(number)
         was_dirty = handle.file.is_dirty
+        self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
         await self._pending.sync(handle, handle.file.ino)
         if not was_dirty:  # otherwise the commit has shown what other clients have written

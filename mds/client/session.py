@@ -187,7 +187,7 @@ class MdsClient:
         self.takes_whole_files = False
         self.takes_shared_writes = False
         self.takes_commit_times = False
-        self.takes_xattrs = False
+        self.takes_xattrs = self.takes_data_steps = False
         self.steps_max = 0  # as in Mutated
         self.voters = 0  # as in Renewed
         self._map = opened.map
@@ -328,6 +328,11 @@ class MdsClient:
                 del slots.doubtful[slot]
         return outcomes
 
+    @property
+    def has_doubtful(self) -> bool:
+        """Whether a command that got no reply may still be applied."""
+        return bool(self._slots.doubtful)
+
     async def settle_doubtful(self) -> dict[int, Outcome]:
         """Return when no command that got no reply can be applied any more: with their outcomes by slot, unless the
         session has ended. Raises ShoalError."""
@@ -449,7 +454,7 @@ class MdsClient:
             self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters
             self.takes_links, self.takes_whole_files = reply.takes_links, reply.takes_whole_files
             self.takes_shared_writes, self.takes_commit_times = reply.takes_shared_writes, reply.takes_commit_times
-            self.takes_xattrs = reply.takes_xattrs
+            self.takes_xattrs, self.takes_data_steps = reply.takes_xattrs, reply.takes_data_steps
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.map_update)

@@ -208,6 +208,13 @@ class QuotaLeases:
                 await recalled.wait()
 
 
+def may_have_quotas(txn: ReadTxn) -> bool:
+    """For a renewal, which must succeed even if that record is damaged."""
+    with suppress(DamagedRecord):
+        return usage.has_quotas(txn)
+    return True
+
+
 def _directories(txn: ReadTxn, inos: Iterable[InodeId]) -> set[InodeId]:
     found = (records.INODE.load(txn, keys.inode(ino)) for ino in inos if 0 < ino <= keys.U64_MAX)
     return {inode.ino for inode in found if inode is not None and inode.is_dir}

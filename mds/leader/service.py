@@ -31,7 +31,7 @@ from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
-from shoalfs.mds.leader.quota_leases import QuotaLeases
+from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.leader.tier_service import TierService
@@ -413,6 +413,7 @@ class MdsService:
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
+        has_room = self._state.setting(txn, reads.takes_commit_times) and not self._batcher.is_full()
         return m.Renewed(
             sessions.ttl_ms,
             epoch,
@@ -424,7 +425,8 @@ class MdsService:
             takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
             takes_shared_writes=self._state.setting(txn, takes_shared_writes),
             takes_commit_times=self._state.setting(txn, reads.takes_commit_times),
-            takes_xattrs=self._state.setting(txn, reads.takes_commit_times) and not self._batcher.is_full(),
+            takes_xattrs=has_room,
+            takes_data_steps=has_room and not may_have_quotas(txn),
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )

@@ -144,7 +144,9 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.SETXATTR: Footprint(namespace.SetXattr, Effect.ATTRIBUTES, inodes=("ino",), is_step=True),
     Op.REMOVEXATTR: Footprint(namespace.RemoveXattr, Effect.ATTRIBUTES, inodes=("ino",)),
     Op.TMPFILE: Footprint(namespace.Tmpfile, inodes=("parent",)),  # no effect: the file is in no directory
-    Op.COMMIT_INLINE: Footprint(namespace.CommitInline, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
+    Op.COMMIT_INLINE: Footprint(
+        namespace.CommitInline, Effect.CONTENTS, inodes=("ino",), is_repeatable=True, is_step=True
+    ),
     Op.COMMIT_EXTENTS: Footprint(namespace.CommitExtents, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
     Op.ALLOCATE: Footprint(namespace.Allocate, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
     Op.CLONE_RANGE: Footprint(namespace.CloneRange, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),

@@ -72,6 +72,7 @@ class Renewed(Message, frozen=True):
     takes_commit_times: bool = False  # it knows ``CommitInline.changed_ns``; a step may remove an open new file
     takes_xattrs: bool = False  # a step may be a SETXATTR; not while the metadata store is full
     grants: tuple[msgspec.Raw, ...] | None = ()  # each a Grant, for a client that applies them; None: those it named
+    takes_data_steps: bool = False  # a step may be a COMMIT_INLINE; not with a full store or any quota
 
 
 LOCK_END: Final = (1 << 63) - 1

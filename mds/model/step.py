@@ -11,7 +11,7 @@ from shoalfs.base.method import Message
 from shoalfs.base.versions import COMMIT_TIMES, LINK_STEPS, NEWEST_VERSION
 from shoalfs.mds import messages as m
 
-_FEATURES: Final = {int(m.Op.LINK): LINK_STEPS, int(m.Op.SETXATTR): COMMIT_TIMES}
+_FEATURES: Final = {int(m.Op.LINK): LINK_STEPS, int(m.Op.SETXATTR): COMMIT_TIMES, int(m.Op.COMMIT_INLINE): COMMIT_TIMES}
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }

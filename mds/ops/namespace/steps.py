@@ -21,6 +21,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
 from shoalfs.mds.model.step import request_of
+from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.file_run import FileRun
 from shoalfs.mds.ops.namespace.link import link
@@ -137,6 +138,9 @@ def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.In
         return (setattr_(txn, context, request).inode,)
     if isinstance(request, m.SetXattr) and request.ino == step.ino and request.is_plain:
         return (_set_xattr(txn, context, request),)
+    if isinstance(request, m.CommitInline) and request.ino == step.ino:
+        # As for an attribute: a full store grows by at most INLINE_BYTES_MAX for each file that it has.
+        return (commit_inline(txn, msgspec.structs.replace(context, is_full=False), request).inode,)
     raise BadMessage("a step exchanges names, truncates, or names two inodes for one")
 
 

@@ -358,6 +358,7 @@ class OrderedFileWorld(FileWorld):
 
     async def closed(self, mount: FileMount, check: Callable[[], None]) -> None:
         self.counts["closed early"] += bool(mount.steps.rewritten)
+        self.counts["closed as a step"] += bool(mount.steps.writes)
         if self.chance.random() < 0.5:
             self._checks[name := self.new_value(mount)] = check
             await mount.programs.mkdir(ROOT_INODE, name)

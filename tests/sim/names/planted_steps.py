@@ -183,7 +183,7 @@ def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) 
 
 @found_by(histories.a_step_is_refused)
 def what_was_refused_stays_cached(patch: Patch) -> None:
-    patch.setattr(Sender, "lost", lambda self, inodes, count, error: self._losses.add(inodes))
+    patch.setattr(Sender, "lost", lambda self, inodes, *_: self._losses.add(inodes))
 
 
 @found_by(histories.a_step_is_refused)

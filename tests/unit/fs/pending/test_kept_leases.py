@@ -47,9 +47,8 @@ async def test_a_closed_file_is_appended_to_and_removed_without_asking_again(mou
         await one.releases.send_all()
         sent = counted(one)
         await write(one, b"journal", APPEND, b"new")
-        await one.pending.wait_closed(ino)
-        await one.vfs.unlink(ROOT, ROOT_INODE, b"journal")
-        assert requests(sent) == [m.Op.COMMIT_INLINE]
+        assert (await one.vfs.unlink(ROOT, ROOT_INODE, b"journal")).ino == ino
+        assert not requests(sent)
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"journal") is None
 
 

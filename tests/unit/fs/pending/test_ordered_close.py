@@ -117,14 +117,14 @@ async def test_a_close_does_not_wait_and_the_commit_keeps_the_times(mounts, old,
         assert len(changes(sent)) == 1
 
 
-async def test_each_overwrite_replaces_the_whole_content_with_one_command(mounts):
+async def test_a_new_file_and_its_overwrites_take_one_command(mounts):
     async with mounts() as (one, two):
         await one.write_file(b"f", b"first")
         sent = counted(one)
         for data in (b"second", b"third"):
             await write(one, b"f", OVERWRITE, data)
         assert await two.read_file(b"f") == b"third"
-        assert changes(sent) == [m.Op.STEPS, m.Op.COMMIT_INLINE, m.Op.COMMIT_INLINE]
+        assert changes(sent) == [m.Op.STEPS]
 
 
 async def test_a_small_file_replaces_another_without_a_request(mounts):
@@ -156,19 +156,19 @@ async def test_a_close_waits_if(mounts, why):
 @pytest.mark.parametrize("later", ["new file", "step", "rename of an earlier file", "call to the leader", "unlock"])
 async def test_a_closed_file_is_committed_before_what_follows(mounts, later):
     async with mounts() as (one, two):
-        ino = await two.write_file(b"f", b"old")
+        ino = await two.write_file(b"f", LARGE)
         await one.write_file(b"earlier", b"")
         locks, lock = (
             FileLocks(one.session.locks, one.vfs.files),
             m.Lock(ROOT_INODE, True, 1, 0, 1, m.LockKind.WRITE, 0),
         )
         await one.session.locks.set(lock)
-        await write(one, b"f", OVERWRITE, b"new")
+        await write(one, b"f", APPEND, b"new")
         mutate, seen = one.session._leader.call, []
 
         async def slowly(method, request, *rest):
             ops = [command.op for command in request.commands] if method is m.MUTATE else []
-            if m.Op.COMMIT_INLINE in ops:
+            if m.Op.COMMIT_EXTENTS in ops:
                 await trio.sleep(0.05)
             elif method is m.SET_LOCK or any(b"later" in bytes(each.body) for each in getattr(request, "commands", ())):
                 seen.append(one.data_path.is_dirty(ino))
