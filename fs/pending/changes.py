@@ -289,7 +289,7 @@ class PendingChanges:
         try:
             if is_rewritten and file.may_commit_later and self._closes.takes(file):
                 file.shown()  # programs may get these times while the commit is on its way
-                self._steps.place(file.ino, is_rewritten=True)
+                self._steps.place(file.ino, batch=self._closes.batches + 1)
                 await self._closes.add(file)
                 return
             if is_hidden and not self._modes.durable_close and not file.is_refused and self._closes.takes(file):

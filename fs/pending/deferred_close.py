@@ -7,8 +7,8 @@ first, all at the same time, and are committed with their extents. If another cl
 first. A stat on this mount returns times that the commit will keep. fsync, also of the directory, waits for the commit
 (docs/internals/steps.md, docs/decisions/0013-local-changes.md).
 
-With `close = "ordered"` the same holds for small changes of older files under their write leases. Each is committed by
-its own command, at the same time as the others of its batch.
+With `close = "ordered"` the same holds for small changes of older files that cannot be steps. Each is committed by its
+own command, at the same time as the others of its batch.
 
 Steps of a batch, and what remains if this mount dies before the next step:
 
@@ -112,10 +112,11 @@ class DeferredCloses:
         self._commit = commit
         self._released = released
         self._make_step = make_step
-        # In the order of the closes. Invariant: a file is in at most one of the two.
+        # In the order of the closes. Only an older file that is closed during its commit is in both.
         self._waiting: dict[InodeId, _Closed] = {}
         self._under_way: dict[InodeId, _Closed] = {}
         self._waiting_bytes = 0  # of the files added since the last batch began
+        self.batches = 0  # that have begun
         self.landed = trio.Event()  # set when the current batch has ended
         self._unstored: dict[InodeId, _Closed] = {}  # of both: those that wait behind a commit, in their order
         self._has_unstored = trio.Event()
@@ -135,8 +136,8 @@ class DeferredCloses:
 
     def takes(self, file: FileData) -> bool:
         """Whether the close of this file may be left to :meth:`add`."""
-        is_small = file.size_bytes <= CLOSED_BYTES_MAX or (file.ino not in self._steps.files and file.may_commit_later)
-        return not self._failing and not self.ended and is_small and file.ino not in self._under_way
+        is_small = file.size_bytes <= CLOSED_BYTES_MAX and file.ino not in self._under_way
+        return not self.is_failing and (is_small or (file.ino not in self._steps.files and file.may_commit_later))
 
     @property
     def is_failing(self) -> bool:
@@ -303,7 +304,7 @@ class DeferredCloses:
                 await self._commit_waiting()
 
     async def _commit_waiting(self) -> None:
-        self._hurry = trio.Event()
+        self._hurry, self.batches = trio.Event(), self.batches + 1
         if self._waiting_bytes <= PUT_MANY_BYTES_MAX:  # else programs are quick, and will fill the last request soon
             self._filling, self._filling_bytes = {}, 0
         done = self._under_way = {ino: closed for ino, closed in self._waiting.items() if ino not in self._filling}
@@ -327,7 +328,8 @@ class DeferredCloses:
             # Only dirty files are tried again: the others are lost, refused or empty. A file can be dirty without a
             # failure if pages of a mapping were written before its last handle was released.
             if file is not None and file.is_dirty and file.committed_inode.nlink and (closed.handles or closed.error):
-                self._waiting[ino] = closed
+                if (again := self._waiting.setdefault(ino, closed)) is not closed:
+                    again.handles += closed.handles
                 continue
             if file is not None and file.is_lost:  # its close may have returned no error
                 self._steps.losses.note((ino, file.committed_inode.parent))
@@ -396,7 +398,7 @@ class DeferredCloses:
             failures.append((file, error))
         except Exception as error:
             failures.append((file, PosixError(errno_of("committing a closed file", f"inode {file.ino}", error))))
-        self._steps.let_pass(file.ino)
+        self._steps.let_pass(file.ino, self.batches)
 
     async def _commit_wholes(
         self, wholes: Mapping[FileData, WholeFile], plain: Sequence[PlainFile]

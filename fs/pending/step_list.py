@@ -92,6 +92,7 @@ class _Step(msgspec.Struct, eq=False, gc=False):
 
 class _Rewrite(msgspec.Struct, eq=False, gc=False):
     ino: InodeId
+    batch: int  # of `fs/pending/deferred_close.py`: the first that can commit what the file had at its close
     number: int = 0
     has_place: ClassVar[bool] = True
 
@@ -133,7 +134,7 @@ class StepList:
         self.claimed: dict[InodeId, int] = {}  # how many of them are there under claims; no zero entries
         self._dated_ns: dict[InodeId, int] = {}  # when they last changed such a directory, unless a step has since
         self.places = 0  # how many of them have their places
-        self.rewritten: dict[InodeId, _Rewrite] = {}
+        self.rewritten: dict[InodeId, list[_Rewrite]] = {}  # none is empty
         self.steps = 0  # how many of the entries are complete steps
         self._files = self._files_bytes = 0  # of those, the ones with the bytes of a file
         self.writes = 0  # and of these, the ones for an older file
@@ -227,7 +228,9 @@ class StepList:
     def remove(self, entry: _Entry | _Rewrite) -> None:
         del self._entries[entry.number]
         if isinstance(entry, _Rewrite):
-            del self.rewritten[entry.ino]
+            self.rewritten[entry.ino].remove(entry)
+            if not self.rewritten[entry.ino]:
+                del self.rewritten[entry.ino]
             return
         self._records.remove(entry.number)
         if isinstance(entry, NewFile):
@@ -312,11 +315,12 @@ class StepList:
         """Whether steps that may not overtake it came after the place of the file."""
         return file.has_place and file.number < self._last_step
 
-    def place(self, ino: InodeId, *, is_rewritten: bool = False) -> None:
+    def place(self, ino: InodeId, *, batch: int = 0) -> None:
         """A program has closed the file. If it is pending, no later step is applied before it exists. If it
-        ``is_rewritten``, none is before :meth:`let_pass`."""
-        if is_rewritten and ino not in self.rewritten:
-            self._append(self.rewritten.setdefault(ino, _Rewrite(ino)))
+        is rewritten, none is before :meth:`let_pass` for this ``batch`` of closed files."""
+        if batch and all(entry.batch != batch for entry in self.rewritten.get(ino, ())):
+            self._append(entry := _Rewrite(ino, batch))
+            self.rewritten.setdefault(ino, []).append(entry)
             self._last_step = self._last
         elif self.is_ordered and (file := self.files.get(ino)) is not None and not file.has_place:
             self._append(file)
@@ -324,9 +328,9 @@ class StepList:
             file.record(self._records)
             self.places += 1
 
-    def let_pass(self, ino: InodeId) -> None:
-        """What the file had at its close is committed, or that has failed."""
-        if (entry := self.rewritten.get(ino)) is not None:
+    def let_pass(self, ino: InodeId, batch: float = math.inf) -> None:
+        """What the file had when this batch of closed files began is committed, or that has failed."""
+        for entry in [entry for entry in self.rewritten.get(ino, ()) if entry.batch <= batch]:
             self.remove(entry)
             if self.steps or self.places:
                 self._hurry.set()

@@ -46,7 +46,7 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
 @pytest.mark.long
 @pytest.mark.release
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(StepList, "place", lambda self, ino, is_rewritten=False: None)
+    monkeypatch.setattr(StepList, "place", lambda self, ino, batch=0: None)
     hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS)
 
 

@@ -266,3 +266,31 @@ async def test_an_append_to_a_contended_file_neither_fetches_it_nor_asks_for_its
         for client in (one, two):
             number, _ = await client.open(b"log", os.O_RDONLY)
             assert await client.vfs.files.read(number, 0, 99) == b"two one"
+
+
+async def test_a_close_during_the_commit_of_the_one_before_neither_waits_nor_is_overtaken(mounts):
+    async with mounts() as (one, two), trio.open_nursery() as nursery:
+        ino = await two.write_file(b"log", LARGE)
+        await one.vfs.mkdir(ROOT, ROOT_INODE, b"earlier", 0o755)
+        await one.pending.commit_closed()
+        await write(one, b"log", APPEND, b"1")
+        call, arrived, goes_on, ops = one.session._leader.call, trio.Event(), trio.Event(), []
+
+        async def held(method, request, *rest):
+            ops.extend(command.op for command in getattr(request, "commands", ()))
+            if m.Op.COMMIT_EXTENTS in ops:
+                arrived.set()
+                await goes_on.wait()
+            return await call(method, request, *rest)
+
+        one.session._leader.call = held
+        nursery.start_soon(one.pending.wait_closed, ino)
+        await arrived.wait()
+        with trio.fail_after(60):
+            await write(one, b"log", APPEND, b"2")
+        await one.vfs.mkdir(ROOT, ROOT_INODE, b"later", 0o755)
+        goes_on.set()
+        await one.pending.commit_closed()
+        assert changes(ops) == [m.Op.COMMIT_EXTENTS, m.Op.COMMIT_EXTENTS, m.Op.STEPS]
+        assert not one.handles.holders(ino)
+        assert await two.read_file(b"log") == LARGE + b"12"
