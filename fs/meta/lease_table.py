@@ -270,11 +270,17 @@ class LeaseCache:
     # --- dropping ----------------------------------------------------------------------------------------------------
 
     def drop(
-        self, names: Iterable[Name] = (), inodes: Iterable[InodeId] = (), directories: Iterable[InodeId] = ()
+        self,
+        names: Iterable[Name] = (),
+        inodes: Iterable[InodeId] = (),
+        directories: Iterable[InodeId] = (),
+        unchanged: Collection[InodeId] = (),
     ) -> None:
-        """Invalidate these, also in replies to requests in progress."""
+        """Invalidate these, also in replies to requests in progress. ``unchanged``: those of the inodes that the caller
+        caches again in this step, just as programs have seen them. Their copies stay."""
         names, inodes, directories = tuple(names), tuple(inodes), tuple(directories)
-        self._on_invalid(inodes, (*names, *((directory, None) for directory in directories)) if directories else names)
+        ended = tuple(ino for ino in inodes if ino not in unchanged) if unchanged else inodes
+        self._on_invalid(ended, (*names, *((directory, None) for directory in directories)) if directories else names)
         for asking in self._asking:
             asking.names.update(names)
             asking.inodes.update(inodes)

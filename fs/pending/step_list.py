@@ -581,9 +581,10 @@ class Sender:
             answers, is_granted, leased = await self._session.take_steps(number, commands)
         applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
         changed = [ino for answer in applied for ino in answer.changed]
-        self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)))
         shown = list(map(self._steps.shown, leased))
         named = [one for one, here in zip(leased, shown, strict=True) if one.nlink and here.nlink]
+        unchanged = {one.ino for one in named if asking.may_learn_inode(one.ino) and self._was_predicted(one)}
+        self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)), unchanged=unchanged)
         self._cache.learn_inodes(asking, named)
         if unleased := [ino for ino in changed if self._cache.inode(ino) is None]:
             self._metadata.replies.invalidate(unleased, ())  # no recall would
@@ -597,6 +598,16 @@ class Sender:
             self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
             self._metadata.replies.invalidate((), None)
         return answers
+
+    def _was_predicted(self, stored: m.Inode) -> bool:
+        """Whether complete steps have shown exactly these attributes, apart from what only the leader counts."""
+        steps, ino = self._steps, stored.ino
+        if ino not in steps.inodes or ino in steps.files or ino in steps.directories:
+            return False
+        shown = steps.shown(stored)
+        if stored.is_dir:
+            shown = msgspec.structs.replace(shown, data_version=stored.data_version, next_cookie=stored.next_cookie)
+        return shown == stored
 
     def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError, entries: Iterable[object]) -> None:
         """This many steps or new files, which had changed these inodes, will never be applied."""
