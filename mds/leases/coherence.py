@@ -350,7 +350,9 @@ class Coherence:
         through_ms = self.table.written_by_many(ino, self._now_ms())
         if through_ms and directory:
             self.sharing.share(ino, Claims)
-        if ino in self.sharing.inodes:
+        if (shared := self.sharing.inodes.get(ino)) is not None:
+            if directory:
+                await shared.ready.wait()  # or the claim that follows is refused
             return m.WriteLeased(granted=False, through_ms=0 if directory else CONTENDED_MS, is_shared=directory)
         if through_ms or self._sessions.in_grace(session):
             return m.WriteLeased(granted=False, through_ms=through_ms)

@@ -30,11 +30,11 @@ def mounts(tmp_path, monkeypatch):
         monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
 
     @asynccontextmanager
-    async def start():
+    async def start(both_ordered=False):
         async with (
             world(tmp_path, chunkservers=1, replicas=1) as cluster,
             cluster.client(ordered_close=True) as one,
-            cluster.client() as two,
+            cluster.client(ordered_close=both_ordered) as two,
         ):
             await leased(one, two)
             yield one, two
@@ -294,3 +294,13 @@ async def test_a_close_during_the_commit_of_the_one_before_neither_waits_nor_is_
         assert changes(ops) == [m.Op.COMMIT_EXTENTS, m.Op.COMMIT_EXTENTS, m.Op.STEPS]
         assert not one.handles.holders(ino)
         assert await two.read_file(b"log") == LARGE + b"12"
+
+
+async def test_mounts_that_take_turns_in_a_directory_commit_each_file_with_its_bytes(mounts):
+    async with mounts(both_ordered=True) as (one, two):
+        sent = counted(one), counted(two)
+        for number in range(24):
+            await (client := (one, two)[number % 2]).vfs.lookup_or_none(ROOT, ROOT_INODE, b"%d" % number)
+            await client.write_file(b"%d" % number, b"new")
+        assert {*changes(sent[0]), *changes(sent[1])} == {m.Op.STEPS}
+        assert (await one.vfs.attributes.getattr(ROOT_INODE)).size_bytes == 24
