@@ -45,12 +45,6 @@ class ReleaseQueue:
         """Another client is about to need what is queued."""
         self._hurry.set()
 
-    async def wait_sent(self, ino: InodeId) -> None:
-        """Wait a moment at most for the leader to get a queued release."""
-        with trio.move_on_after(_DELAY_S):
-            while ino in self:
-                await self._sent.wait()
-
     def add(self, ino: InodeId, *, is_counted: bool = True) -> None:
         """The last handle on ``ino`` is closed, or its write lease is released. ``is_counted`` False: the leader may
         not count it as open. The queue is bounded by the number of inodes that were open or leased."""

@@ -211,7 +211,10 @@ class WriteRecalls:
         if isinstance(child, int) and (child in self._steps or child in self._steps.files):
             await self._commits.commit_all_in(ino)  # the leader would ask for that next, and then for the file
             self._entries.release_own()
-            await self._releases.wait_sent(InodeId(child))
+            await self._session.locks.publish()
+            if (file := InodeId(child)) in self._releases and file not in self._cache.writes:
+                is_free = self._keeps_nothing(file) and not self._session.has_doubtful
+                return m.WrittenBack(True, shown, file, released=(file,) if is_free else ())
         if name is not None:
             return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0))
         is_done = await self._commits.commit_all_in(ino)

@@ -64,8 +64,14 @@ class Looks:
         if self._counts[directory] > LOOKS_PER_S_MAX:
             self._sharing.share(directory, Claims)
             return None
+
+        def release(reply: m.WrittenBack) -> None:
+            """As soon as the reply arrives: the holder's next request may be for a new lease."""
+            for ino in reply.released:
+                self._leases.table.drop_write(holder, ino)
+
         with self._leases.holdups.waiting(session, holder, "write", directory):
-            seen = await self._leases.recalls.look(holder, directory, m.Look(name))
+            seen = await self._leases.recalls.look(holder, directory, m.Look(name), release)
         return seen if seen is not None and seen.directory is not None and seen.done else None
 
 

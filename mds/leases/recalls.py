@@ -202,14 +202,17 @@ class Recalls:
             await trio.sleep_until(sent + _ASK_AGAIN_S)
         return reply
 
-    async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
+    async def look(
+        self, session: SessionId, directory: InodeId, look: Look, on_answer: Callable[[WrittenBack], None]
+    ) -> WrittenBack | None:
         """Query the holder of a directory's write lease, without retries and without revoking the lease.
         Returns None if it is not connected or the request fails: the caller must then recall the lease."""
         if (link := self._links.get(session)) is None:
             return None
         self.sent += 1
         try:
-            return (await link.call(WRITE_BACK, WriteBack(session, directory, look), timeout_ms=_LOOK_MS)).body
+            request = WriteBack(session, directory, look)
+            return (await link.call(WRITE_BACK, request, timeout_ms=_LOOK_MS, on_answer=on_answer)).body
         except ShoalError as error:
             log.debug("session %d did not report on directory %d: %s", session, directory, error)
             return None

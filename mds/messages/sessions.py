@@ -300,7 +300,7 @@ class WrittenBack(Message, frozen=True):
     ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads to
     ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first
     REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space. ``released``: those of
-    ``others`` that are done."""
+    ``others`` that are done; or ``child``, if its write lease has ended."""
 
     done: bool
     directory: Inode | None = None
