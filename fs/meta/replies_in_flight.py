@@ -125,6 +125,8 @@ class RepliesInFlight:
 
     async def wait(self, overtaken: list[Overtaken], within_s: float) -> None:
         """Return when these invalidations have been repeated. After ``within_s`` they are left to the background."""
+        if not overtaken:
+            return
         with trio.move_on_after(within_s):
             while overtaken := self._repeat(overtaken):  # noqa: ASYNC110 - no event says that a thread has run
                 await trio.sleep(_POLL_S)

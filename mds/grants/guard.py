@@ -68,6 +68,8 @@ class Guard:
         if not call.connection.client_name:
             return await handler(call, request, payload)
         await self._leading()
+        if self._is_known_unrestricted(call.connection.client_name):
+            return await handler(call, request, payload)
         request, finish = self._admit(method, call, request)
         return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
 
