@@ -161,6 +161,8 @@ async def test_a_tree_that_another_mount_has_read_is_removed_after_few_recalls(m
         top = (await two.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino
         for name in names:
             await two.write_file(name, b"old", top)
+        await two.pending.commit_closed()
+        await two.releases.send_all()  # it only caches them from now on
         for name in names:
             await one.vfs.lookup(ROOT, top, name)
         await one.vfs.attributes.getattr(top)
