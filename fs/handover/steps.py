@@ -3,9 +3,6 @@
 A step is recorded together with the outcome of its call, before the reply. Before a batch leaves, the numbers of its
 entries are recorded with its sequence number. A successor first learns the outcome of that batch, as of any command
 (`fs/handover/requests.py`), and so takes over exactly the entries that the leader has not applied.
-
-A pending file that was sent by itself may be created twice, which changes nothing while its directory is leased. So its
-record is removed before a recall can be answered.
 """
 
 from collections.abc import Iterable

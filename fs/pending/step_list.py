@@ -13,8 +13,6 @@ or a task waits.
   overtakes until the attempt to commit it has ended. That commit waits for no later place.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
-* While the list has only a few pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
-  Not so for claimed files: such a CREATE could share a request with a mutation that waits for another mount's claim.
 * With a step or file that the leader refuses, all later steps are lost, as if the mount had died there. A file for
   which there is no room is tried again, unless a recall waits for it.
 
@@ -35,17 +33,13 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import (
-    DeadlineExceeded,
     NotAllowed,
-    NotLeader,
-    PeerUnreachable,
     PosixError,
     ShoalError,
     from_wire,
 )
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import (
-    CHANGES_TOGETHER_MAX,
     COMMAND_BYTES_MAX,
     COMMAND_OVERHEAD_BYTES,
     MIB,
@@ -53,7 +47,6 @@ from shoalfs.base.limits import (
     STEP_COMMANDS_MAX,
 )
 from shoalfs.base.method import Message
-from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedStep, StepRecords
@@ -71,7 +64,6 @@ log = logging.getLogger("shoal.fs.step_list")
 _PAUSE_S: Final = STEPS_MS / 1000
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
 _BYTES_SOON: Final = (STEP_COMMANDS_MAX - 1) * COMMAND_BYTES_MAX
-_PLACES_MANY: Final = 8  # the leader creates so many files faster as steps
 _OPEN_S: Final = NEW_FILE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
@@ -414,11 +406,11 @@ class StepList:
             while True:
                 await self._work.wait()
                 while self._entries:
-                    with trio.move_on_after(_PAUSE_S):
-                        await self._hurry.wait()
+                    if not self._hurry.is_set():
+                        with trio.move_on_after(_PAUSE_S):
+                            await self._hurry.wait()
                     self._hurry = trio.Event()
-                    are_many = self.places >= _PLACES_MANY and self._sender.takes_files_as_steps
-                    await (self._send_steps() if self.steps or self.claimed or are_many else self._send_files())
+                    await self._send_steps()
                 self._work, self._hurry = trio.Event(), trio.Event()
         finally:
             self._has_ended = True
@@ -446,14 +438,10 @@ class StepList:
             count_max -= 1
             yield entry
 
-    async def _send_files(self) -> None:
-        if batch := list(self._ready(CHANGES_TOGETHER_MAX)):
-            self._batch = batch
-            self._take_in(batch, await self._sender.send_files([_request_of(entry) for entry in batch]))
-
     async def _send_steps(self) -> None:
         """Send all that fits into one request. Returns when that has a reply, or the session is lost."""
         if not (commands := _commands(self._ready(self._sender.steps_max), self._hurry.set)):
+            await trio.lowlevel.checkpoint()
             return
         tried: list[_Entry] = []
         self._batch = tried
@@ -518,8 +506,6 @@ class StepList:
         else:
             log.warning("inode %d: cannot commit its create yet: %s", request.ino, result)
             file.due_s = -math.inf if attempt.has_content else trio.current_time() + _AGAIN_S
-            if isinstance(result, PeerUnreachable | DeadlineExceeded | NotLeader):
-                return 0  # or tasks would wait as long again for each further batch
             if file.has_place and not attempt.has_content:
                 return file.number
         return None
@@ -556,7 +542,6 @@ class Sender:
         self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
-        self._mutate = core.metadata.mutate_together
         self._files = core.files
         self._handles = core.handles
         self._pages = core.pages
@@ -564,10 +549,6 @@ class Sender:
         self._steps = steps
         self._losses = losses
         self._hooks = hooks
-
-    @property
-    def takes_files_as_steps(self) -> bool:
-        return self._session.takes_steps
 
     @property
     def steps_max(self) -> int:
@@ -624,17 +605,6 @@ class Sender:
                 file.lose_steps(PosixError(errno.EIO, str(error)), is_open=self._handles.is_held(ino))
             self._pages.spoiled(ino)
         self._metadata.replies.invalidate(inodes, ())
-
-    async def send_files(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
-        """Send each as a command of its own."""
-        try:
-            await self._session.locks.publish()
-            return await self._mutate(m.Op.CREATE, requests, m.Created)
-        except ShoalError as error:
-            return [error] * len(requests)
-        except Exception as fault:  # it would end the list, and the mount with it
-            number = errno_of("committing new files", f"{len(requests)} inodes", fault)
-            return [PosixError(number, "a bug in shoalfs: see the mount's log")] * len(requests)
 
     def created(self, file: NewFile, inode: m.Inode, *, has_waiter: bool) -> None:
         """The leader has the file. ``has_waiter``: it was sent with content, whose task waits for the reply."""

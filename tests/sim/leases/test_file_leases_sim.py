@@ -41,6 +41,7 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
 def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
     counts = simulate_files(seed, SECONDS, CAUSES, kind=OrderedFileWorld).counts
     assert counts["closed early"], counts
+    assert counts["closed as a step"], counts
 
 
 @pytest.mark.long

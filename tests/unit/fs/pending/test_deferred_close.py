@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from harness.in_process.file_batches import intercept_files, operations
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
@@ -31,13 +32,13 @@ def nothing_by_itself(monkeypatch):
 
 
 def requests(client):
-    """How many commands each request has that changes something, from now on."""
+    """How many operations each request has that changes something, from now on."""
     sent = []
     call = client.session._leader.call
 
     async def noted(method, request, *rest):
         if method is m.MUTATE:
-            sent.append(len(request.commands))
+            sent.append(len([*operations(request)]))
         return await call(method, request, *rest)
 
     client.session._leader.call = noted
@@ -81,7 +82,7 @@ async def test_it_does_not_change_after_a_close(cluster, nothing_by_itself, data
         assert not changes(sent), "it need not be committed for that"
         await trio.sleep(0.05)
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         assert shown(await one.vfs.attributes.getattr(ino)) == seen
         assert shown((await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode) == seen
 
@@ -125,7 +126,7 @@ async def test_one_with_a_hole_is_committed_for_a_look(cluster, nothing_by_itsel
         await one.vfs.files.write(number, 10, b"data")
         await one.close(number)
         await one.vfs.attributes.getattr(ino)
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
 
 
 @pytest.mark.parametrize("size", [0, 4, 100_000])
@@ -142,7 +143,7 @@ async def test_a_look_from_elsewhere_has_name_and_bytes_told_in_one(cluster, not
         await leased(two)
         for number in range(3):
             await one.write_file(b"f%d" % number, b"data", directory)
-        sent = counted(one)
+        sent = counted(one, each_step=True)
         assert (await two.vfs.lookup(ROOT, directory, b"f1")).size_bytes == 4
         assert changes(sent) == [m.Op.CREATE] * 3
 
@@ -256,13 +257,13 @@ async def test_a_large_file_is_committed_before_its_close_returns(cluster, nothi
 async def test_so_many_wait_and_no_more(cluster, nothing_by_itself, monkeypatch):
     async with alone(cluster) as (one, directory):
         monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 5)
-        mutate, gate = one.sender._mutate, trio.Event()
+        gate = trio.Event()
 
-        async def held(op, requests, reply, *_):
+        async def held(send, requests):
             await gate.wait()
-            return await mutate(op, requests, reply)
+            return await send(requests)
 
-        monkeypatch.setattr(one.sender, "_mutate", held)
+        intercept_files(one, monkeypatch, held)
         for number in range(10):  # five are under way, and five wait
             await one.write_file(b"f%d" % number, b"x", directory)
             await trio.testing.wait_all_tasks_blocked()
@@ -277,18 +278,18 @@ async def test_so_many_wait_and_no_more(cluster, nothing_by_itself, monkeypatch)
 async def test_a_close_that_waits_for_room_does_not_wait_for_its_own_commit(cluster, nothing_by_itself, monkeypatch):
     async with alone(cluster) as (one, directory), trio.open_nursery() as nursery:
         monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 5)
-        mutate, gate, closed = one.sender._mutate, trio.Semaphore(0), trio.Event()
+        gate, closed = trio.Semaphore(0), trio.Event()
 
-        async def held(op, requests, reply, *_):
+        async def held(send, requests):
             await gate.acquire()
-            return await mutate(op, requests, reply)
+            return await send(requests)
 
         async def write_more():
             await one.write_file(b"more", b"x", directory)
             closed.set()
 
         with monkeypatch.context() as patch:
-            patch.setattr(one.sender, "_mutate", held)
+            intercept_files(one, patch, held)
             for number in range(10):  # five are under way, and five wait
                 await one.write_file(b"f%d" % number, b"x", directory)
                 await trio.testing.wait_all_tasks_blocked()
@@ -325,20 +326,20 @@ async def failing(cluster, monkeypatch):
     """A mount, its own directory, and a switch: while it is on, the metadata service is full, or has another error."""
     async with alone(cluster) as (one, directory):
         await one.closes.settle()
-        mutate, creates, metadata, is_full = one.sender._mutate, one.sender, one.metadata, [FULL]
+        metadata, is_full = one.metadata, [FULL]
         mutate_one = metadata.mutate
 
-        async def full(op, requests, reply, *_):
+        async def full(send, requests):
             if is_full[0]:
                 return [is_full[0] for _ in requests]
-            return await mutate(op, requests, reply)
+            return await send(requests)
 
         async def full_one(op, request, reply, *_):
             if is_full[0] and op in (m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS):
                 raise is_full[0]
             return await mutate_one(op, request, reply)
 
-        monkeypatch.setattr(creates, "_mutate", full)
+        intercept_files(one, monkeypatch, full)
         monkeypatch.setattr(metadata, "mutate", full_one)
         yield one, directory, is_full
 
@@ -474,11 +475,11 @@ async def wait_until(holds):
 async def test_a_leader_that_cannot_be_reached_loses_nothing(cluster, monkeypatch):
     async with alone(cluster) as (one, directory):
 
-        async def away(op, requests, reply, *_):
+        async def away(send, requests):
             return [PeerUnreachable("no leader") for _ in requests]
 
         with monkeypatch.context() as patch:
-            patch.setattr(one.sender, "_mutate", away)
+            intercept_files(one, patch, away)
             ino = await one.write_file(b"f", b"data", directory)
             await one.closes.settle()
             assert ino in one.new_files

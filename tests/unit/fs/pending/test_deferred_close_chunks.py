@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from harness.in_process.file_batches import intercept_files
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, StaleReceipt, TargetDown
 from shoalfs.fs.native import protocol as wire
@@ -39,16 +40,6 @@ async def mount(cluster):
         await one.write_file(b"first", LARGE, directory)
         await one.closes.settle()
         yield one, directory
-
-
-def telling(one, monkeypatch, change):
-    """Let ``change(mutate, requests)`` answer what is told of files, each time."""
-    creates, mutate = one.sender, one.sender._mutate
-
-    async def changed(op, told, reply):
-        return await change(lambda those: mutate(op, those, reply), told)
-
-    monkeypatch.setattr(creates, "_mutate", changed)
 
 
 async def is_there(cluster, directory, files):
@@ -89,7 +80,7 @@ async def test_a_file_with_a_hole_and_one_in_pieces(cluster, mount):
         await one.vfs.files.write(number, at * 50_000, b"piece%d" % at)
     await one.close(number)
     await one.closes.settle()
-    assert changes(sent) == [m.Op.CREATE]
+    assert changes(sent) == [m.Op.STEPS]
     expected = bytearray(450_006)
     for at in range(10):
         expected[at * 50_000 : at * 50_000 + 6] = b"piece%d" % at
@@ -104,7 +95,7 @@ async def test_one_in_very_many_pieces_is_committed_alone(cluster, mount):
         await one.vfs.files.write(number, at * 1_000, b"p")
     await one.close(number)
     await one.closes.settle()
-    assert changes(sent) == [m.Op.CREATE, m.Op.COMMIT_EXTENTS]
+    assert changes(sent) == [m.Op.STEPS, m.Op.COMMIT_EXTENTS]
     await is_there(cluster, directory, {b"f": (b"p" + bytes(999)) * 99 + b"p"})
 
 
@@ -136,7 +127,7 @@ async def test_refused_receipts_have_it_stored_again(cluster, mount, monkeypatch
             return answers
         return await mutate(told)
 
-    telling(one, monkeypatch, spoil)
+    intercept_files(one, monkeypatch, spoil)
     files = {b"f%d" % number: LARGE for number in range(3)}
     for name, data in files.items():
         await one.write_file(name, data, directory)
@@ -180,7 +171,7 @@ async def test_writes_after_a_lost_answer_are_committed(cluster, mount, monkeypa
             return [DeadlineExceeded("no answer") for _ in told]
         return await mutate(told)
 
-    telling(one, monkeypatch, lose)
+    intercept_files(one, monkeypatch, lose)
     ino, number = await one.make(b"f", directory)
     await one.vfs.files.write(number, 0, first)
     await one.vfs.files.flush(number)
@@ -211,7 +202,7 @@ async def test_file_committed_while_its_chunks_are_stored_goes_alone(cluster, mo
         await trio.testing.wait_all_tasks_blocked()
         await one.commits.commit(ino)
         gate.set()
-    assert changes(sent) == [m.Op.CREATE, m.Op.COMMIT_EXTENTS]
+    assert changes(sent) == [m.Op.STEPS, m.Op.COMMIT_EXTENTS]
     await is_there(cluster, directory, {b"f": LARGE})
 
 
@@ -226,7 +217,7 @@ async def test_a_window_that_is_full_while_the_file_is_told_of_stays(cluster, mo
         await gate.wait()
         return answers
 
-    telling(one, monkeypatch, held)
+    intercept_files(one, monkeypatch, held)
     ino, number = await one.make(b"f", directory)
     await one.vfs.files.write(number, 0, first)
     await one.vfs.files.flush(number)
@@ -294,7 +285,7 @@ async def test_a_file_closed_during_a_commit_is_stored_meanwhile(cluster, mount,
         await may_send.wait()
         return await mutate(told)
 
-    telling(one, monkeypatch, held)
+    intercept_files(one, monkeypatch, held)
     monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AHEAD_BYTES_MIN", len(LARGE))
     await one.write_file(b"f0", LARGE, directory)
     one.closes.hurry()

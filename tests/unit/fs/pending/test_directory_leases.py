@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from harness.in_process.clients import administer
+from harness.in_process.file_batches import intercept_files
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
@@ -56,7 +57,7 @@ async def listed(client, directory):
 
 async def test_a_small_file_is_one_command(cluster):
     async with alone(cluster) as (one, directory):
-        sent = counted(one)
+        sent = counted(one, each_step=True)
         for number in range(5):
             await one.write_file(b"f%d" % number, b"data", directory)
         await one.closes.settle()
@@ -73,7 +74,7 @@ async def test_it_is_told_when_it_is_closed_and_not_before(cluster):
         assert not changes(sent)
         await one.close(number)
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         async with cluster.client() as two:
             await leased(two)
             assert await two.read_file(b"f", directory) == b"data\0\0more"
@@ -84,7 +85,7 @@ async def test_an_empty_file_is_told_when_it_is_closed(cluster):
         sent = counted(one)
         await one.write_file(b"f", b"", directory)
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
 
 
 async def test_a_large_file_is_told_with_its_close(cluster):
@@ -92,7 +93,7 @@ async def test_a_large_file_is_told_with_its_close(cluster):
         sent = counted(one)
         await one.write_file(b"f", b"x" * 100_000, directory)
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         assert await two.read_file(b"f", directory) == b"x" * 100_000
 
 
@@ -101,7 +102,7 @@ async def test_one_that_stays_open_is_told_after_a_while(cluster):
         sent = counted(one)
         await one.make(b"f", directory)
         with trio.fail_after(5):
-            while m.Op.CREATE not in sent:
+            while m.Op.STEPS not in sent:
                 await trio.sleep(0.05)
 
 
@@ -160,19 +161,19 @@ async def test_who_made_it_sees_it_at_once(cluster):
         assert await one.vfs.files.read(again, 0, 10) == b"data"
 
 
-async def test_directory_read_during_a_commit_counts_each_file_once(cluster):
+async def test_directory_read_during_a_commit_counts_each_file_once(cluster, monkeypatch):
     async with alone(cluster) as (one, directory), trio.open_nursery() as nursery:
         before = await one.vfs.attributes.getattr(directory)
-        told, let_go, change = trio.Event(), trio.Event(), one.session.change
+        told, let_go = trio.Event(), trio.Event()
 
-        async def hear_late(op, requests, *more):
-            answer = await change(op, requests, *more)
-            if op == m.Op.CREATE and b"f" in [request.name for request in requests]:
+        async def hear_late(send, requests):
+            answer = await send(requests)
+            if b"f" in [request.name for request in requests]:
                 told.set()
                 await let_go.wait()
             return answer
 
-        one.session.change = hear_late
+        intercept_files(one, monkeypatch, hear_late)
         nursery.start_soon(one.write_file, b"f", b"data", directory)
         await told.wait()
         seen = []
@@ -364,7 +365,7 @@ async def test_fsync_of_the_directory_tells_all_of_it(cluster):
     async with alone(cluster) as (one, directory):
         for number in range(3):
             await one.make(b"f%d" % number, directory)
-        sent = counted(one)
+        sent = counted(one, each_step=True)
         await one.vfs.fsyncdir(one.vfs.opendir(ROOT, directory))
         assert changes(sent) == [m.Op.CREATE] * 3
         assert not len(one.new_files)
@@ -384,22 +385,22 @@ async def test_a_new_leader_is_told_what_was_made(cluster):
             assert await two.read_file(b"f", directory) == b"datamore"
 
 
-async def late(op, requests, reply, *_):
+async def late(send, requests):
     """Longer than the leader waits."""
     await trio.sleep(1.5)
     return [PeerUnreachable("the leader was not to be reached")] * len(requests)
 
 
 @pytest.mark.long
-async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster):
+async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster, monkeypatch):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         ino, number = await one.make(b"f", directory)
         await one.vfs.files.write(number, 0, b"data")
-        one.sender._mutate = late
         with trio.fail_after(30):
-            await two.write_file(b"f", b"theirs", directory)
-            one.sender._mutate = one.metadata.mutate_together
+            with monkeypatch.context() as patch:
+                intercept_files(one, patch, late)
+                await two.write_file(b"f", b"theirs", directory)
             with pytest.raises(PosixError):
                 await one.close(number)
             assert await one.read_file(b"f", directory) == b"theirs"

@@ -216,7 +216,7 @@ async def test_a_synced_new_file_with_chunks_takes_one_command(mounts):  # noqa:
     async with mounts() as (one, two):
         sent = counted(one)
         _, number = await synced(one, b"f", LARGE)
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         await one.vfs.files.write(number, len(LARGE), b"more")
         assert await two.read_file(b"f") == LARGE + b"more"
         await one.close(number)
@@ -236,5 +236,5 @@ async def test_a_file_with_chunks_replaces_another_by_a_step(mounts, monkeypatch
         sent = counted(one)
         await one.write_file(b"next", LARGE)
         await one.vfs.rename(ROOT, ROOT_INODE, b"next", ROOT_INODE, b"f", 0)
-        assert (changes(sent), one.pending.counts.steps) == ([m.Op.CREATE], 1)
+        assert (changes(sent), one.pending.counts.steps) == ([m.Op.STEPS], 1)
         assert await two.read_file(b"f") == LARGE

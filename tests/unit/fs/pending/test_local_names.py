@@ -348,7 +348,7 @@ async def test_closed_files_are_not_created_empty_when_their_directory_is_releas
     async with alone(cluster, ordered_names=ordered_names) as (one, top), cluster.client() as two:
         monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
         await one.closes.settle()
-        sent = counted(one)
+        sent = counted(one, each_step=True)
         for number in range(5):
             await one.write_file(b"f%d" % number, b"data", top)
         monkeypatch.setattr(directory_leases, "_IDLE_S", 0.0)

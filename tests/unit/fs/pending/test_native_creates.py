@@ -64,7 +64,7 @@ async def is_taken(client):
 
 async def test_it_is_one_command_soon_after_its_close(cluster):
     async with alone(cluster) as (one, directory):
-        sent = counted(one)
+        sent = counted(one, each_step=True)
         for number in range(5):
             make(one, directory, b"f%d" % number)
         await is_taken(one)
@@ -116,7 +116,7 @@ async def test_one_that_stays_open_is_told_of(cluster):
         sent = counted(one)
         made = make(one, directory, b"f", b"", close=False)
         with trio.fail_after(5):
-            while m.Op.CREATE not in sent:
+            while m.Op.STEPS not in sent:
                 await trio.sleep(0.02)
         await one.close(made.handle)
 

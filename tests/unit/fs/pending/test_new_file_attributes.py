@@ -45,7 +45,7 @@ async def test_attributes_go_with_the_file(cluster, data):
         assert is_set(await one.vfs.attributes.getattr(ino))
         await one.close(number)
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         for client in (one, two):
             inode = await client.vfs.lookup(ROOT, directory, b"f")
             assert is_set(inode)
@@ -61,7 +61,7 @@ async def test_attributes_are_those_that_were_set_last(cluster):
         await one.close(number)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, uid=9))
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         inode = await one.vfs.attributes.getattr(ino)
         assert (inode.mode, inode.uid, inode.atime_ns, inode.mtime_ns) == (0o100640, 9, 4, 3)
 
@@ -79,7 +79,7 @@ async def test_what_is_written_later_changes_its_time(cluster):
 
 
 @pytest.mark.parametrize("data", [b"data", b"x" * 100_000], ids=["in its inode", "in a chunk"])
-async def test_times_outlast_a_commit_that_comes_after_the_telling(cluster, data):
+async def test_times_outlast_a_commit_that_comes_after_the_intercept_files(cluster, data):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         ino, number = await made_and_set(one, directory, data=data, mtime_ns=3, atime_ns=4)
         await one.commits.commit(ino)
@@ -140,7 +140,7 @@ async def test_what_somebody_else_sets_is_checked_by_the_leader(cluster):
 
 async def test_a_new_file_gets_another_name_without_a_word(cluster):
     async with alone(cluster) as (one, directory), cluster.client() as two:
-        sent = counted(one)
+        sent = counted(one, each_step=True)
         before = await one.vfs.attributes.getattr(directory)
         ino, number = await made_and_set(one, directory, mtime_ns=3)
         await one.close(number)
@@ -199,7 +199,7 @@ async def test_acl_equal_to_permissions_is_committed_with_the_file(cluster):
         await one.vfs.xattrs.set(ROOT, ino, m.ACL_ACCESS, access_list(*PLAIN))
         await one.close(number)
         await one.closes.settle()
-        assert changes(sent) == [m.Op.CREATE]
+        assert changes(sent) == [m.Op.STEPS]
         inode = await one.vfs.attributes.getattr(ino)
         assert (inode.mode, inode.acl) == (0o100640, b"")
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from harness.in_process.file_batches import intercept_files
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.fs.pending import step_list
 from shoalfs.mds import messages as m
@@ -144,12 +145,11 @@ async def test_it_outlives_its_last_name_while_it_is_open(mount):
 async def test_an_open_file_that_finds_no_room_fails_no_other_call(mount, monkeypatch):
     one, top = mount
     (stuck, _), (other, _) = await one.make(b"stuck", top), await one.make(b"other", top)
-    creates, mutate = one.sender, one.sender._mutate
 
-    async def full(op, requests, reply, *_):
-        return [PosixError(errno.EDQUOT)] if requests[0].ino == stuck else await mutate(op, requests, reply)
+    async def full(send, requests):
+        return [PosixError(errno.EDQUOT)] if requests[0].ino == stuck else await send(requests)
 
-    monkeypatch.setattr(creates, "_mutate", full)
+    intercept_files(one, monkeypatch, full)
     with pytest.raises(PosixError):
         await one.commits.commit(stuck)
     await one.commits.commit(other)
@@ -164,7 +164,7 @@ async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mou
     inos = [(await one.make(name, top))[0] for name in (b"a", b"b")]
     given_up = trio.Event()
 
-    async def away(op, requests, reply, *_):
+    async def away(send, requests):
         await (given_up if requests[0].ino == inos[0] else trio.Event()).wait()
         return [PeerUnreachable("no leader")]
 
@@ -172,7 +172,7 @@ async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mou
         with pytest.raises(PeerUnreachable):
             await one.commits.commit(ino)
 
-    monkeypatch.setattr(one.sender, "_mutate", away)
+    intercept_files(one, monkeypatch, away)
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             for ino in inos:

@@ -9,12 +9,13 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from harness.in_process.file_batches import intercept_files
 from shoalfs.base.errors import DeadlineExceeded, PosixError, TargetDown
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_deferred_close import wait_until
-from unit.fs.pending.test_deferred_close_chunks import LARGE, cluster, is_there, nothing_by_itself, telling  # noqa: F401
+from unit.fs.pending.test_deferred_close_chunks import LARGE, cluster, is_there, nothing_by_itself  # noqa: F401
 from unit.fs.pending.test_directory_leases import changes
 from unit.fs.pending.test_file_steps import taken
 from unit.fs.pending.test_local_names import alone, sync
@@ -97,7 +98,7 @@ async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, mo
         await gate.wait()
         return await mutate(creates)
 
-    telling(one, monkeypatch, hang)
+    intercept_files(one, monkeypatch, hang)
     taken(one, top, b"before", LARGE)
     one.closes.hurry()
     await reached.wait()
@@ -131,7 +132,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     if moment == "storing":
         monkeypatch.setattr(table.writer, "store_many", lambda writes, durable: late(store(writes, durable=durable)))
     elif moment in ("sent", "stored ahead"):
-        telling(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
+        intercept_files(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
     if moment == "stored ahead":
         monkeypatch.setattr("shoalfs.fs.pending.deferred_close.PUT_MANY_BYTES_MAX", len(LARGE))
         taken(one, top, b"before", LARGE)
@@ -182,7 +183,7 @@ async def test_files_are_committed_after_a_failure(cluster, mount, inline, monke
             patch.setattr(one.data_path.writer, "store", away)
             patch.setattr(one.data_path.writer, "_store_together", away)
         else:
-            telling(one, patch, fail)
+            intercept_files(one, patch, fail)
         files, inos = several(one, top)
         assert (await one.closes.settle() is None) == (fault == "old receipts")
     assert await one.closes.settle() is None

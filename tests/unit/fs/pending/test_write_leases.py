@@ -6,6 +6,7 @@ import os
 import pytest
 import trio
 
+from harness.in_process.file_batches import operations
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
@@ -23,13 +24,16 @@ async def cluster(tmp_path):
         yield running
 
 
-def counted(client):
+def counted(client, *, each_step=False):
     """The requests that the client sends from now on, mutations by their operation."""
     sent = []
     call = client.session._leader.call
 
     async def noted(method, request, *rest):
-        sent.extend([command.op for command in request.commands] if method is m.MUTATE else [method.name])
+        if method is m.MUTATE:
+            sent.extend(operations(request) if each_step else [command.op for command in request.commands])
+        else:
+            sent.append(method.name)
         return await call(method, request, *rest)
 
     client.session._leader.call = noted

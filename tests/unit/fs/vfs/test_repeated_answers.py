@@ -8,6 +8,7 @@ from random import Random
 import pytest
 import trio
 
+from harness.in_process.file_batches import intercept_files
 from harness.in_process.vfs_world import Client, world
 from harness.native.compiled_part import Programs
 from shoalfs.base.errors import PosixError
@@ -185,7 +186,7 @@ async def test_directory_with_native_creates_is_repeated(cluster):
         assert compared
 
 
-async def test_rejected_create_is_not_repeated_with_its_directory(cluster):
+async def test_rejected_create_is_not_repeated_with_its_directory(cluster, monkeypatch):
     async with cluster.client(durable_close=True) as one:
         inner = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"inner", 0o755)).ino
         await one.own(inner)
@@ -193,10 +194,10 @@ async def test_rejected_create_is_not_repeated_with_its_directory(cluster):
         assert ino in one.new_files
         await repeated(one, ROOT_INODE, b"inner")
 
-        async def rejected(op, requests, reply, *_):
+        async def rejected(send, requests):
             return [PosixError(errno.EPERM)]
 
-        one.sender._mutate = rejected
+        intercept_files(one, monkeypatch, rejected)
         await one.commits.commit_these([ino])
         found = one.compiled.lookup(ROOT_INODE, b"inner")
         assert found in (None, await ask(one, ROOT_INODE, b"inner"))
