@@ -288,7 +288,7 @@ class FileWorld:
             if scope.cancelled_caught:
                 await self._start_node(nursery, node)
         for number, mount in enumerate(self.mounts):
-            if mount.scope.cancel_called:
+            if mount.scope.cancel_called or mount.parts is None:  # its start was cancelled with the faults
                 self.mounts[number] = FileMount(self, number)
                 await nursery.start(self.mounts[number].run)
             while mount.linux.device.stops:

@@ -148,6 +148,7 @@ async def test_check_is_ended_before_its_undo_log_fills_the_disk(tmp_path, monke
 
 async def test_what_is_wrong_is_found_and_planned(tmp_path):
     async with a_desk(tmp_path) as desk:
+        desk.metadata.store.commits_later = True  # the worker has to see recent rows, too
         ino = desk.metadata.create(b"f").ino
         with desk.metadata.store.write() as txn:
             inode = records.INODE.require(txn, keys.inode(ino))

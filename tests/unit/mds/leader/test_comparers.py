@@ -166,6 +166,7 @@ async def world(tmp_path, monkeypatch):
     monkeypatch.setattr(trio.lowlevel, "open_process", noting)
     monkeypatch.setattr(comparers, "PROCESSES_MAX", 1)
     store = LmdbStore.open(str(tmp_path))
+    store.commits_later = True
     world = World(Comparers(store, tmp_path), store)
     world.started = started
     async with trio.open_nursery() as running:

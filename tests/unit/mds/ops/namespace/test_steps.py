@@ -10,7 +10,7 @@ from harness.in_process.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata,
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import ROOT_INODE as TOP
 from shoalfs.base.limits import OUTCOME_BYTES_MAX
-from shoalfs.base.versions import FIRST_VERSION, LINK_STEPS
+from shoalfs.base.versions import COMMIT_TIMES, FIRST_VERSION, LINK_STEPS
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -128,6 +128,20 @@ def test_a_link_is_refused_as_an_unknown_step_until_its_feature_is_on(md):
     assert not outcomes_in(md, link(file, b"g"), cluster_version=LINK_STEPS.version)[0].code
     assert md.read(lambda txn, _: reads.takes_links(txn), None)
     assert names(md) == {b"f", b"g"}
+
+
+def test_a_write_is_a_step_once_its_feature_is_on_and_a_full_store_takes_it(md):
+    file = md.create(b"f").ino
+    md.do(m.CommitInline(file, (m.Patch(0, b"old"),)))
+    with md.store.write() as txn:
+        made = records.FORMAT.require(txn, keys.FORMAT)
+        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=COMMIT_TIMES.version - 1))
+    md.machine = Machine(md.store, OnDamage.STOP)
+    write = m.CommitInline(file, (m.Patch(3, b"new"),))
+    assert outcomes_in(md, step(write, file)) == outcomes_in(md, step(m.ReserveInodes(1), file))
+    found = outcomes_in(md, step(write, file), step(write, TOP), cluster_version=COMMIT_TIMES.version, is_full=True)
+    assert [bool(outcome.code) for outcome in found] == [False, True]
+    assert md.read(lambda txn, _: txn.get(keys.inline(file)), None) == b"oldnew"
 
 
 def test_a_full_store_takes_only_the_second_name_of_a_reserved_number(md):
