@@ -7,9 +7,9 @@ The few other rows that each renewal, heartbeat or request of a client needs are
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from itertools import takewhile
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -18,26 +18,15 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import GetMap, MapUpdate
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.txn import LayeredTxn, ReadTxn, Store, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
 
 _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")
-_SINGLE: Final = keys.MAP_EPOCH[0]  # of the rows that exist once
 _OF_SETTINGS: Final = frozenset({keys.FORMAT, keys.GRANT_POLICY, keys.MAP_EPOCH, keys.MEMBERS, keys.UPKEEP})
 _UPDATES_KEPT_MAX: Final = 8
 
 T = TypeVar("T")
-
-
-class Store(Protocol):
-    """What this module needs of a store."""
-
-    def read(self) -> AbstractContextManager[ReadTxn]: ...
-
-    def write(self) -> AbstractContextManager[Txn]: ...
-
-    def durable_applied(self) -> int: ...
 
 
 def index_in(txn: ReadTxn) -> MapIndex:
@@ -142,14 +131,10 @@ def _numbered(written: Iterable[bytes], kind: int) -> Iterator[tuple[int, bytes]
     return ((keys.first_field(key), key) for key in written if key[0] == kind)
 
 
-class _Noting:
+class _Noting(LayeredTxn):
     """A transaction that records which rows of the map are written."""
 
-    decoded: Final = None
-
     def __init__(self, below: Txn, cache: MapCache, unread: set[bytes]) -> None:
-        self._put = below.put
-        self._delete = below.delete
         self._write_many = below.write_many
         self._unread = unread
         self.cache = cache
@@ -159,39 +144,14 @@ class _Noting:
         self.get = below.get
         self.range = below.range
 
-    def put(self, key: bytes, value: bytes) -> None:
-        if key[0] in _OF_MAP:
-            self._note(key)
-        elif key[0] == _SINGLE:
-            self._note_single(key)
-        self._put(key, value)
-
-    def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
-        self.put(key, encode(record))
-
-    def delete(self, key: bytes) -> bool:
-        if key[0] in _OF_MAP:
-            self._note(key)
-            self.has_removed = True
-        elif key[0] == _SINGLE:
-            self._note_single(key)
-        return self._delete(key)
-
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
         for key in rows:
             if key[0] in _OF_MAP:
-                self._note(key)
+                self._unread.add(key)
+                self.written.add(key)
                 self.has_removed |= rows[key] is None
-            elif key[0] == _SINGLE:
-                self._note_single(key)
+            elif key in _OF_SETTINGS:
+                self.has_changed_settings = True
+                if key == keys.MAP_EPOCH:
+                    self._unread.add(key)
         self._write_many(rows)
-
-    def _note(self, key: bytes) -> None:
-        self._unread.add(key)
-        self.written.add(key)
-
-    def _note_single(self, key: bytes) -> None:
-        if key == keys.MAP_EPOCH:
-            self._unread.add(key)
-        if key in _OF_SETTINGS:
-            self.has_changed_settings = True

@@ -50,7 +50,7 @@ from shoalfs.mds.store.read_around import read_around
 from shoalfs.mds.store.recent_rows import RecentTxn, RecentView, Rows
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
-from shoalfs.mds.store.txn import BulkTxn, Txn
+from shoalfs.mds.store.txn import BulkTxn, LayeredTxn, Txn
 from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
 from shoalfs.process import system
 
@@ -243,27 +243,14 @@ class Image:
         self.pin.abort()
 
 
-class WatchedTxn:
-    """A Txn on top of another one. ``written`` is called with each key that is put or deleted."""
-
-    decoded: Final = None
+class WatchedTxn(LayeredTxn):
+    """``written`` is called with each key that is put or deleted."""
 
     def __init__(self, below: Txn, written: Callable[[bytes], None]) -> None:
         self._below = below
         self._written = written
         self.get = below.get
         self.range = below.range
-
-    def put(self, key: bytes, value: bytes) -> None:
-        self._written(key)
-        self._below.put(key, value)
-
-    def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
-        self.put(key, encode(record))
-
-    def delete(self, key: bytes) -> bool:
-        self._written(key)
-        return self._below.delete(key)
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
         for key in rows:

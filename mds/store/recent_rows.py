@@ -8,10 +8,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from operator import ge, le
-from typing import Any, Final
+from typing import Final
 
 from shoalfs.base.errors import DamagedRecord
-from shoalfs.mds.store.txn import BulkTxn, ReadTxn, Txn
+from shoalfs.mds.store.txn import BulkTxn, LayeredTxn, ReadTxn, Txn
 
 RECENT_ROWS_MAX: Final = 256  # few enough to copy them for each transaction, and to search them for each range
 
@@ -47,11 +47,9 @@ class RecentView:
         self._below.read_ahead(keys)
 
 
-class RecentTxn:
+class RecentTxn(LayeredTxn):
     """A Txn that changes a copy of the recent rows, ``rows``. Beyond RECENT_ROWS_MAX it calls ``begin``, moves them
     all into that transaction, and writes there from then on."""
-
-    decoded: Final = None
 
     def __init__(self, below: ReadTxn, rows: Rows, begin: Callable[[], Txn]) -> None:
         self.rows = dict(rows)
@@ -64,20 +62,6 @@ class RecentTxn:
 
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return _range(self._below, self.rows, first, end, reverse=reverse)
-
-    def put(self, key: bytes, value: bytes) -> None:
-        self.write_many({key: value})
-
-    def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
-        self.write_many({key: encode(record)})
-
-    def delete(self, key: bytes) -> bool:
-        try:
-            existed = self.get(key) is not None
-        except DamagedRecord:
-            existed = True
-        self.write_many({key: None})
-        return existed
 
     def write_many(self, rows: Rows) -> None:
         if self._begun is None:

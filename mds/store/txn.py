@@ -7,7 +7,7 @@ plus a record's header. These are the limits over LMDB; every implementation ass
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from shoalfs.base.errors import DamagedRecord
 
@@ -56,6 +56,26 @@ class Txn(ReadTxn, Protocol):
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Put these values, and delete the keys with None, at a fraction of the cost."""
+
+
+class LayeredTxn:
+    """The base of a Txn on top of another one: each write goes through its ``write_many``."""
+
+    decoded: Final = None
+
+    def put(self: Txn, key: bytes, value: bytes) -> None:
+        self.write_many({key: value})
+
+    def put_record(self: Txn, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
+        self.write_many({key: encode(record)})
+
+    def delete(self: Txn, key: bytes) -> bool:
+        try:
+            existed = self.get(key) is not None
+        except DamagedRecord:
+            existed = True
+        self.write_many({key: None})
+        return existed
 
 
 class Store(Protocol):
