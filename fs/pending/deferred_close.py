@@ -19,7 +19,7 @@ Steps of a batch, and what remains if this mount dies before the next step:
    is then created without content, and its chunks are stored again and committed separately.*
 3. Release the bytes. *Nothing is left to do.*
 
-`fs/pending/new_file.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
+`fs/pending/step_list.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
 closes. So after a crash of this mount a directory has the files that were closed first, except for those of one batch
 that wait for chunkservers. Lost files were closed at most CLOSE_MS (where names are ordered, STEPS_MS) and the time of
 two batches before the crash; or one more batch, if they were left to fill a PUT_MANY.

@@ -4,7 +4,7 @@ Pure.
 Other steps (`fs/pending/step_list.py`) are complete when they are made. This one takes in attributes and another name
 in the same directory until it is sent, and gets the file's content last, with the attempt to send it.
 
-An attempt may fail for a while, or end without a reply. Creating the same file again sets its attributes again and
+An attempt may fail for a while, or end with its process. Creating the same file again sets its attributes again and
 changes nothing else (`mds/ops/namespace/create.py`). But the file may have been written to since, and the leader would
 take the first bytes for all. So only one attempt has content; after it, the content is committed separately.
 """
