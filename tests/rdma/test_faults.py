@@ -94,7 +94,7 @@ payloads.JOBS_MAX = 0  # a job would move all before it can die
 def mortal(link):
     '''The process dies in the middle of what is received, or of what is sent.'''
     received = 0
-    receive_into, drain = link.receive_into, link.drain
+    receive_into, send_now = link.receive_into, link.send_now
 
     async def receive(view):
         nonlocal received
@@ -104,12 +104,13 @@ def mortal(link):
             os.kill(os.getpid(), signal.SIGKILL)
         return count
 
-    async def send_the_rest():
-        if dies_when == "sending":  # the first part is on its way
+    def send(buffers):
+        if dies_when == "sending" and len(buffers[-1]) > 5 * MIB:  # a socket takes all at once if its reader keeps up
+            send_now([*buffers[:-1], memoryview(buffers[-1])[:-1]])
             os.kill(os.getpid(), signal.SIGKILL)
-        await drain()
+        return send_now(buffers)
 
-    link.receive_into, link.drain = receive, send_the_rest
+    link.receive_into, link.send_now = receive, send
     return link
 
 class Mortal(Carriers):
