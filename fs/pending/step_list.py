@@ -47,6 +47,7 @@ from shoalfs.base.limits import (
     STEP_COMMANDS_MAX,
 )
 from shoalfs.base.method import Message
+from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedStep, StepRecords
@@ -450,7 +451,8 @@ class StepList:
         while self._batch is tried:
             try:
                 answers = await self._sender.send_steps(self.batches, [steps for _, steps in commands])
-            except ShoalError as error:
+            except Exception as fault:  # a bug would end the list, and the mount with it
+                error = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
                 if not (is_final(error) or isinstance(error, NotAllowed)):
                     log.warning("cannot commit changes of names yet: %s", error)
                     self._fail(error)
@@ -669,6 +671,11 @@ def _commands(ready: Iterable[_Entry], on_full: Callable[[], None]) -> list[tupl
         entries.append(entry)
         steps.append(step)
     return commands
+
+
+def _reported(fault: Exception, batch: int) -> PosixError:
+    errno_of("committing steps", f"batch {batch}", fault)  # logs it
+    return PosixError(errno.EIO, "a bug in shoalfs: see the mount's log")
 
 
 def _request_of(entry: _Entry) -> m.Create:

@@ -122,3 +122,16 @@ async def test_what_may_be_refused_or_overtaken_is_no_step(mounts, why):
         await one.close(number)
         assert not one.steps.writes
         assert await two.read_file(b"f") == old + b"new"
+
+
+async def test_a_bug_in_sending_fails_the_fsync_and_keeps_the_mount_and_its_steps(mounts, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.pending.step_list._AGAIN_S", 0.01)
+    async with mounts() as (one, two):
+        await two.write_file(b"f", b"old")
+        number, _ = await one.open(b"f", APPEND)
+        await one.vfs.files.write(number, 3, b"new")
+        with monkeypatch.context() as patch:
+            patch.setattr(one.session, "take_steps", lambda *_: 1 / 0)
+            with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
+                await one.vfs.files.fsync(number)
+        assert await two.read_file(b"f") == b"oldnew"
