@@ -341,12 +341,13 @@ class PendingChanges:
 
     async def wait_closed(self, ino: InodeId | None) -> ShoalError | None:
         """Wait for the commit that follows the close of the file (None: of all that are not new). Returns its error."""
+        failure = None
         if self._steps.writes:
             try:
                 await self._commits.commit_steps()
             except ShoalError as error:
-                return error
-        return await self._closes.settle(tuple(self._steps.rewritten) if ino is None else (ino,))
+                failure = error
+        return await self._closes.settle(tuple(self._steps.rewritten) if ino is None else (ino,)) or failure
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier changes of names are on disk, or it fails."""

@@ -135,3 +135,18 @@ async def test_a_bug_in_sending_fails_the_fsync_and_keeps_the_mount_and_its_step
             with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
                 await one.vfs.files.fsync(number)
         assert await two.read_file(b"f") == b"oldnew"
+
+
+async def test_steps_that_are_held_up_do_not_spare_an_unlock_the_other_closed_files(mounts, monkeypatch):
+    async def held_up():
+        raise PosixError(errno.ENOSPC)
+
+    async with mounts() as (one, two):
+        await two.write_file(b"f", b"old")
+        log = await two.write_file(b"log", LARGE)
+        for name in (b"log", b"f"):
+            await write(one, name, APPEND, b"new")
+        with monkeypatch.context() as patch:
+            patch.setattr(one.commits, "commit_steps", held_up)
+            assert (await one.pending.wait_closed(None)).errno == errno.ENOSPC
+        assert not one.data_path.is_dirty(log)
