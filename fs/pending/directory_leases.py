@@ -276,7 +276,7 @@ class DirectoryLeases:
             self._cache.filled.add(directory)
             if not self._cache.is_complete(directory):
                 await self._list(directory)
-            await self._metadata.getattr(directory)  # they were not leased while another mount wrote there
+            await self._metadata.getattr(directory)  # its attributes had no lease while another mount wrote there
             self._native.grant(directory, is_new=True)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)

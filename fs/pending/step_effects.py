@@ -1,7 +1,7 @@
 """What a step does to inodes, as the leader will do it (`mds/ops/namespace/`), and which steps are plain enough. Pure.
 
-Versions stay as they are: only the leader counts them. So does the parent of a file with several names or none, which
-only quotas need.
+Only the leader counts versions, apart from the data version of a file. The parent of a file with several names or none
+stays as it is, too: only quotas need it.
 """
 
 import stat
