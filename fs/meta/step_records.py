@@ -75,7 +75,8 @@ class StepRecords:
         """It does not have it any more."""
 
     def sending(self, commands: Iterable[Iterable[int]]) -> None:
-        """The next batch has the entries with these numbers."""
+        """The next batch has the entries with these numbers. It must leave without an await in between, or a successor
+        could take the outcome of the batch before for theirs."""
 
     def leasing(self, inos: Iterable[InodeId]) -> None:
         """The leader will count these as open, until their release."""

@@ -91,6 +91,7 @@ class _Rewrite(msgspec.Struct, eq=False, gc=False):
 
 
 _Entry = _Step | NewFile
+_Command = tuple[list[_Entry], list[m.Step]]
 
 
 def step_of(op: int, request: Message, ino: InodeId, at_ns: int | None = None, replaced: InodeId = _NONE) -> m.Step:
@@ -447,10 +448,9 @@ class StepList:
         tried: list[_Entry] = []
         self._batch = tried
         self.batches += 1
-        self._records.sending((entry.number for entry in entries) for entries, _ in commands)
         while self._batch is tried:
             try:
-                answers = await self._sender.send_steps(self.batches, [steps for _, steps in commands])
+                answers = await self._sender.send_steps(self.batches, commands)
             except Exception as fault:  # a bug would end the list, and the mount with it
                 error = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
                 if not (is_final(error) or isinstance(error, NotAllowed)):
@@ -548,6 +548,7 @@ class Sender:
         self._handles = core.handles
         self._pages = core.pages
         self._releases = core.releases
+        self._records = core.records
         self._steps = steps
         self._losses = losses
         self._hooks = hooks
@@ -557,11 +558,12 @@ class Sender:
         """Of the next batch."""
         return min(max(self._session.steps_max, 0) or m.STEPS_TOGETHER_MAX, m.STEPS_TOGETHER_MAX)
 
-    async def send_steps(self, number: int, commands: Sequence[Sequence[m.Step]]) -> Sequence[m.Stepped | ShoalError]:
+    async def send_steps(self, number: int, commands: Sequence[_Command]) -> Sequence[m.Stepped | ShoalError]:
         """As :meth:`MdsClient.take_steps`."""
         await self._session.locks.publish()
+        self._records.sending((entry.number for entry in entries) for entries, _ in commands)
         with self._cache.asking() as asking:
-            answers, is_granted, leased = await self._session.take_steps(number, commands)
+            answers, is_granted, leased = await self._session.take_steps(number, [steps for _, steps in commands])
         applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
         changed = [ino for answer in applied for ino in answer.changed]
         shown = list(map(self._steps.shown, leased))
@@ -652,10 +654,10 @@ def inherit(steps: StepList, records: StepRecords, left: Inherited) -> None:
     steps.losses.note(left.lost)
 
 
-def _commands(ready: Iterable[_Entry], on_full: Callable[[], None]) -> list[tuple[list[_Entry], list[m.Step]]]:
+def _commands(ready: Iterable[_Entry], on_full: Callable[[], None]) -> list[_Command]:
     """The leader applies a command even if it has refused steps of the one before. So a batch has several only if
     all its steps are new files."""
-    commands: list[tuple[list[_Entry], list[m.Step]]] = []
+    commands: list[_Command] = []
     room_bytes, are_files = 0, True
     for entry in ready:
         step = entry.step if isinstance(entry, _Step) else step_of(_CREATE, _request_of(entry), entry.request.ino)

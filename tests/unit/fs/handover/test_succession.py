@@ -154,7 +154,7 @@ class Program:
 
 
 @pytest.mark.parametrize("successor", [ORDERED, COMMIT], ids=["ordered", "commit"])
-@pytest.mark.parametrize("batch", ["not sent", "lost on its way", "applied"])
+@pytest.mark.parametrize("batch", ["not sent", "waits for locks", "lost on its way", "applied"])
 async def test_a_successor_commits_each_change_once(process, no_timer, batch, successor):
     async with process(ORDERED) as started:
         program = Program(started)
@@ -165,6 +165,7 @@ async def test_a_successor_commits_each_change_once(process, no_timer, batch, su
         take_steps, sent = session.take_steps, trio.Event()
 
         async def never_answered(*_):
+            program.held.steps.commit()  # as any call of another program does
             sent.set()
             await trio.sleep_forever()
 
@@ -184,6 +185,8 @@ async def test_a_successor_commits_each_change_once(process, no_timer, batch, su
         opened, number, _ = await call(vfs.create, ROOT, directory, b"open", 0o644, os.O_WRONLY)
         await call(vfs.files.write, number, 0, b"pending")
         await call(vfs.attributes.setattr, m.SetAttr(ROOT, opened.ino, mtime_ns=7))
+        if batch == "waits for locks":
+            session.locks.publish = never_answered
         if batch != "not sent":
             program.inside.closes.hurry()
             program.inside.steps._hurry.set()
