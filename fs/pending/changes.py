@@ -112,7 +112,7 @@ class PendingChanges:
         # A part calls those that are made after it through these functions.
         hooks = Hooks(
             is_coming=lambda ino: self._closes.is_due(ino),
-            created_empty=lambda request: self._creates.created_empty(request),
+            created=lambda request: self._creates.created(request),
             revoke_native=self.end_native_creates,
         )
         self._steps = steps = StepList(core, hooks, is_ordered=is_ordered)

@@ -169,8 +169,8 @@ class LocalCreates:
         """The last handle is closed, and all bytes of the file are committed."""
         self._kept_times_ns.pop(ino, None)
 
-    def created_empty(self, request: m.Create) -> None:
-        """The leader has the file without its content. An mtime that a program has set is kept for that commit."""
+    def created(self, request: m.Create) -> None:
+        """The leader has the file, perhaps without some of its bytes. Their commit keeps an mtime that was set."""
         given = request.attributes
         if given is not None and given.mtime_ns is not None and self._files.is_dirty(request.ino):
             self._kept_times_ns[request.ino] = given.mtime_ns, given.ctime_ns

@@ -103,7 +103,7 @@ class Hooks(NamedTuple):
     content."""
 
     is_coming: Callable[[InodeId], bool]
-    created_empty: Callable[[m.Create], None]
+    created: Callable[[m.Create], None]
     revoke_native: Callable[[], None]
 
 
@@ -616,7 +616,7 @@ class Sender:
         ino = request.ino
         if not has_waiter:
             self._files.created(inode)
-            self._hooks.created_empty(request)
+        self._hooks.created(request)
         if not self._handles.holders(ino):
             self._cache.drop_write(ino)
             self._releases.add(ino)

@@ -6,6 +6,7 @@ import os
 import struct
 
 import pytest
+import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
@@ -91,6 +92,20 @@ async def test_times_outlast_a_commit_that_comes_after_the_intercept_files(clust
         await one.vfs.files.write(number, 0, b"d")
         await one.close(number)
         assert (await two.vfs.lookup(ROOT, directory, b"f")).mtime_ns > 10**18
+
+
+async def test_times_outlast_the_commit_of_what_was_written_during_the_first(cluster, nursery):
+    async with alone(cluster) as (one, directory), cluster.client() as two:
+        ino, number = await made_and_set(one, directory, data=bytes(100_000), mode=0o600)
+        nursery.start_soon(one.vfs.files.fsync, number)
+        while not one.data_path.find(ino).backlog:
+            await trio.lowlevel.checkpoint()
+        await one.vfs.files.write(number, 100_000, b"more")
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mtime_ns=3))
+        assert ino in one.new_files
+        await one.close(number)
+        inode = await two.vfs.lookup(ROOT, directory, b"f")
+        assert (inode.size_bytes, inode.mtime_ns) == (100_004, 3)
 
 
 async def test_times_of_what_was_cut_after_they_were_set_are_newer(cluster):
