@@ -162,7 +162,8 @@ class KeptFile(FileData):
 
     async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
         before = self._kept.journal.mark()
-        await super().flush(durable=durable, is_last_try=is_last_try)
+        with requests.outside_request():  # a truncation is a SETATTR, as the chmod that commits it
+            await super().flush(durable=durable, is_last_try=is_last_try)
         self._kept.journal.remove(self.ino, before)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:

@@ -54,6 +54,16 @@ def current() -> Request:
     return _current.get() or Request(0)
 
 
+@contextmanager
+def outside_request() -> Iterator[None]:
+    """Encloses commands that a request only sends on behalf of earlier calls. Their outcomes are not its own."""
+    token = _current.set(None)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
 class Requests:
     """The :class:`~shoalfs.mds.client.ledger.Ledger` of a mount's session. ``is_lost``: the one that was to be
     continued has ended. ``stepped``: by slot, the replies to the predecessor's last batch of steps."""

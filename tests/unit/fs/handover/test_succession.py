@@ -4,6 +4,7 @@ import itertools
 import os
 import socket
 from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
@@ -204,6 +205,22 @@ async def test_a_successor_commits_each_change_once(process, no_timer, batch, su
             assert (moved.mode & 0o777, moved.mtime_ns) == (0o600, 5)
             assert (await program.vfs.attributes.getattr(opened.ino)).mtime_ns == 7
             assert not program.inside.pending.losses
+
+
+@pytest.mark.parametrize("change", [{"uid": 7}, {"mtime_ns": 5}, {"size_bytes": 9}], ids=str)
+async def test_a_truncation_that_a_call_commits_first_is_not_taken_for_the_call(process, no_timer, change):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        vfs = program.vfs
+        await program.write(ROOT_INODE, b"f", os.O_WRONLY, b"old")
+        ino = (await vfs.lookup(ROOT, ROOT_INODE, b"f")).ino
+        await program.call(vfs.files.open, ROOT, ino, os.O_WRONLY | os.O_TRUNC)
+        assert (file := started[2].find(ino)).is_dirty
+        await program.call(partial(file.flush, durable=False), unique=1)  # how the call begins
+    async with process(ORDERED) as started:
+        program = Program(started)
+        inode = await program.call(program.vfs.attributes.setattr, m.SetAttr(ROOT, ino, **change), unique=1)
+        assert {name: getattr(inode, name) for name in change} == change
 
 
 async def test_a_successor_reports_lost_steps(process, no_timer):
