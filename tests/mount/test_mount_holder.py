@@ -11,13 +11,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from harness.cluster import Cluster, shoal, wait_until
 from harness.faults.held import Held, kill_during_work, needs_resend
+from harness.faults.mirrored import mirrored
 from shoalfs.host import processes
 
 MIB = 1 << 20
@@ -85,6 +88,19 @@ def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path
     with Held(cluster, options="close=ordered") as held:
         kill_during_work(held, held.point / mnt.name, tmp_path, kills=50)
         assert held.status.takeovers == 50
+
+
+@pytest.mark.parametrize("held", ["ordered"], indirect=True)
+def test_kills_between_records_change_no_result_of_several_programs(held: Held, mnt: Path, switch: Path):
+    def work(seed: int) -> None:
+        for is_round in mirrored(held.point / str(seed), mnt / str(seed), Path(local, str(seed)), seed):
+            if is_round and held.status.takeovers >= 30:
+                switch.write_text("")
+                return
+
+    switch.write_text("records")
+    with TemporaryDirectory(dir="/var/tmp") as local, ThreadPoolExecutor(4) as pool:  # /tmp may have no xattrs
+        list(pool.map(work, range(4)))
 
 
 @pytest.mark.parametrize(

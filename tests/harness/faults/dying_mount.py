@@ -4,11 +4,13 @@ What the file SWITCH contains at that moment decides:
 
 * ``reply``: before the reply to each request that changes something or opens a file, unless it has come again;
 * ``command``: as soon as the command of such a request has left;
+* ``records``: just before or after one in a hundred commits of its records;
 * ``start``: before a successor serves;
 * ``fault``: a task in the background raises, once.
 """
 
 import os
+import random
 import signal
 import sys
 from contextlib import contextmanager
@@ -19,16 +21,18 @@ import trio
 from shoalfs.__main__ import main
 from shoalfs.fs.data import writeback
 from shoalfs.fs.handover import requests
+from shoalfs.fs.handover.records import Records
 from shoalfs.fs.handover.succession import Succession
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.request_batcher import RequestBatcher
 
 SWITCH = Path(sys.argv[1])
-answering, restore, run, carry_out = (
+answering, restore, run, carry_out, write = (
     requests.Requests.answering,
     Succession.restore,
     Parts.run,
     RequestBatcher.carry_out,
+    Records.write,
 )
 first_time: set[int] = set()
 
@@ -66,6 +70,15 @@ async def carry_out_or_die(self, *arguments):
         return die_at("command")
 
 
+def write_or_die(self, changes):
+    lot = random.randrange(200)  # Python seeds it anew in each fork, so that successors die at other places
+    if lot == 0:
+        die_at("records")
+    write(self, changes)
+    if lot == 1:
+        die_at("records")
+
+
 def restore_or_die(self, *arguments):
     locks = restore(self, *arguments)
     die_at("start")
@@ -82,6 +95,6 @@ async def run_or_fail(self):
 
 
 requests.Requests.answering, Succession.restore = answering_or_dying, restore_or_die
-Parts.run, RequestBatcher.carry_out = run_or_fail, carry_out_or_die
+Parts.run, RequestBatcher.carry_out, Records.write = run_or_fail, carry_out_or_die, write_or_die
 writeback._PERIOD_S = 3_600.0  # no test depends on being quicker than write-back
 sys.exit(main(sys.argv[2:]))

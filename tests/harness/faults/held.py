@@ -238,7 +238,8 @@ def _maker(directory: Path, scratch: Path) -> Iterator[bool]:
             made[path.rename(path.with_suffix(".done")) if chance.random() < 0.2 else path] = data
             yield False
         assert {path: path.read_bytes() for path in place.iterdir()} == made
-        assert all(path.stat().st_mtime_ns == len(data) for path, data in made.items())
+        for path, data in made.items():
+            assert (found := path.stat()).st_mtime_ns == len(data), (path, found)
         shutil.rmtree(place)
         yield True
 

@@ -97,8 +97,9 @@ async def test_times_outlast_a_commit_that_comes_after_the_intercept_files(clust
 async def test_times_outlast_the_commit_of_what_was_written_during_the_first(cluster, nursery):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         ino, number = await made_and_set(one, directory, data=bytes(100_000), mode=0o600)
-        nursery.start_soon(one.vfs.files.fsync, number)
-        while not one.data_path.find(ino).backlog:
+        file = one.data_path.find(ino)
+        nursery.start_soon(lambda: file.flush(durable=False))  # as write-back does
+        while not file.backlog:
             await trio.lowlevel.checkpoint()
         await one.vfs.files.write(number, 100_000, b"more")
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mtime_ns=3))
