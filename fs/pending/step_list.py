@@ -32,20 +32,9 @@ from typing import ClassVar, Final, NamedTuple
 import msgspec
 import trio
 
-from shoalfs.base.errors import (
-    NotAllowed,
-    PosixError,
-    ShoalError,
-    from_wire,
-)
+from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, from_wire
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import (
-    COMMAND_BYTES_MAX,
-    COMMAND_OVERHEAD_BYTES,
-    MIB,
-    NEW_FILE_MS,
-    STEP_COMMANDS_MAX,
-)
+from shoalfs.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS, STEP_COMMANDS_MAX
 from shoalfs.base.method import Message
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import NOTHING, Held

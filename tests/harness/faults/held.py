@@ -239,7 +239,7 @@ def _maker(directory: Path, scratch: Path) -> Iterator[bool]:
             yield False
         assert {path: path.read_bytes() for path in place.iterdir()} == made
         for path, data in made.items():
-            assert (found := path.stat()).st_mtime_ns == len(data), (path, found)
+            assert path.stat().st_mtime_ns == len(data), (path, path.stat())
         shutil.rmtree(place)
         yield True
 

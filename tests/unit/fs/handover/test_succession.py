@@ -215,7 +215,8 @@ async def test_a_truncation_that_a_call_commits_first_is_not_taken_for_the_call(
         await program.write(ROOT_INODE, b"f", os.O_WRONLY, b"old")
         ino = (await vfs.lookup(ROOT, ROOT_INODE, b"f")).ino
         await program.call(vfs.files.open, ROOT, ino, os.O_WRONLY | os.O_TRUNC)
-        assert (file := started[2].find(ino)).is_dirty
+        file = program.inside.data_path.find(ino)
+        assert file.is_dirty
         await program.call(partial(file.flush, durable=False), unique=1)  # how the call begins
     async with process(ORDERED) as started:
         program = Program(started)
