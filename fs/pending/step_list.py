@@ -32,7 +32,7 @@ from typing import ClassVar, Final, NamedTuple
 import msgspec
 import trio
 
-from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, from_wire
+from shoalfs.base.errors import NotAllowed, PosixError, SessionGone, ShoalError, from_wire
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS, STEP_COMMANDS_MAX
 from shoalfs.base.method import Message
@@ -549,7 +549,10 @@ class Sender:
 
     async def send_steps(self, number: int, commands: Sequence[_Command]) -> Sequence[m.Stepped | ShoalError]:
         """As :meth:`MdsClient.take_steps`."""
+        session = self._session.session
         await self._session.locks.publish()
+        if self._session.session != session:  # they are lost, and other clients may have had their leases since
+            return [SessionGone()] * len(commands)
         self._records.sending((entry.number for entry in entries) for entries, _ in commands)
         with self._cache.asking() as asking:
             answers, is_granted, leased = await self._session.take_steps(number, [steps for _, steps in commands])

@@ -9,7 +9,9 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
+from shoalfs.base.errors import SessionGone
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.method import Nothing
 from shoalfs.fs.pending import entry_leases, step_list
 from shoalfs.fs.pending.new_file import content_of
 from shoalfs.fs.vfs import directory_loader
@@ -210,6 +212,24 @@ async def test_a_lock_of_a_session_that_has_one_there_recalls_nothing(mounts):  
         assert await two.session.locks.set(lock(ino)) is None
         assert one.metadata.has_write_lease(ino)
         assert await one.session.locks.set(lock(ino)) is not None
+
+
+async def test_steps_that_wait_behind_locks_are_not_sent_under_the_next_session(mounts, nursery):  # noqa: F811
+    async with mounts() as (one, two):
+        ino, _ = await synced(one, b"db", b"old")
+        locks = one.session.locks
+        assert await locks.set(lock(ino)) is None
+        await write(one, b"db", os.O_WRONLY, b"one")
+        await one.session.mutate(m.Op.END_SESSION, m.EndSession(one.session.session), Nothing)
+        await write(two, b"db", os.O_WRONLY, b"two")
+        locks.lease_ended(ino)
+        nursery.start_soon(one.pending.wait_closed, ino)
+        with pytest.raises(SessionGone):
+            await locks.publish()
+        await leased(one)
+        await one.write_file(b"later", b"")
+        await one.pending.commit_closed()
+        assert await two.read_file(b"db") == b"two"
 
 
 async def test_a_synced_new_file_with_chunks_takes_one_command(mounts):  # noqa: F811
