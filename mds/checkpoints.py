@@ -47,5 +47,6 @@ async def run(store: LmdbStore, log: Log) -> None:
         with store.read() as txn:
             now_applied = load_applied(txn).index
         if now_applied != applied:
-            await trio.to_thread.run_sync(store.checkpoint().write)
+            with trio.CancelScope(shield=True):  # one that has begun must end, or the store cannot be closed
+                await trio.to_thread.run_sync(store.checkpoint().write)
             applied = now_applied

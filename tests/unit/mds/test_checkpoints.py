@@ -63,6 +63,15 @@ async def test_one_follows_the_clock(store, monkeypatch):
             await durable(store, index)
 
 
+async def test_one_that_begins_as_the_node_stops_is_finished(store, monkeypatch):
+    monkeypatch.setattr(checkpoints, "_LOOK_S", 0.01)
+    applied(store, 3)
+    with trio.CancelScope() as stop:
+        monkeypatch.setattr(LmdbStore, "has_grown_much", lambda _: stop.cancel() or True)
+        await checkpoints.run(store, Log())
+    assert store.durable_applied() == 3
+
+
 async def test_one_follows_what_came(store, monkeypatch):
     """So the log in memory never reaches its bound, at which changes are refused."""
     monkeypatch.setattr(checkpoints, "_LOOK_S", 0.01)
