@@ -88,8 +88,7 @@ def test_a_damaged_inode_costs_one_file(made: Cluster):
     made.up()
     (made.point / "victim").write_bytes(b"victim")
     ino = (made.point / "victim").stat().st_ino
-    made.run("umount", made.point, "--state", made.state)
-    made.kill("mds")
+    made.down()
     with damaged_row(store(made), keys.inode(InodeId(ino))):
         made.up()
         with made.unhung(HUNG_S):
@@ -112,8 +111,7 @@ def test_a_directory_with_a_damaged_inode_still_lists_its_names(made: Cluster):
     for name in ("a", "victim", "z"):
         (made.point / "d" / name).write_bytes(b"bytes of " + name.encode())
     ino = (made.point / "d" / "victim").stat().st_ino
-    made.run("umount", made.point, "--state", made.state)
-    made.kill("mds")
+    made.down()
     with damaged_row(store(made), keys.inode(InodeId(ino))):
         made.up()
         with made.unhung(HUNG_S):
@@ -127,8 +125,7 @@ def test_a_directory_with_a_damaged_inode_still_lists_its_names(made: Cluster):
 def test_damaged_inline_bytes_are_not_returned(made: Cluster):
     made.up()
     ino = (made.point / "small").stat().st_ino
-    made.run("umount", made.point, "--state", made.state)
-    made.kill("mds")
+    made.down()
     with damaged_row(store(made), keys.inline(InodeId(ino))):
         made.up()
         with made.unhung(HUNG_S):

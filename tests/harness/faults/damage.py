@@ -42,7 +42,8 @@ def occurrences(path: Path, wanted: bytes) -> list[int]:
 @contextmanager
 def damaged_row(store: Path, key: bytes) -> Iterator[None]:
     """One row of a metadata store has a wrong bit within the block. The service may run meanwhile, and copy the page
-    that it is on; it must have ended when the block does."""
+    that it is on; it must have ended when the block does. It must have been stopped in order before: a killed one has
+    its newest rows only in its log."""
     with lmdb.open(str(store), readonly=True, lock=False, max_readers=1) as env, env.begin() as txn:
         right = txn.get(key)
     assert right is not None, key
