@@ -32,8 +32,9 @@ class Stored(NamedTuple):
     fragments: bytes = b""
 
     @property
-    def durable_receipts(self) -> int:
-        return sum(receipt.durable for receipt in self.receipts)
+    def is_durable(self) -> bool:
+        """Whether it is on their disks. Only then may it be committed."""
+        return all(receipt.durable for receipt in self.receipts)
 
     @property
     def holders(self) -> tuple[TargetId, ...]:

@@ -59,13 +59,6 @@ _NO_CHUNK: Final = ChunkId(0)
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
-class Unsynced(NamedTuple):
-    """A chunk that may not be on disk: the targets that may have it, and how many of them have to sync it."""
-
-    holders: Collection[TargetId]
-    need: int
-
-
 class Write(NamedTuple):
     """The payload of one chunk, and where it belongs. ``is_cached`` False: the caller keeps the bytes for readers."""
 
@@ -290,17 +283,17 @@ class ChunkWriter:
             result = error
         one.ended(result)
 
-    async def store_many(self, writes: Sequence[Write], *, durable: bool) -> list[Stored | ShoalError]:
-        """As :meth:`store` for each, all at once. Small chunks go in batches, which are split among the servers: each
-        part has one group, and one request to each of its targets. What a batch has not stored is stored by itself,
-        with the usual retries."""
+    async def store_many(self, writes: Sequence[Write]) -> list[Stored | ShoalError]:
+        """As :meth:`store` for each, durably and all at once. Small chunks go in batches, which are split among the
+        servers: each part has one group, and one request and one sync on each of its targets. What a batch has not
+        stored is stored by itself, with the usual retries."""
         results: dict[int, Stored | ShoalError] = {}
         begun: dict[int, PartialChunk] = {}
 
         async def store_part(part: Mapping[int, Write]) -> None:
             self._parts_under_way += 1
             try:
-                results.update(await self._store_together(part, begun, durable=durable))
+                results.update(await self._store_together(part, begun))
             finally:
                 self._parts_under_way -= 1
 
@@ -312,9 +305,7 @@ class ChunkWriter:
                         await settle_all([partial(store_part, part) for part in self._parts(batch)])
                 if (first := next(iter(batch))) in results:
                     self._outages.pop(batch[first].inode.pool, None)
-            left = {
-                at: partial(self.store, *one[:3], durable=durable) for at, one in batch.items() if at not in results
-            }
+            left = {at: partial(self.store, *one[:3], durable=True) for at, one in batch.items() if at not in results}
             left |= {at: partial(left[at], begun=begun[at]) for at in left.keys() & begun.keys()}
             results.update(zip(left, await settle_all([*left.values()]), strict=True))
 
@@ -332,9 +323,7 @@ class ChunkWriter:
             parts.setdefault(part, {})[at] = batch[at]
         return parts.values()
 
-    async def _store_together(
-        self, batch: Mapping[int, Write], begun: dict[int, PartialChunk], *, durable: bool
-    ) -> dict[int, Stored]:
+    async def _store_together(self, batch: Mapping[int, Write], begun: dict[int, PartialChunk]) -> dict[int, Stored]:
         """One attempt. Returns those that are stored: none if they need fragments or a chain, or a target was full.
         Those that it has sent in vain are put into ``begun``."""
         first = next(iter(batch.values()))
@@ -350,7 +339,7 @@ class ChunkWriter:
 
         async def put(target: Target) -> list[Outcome]:
             puts = [
-                (PutChunk(target.id, chunk, inode.ino, offset_bytes, digest, durable), payload)
+                (PutChunk(target.id, chunk, inode.ino, offset_bytes, digest, durable=True), payload)
                 for chunk, digest, (inode, offset_bytes, payload, _) in zip(
                     chunks, digests, batch.values(), strict=True
                 )
@@ -416,13 +405,14 @@ class ChunkWriter:
                 break
         return receipts
 
-    async def sync_all(self, held: Mapping[ChunkId, Unsynced]) -> set[ChunkId]:
-        """As :meth:`sync`, for chunks of any files. Returns those that are on as many disks as needed."""
-        receipts = await self.sync(
-            {chunk: unsynced.holders for chunk, unsynced in held.items()},
-            {chunk: unsynced.need for chunk, unsynced in held.items()},
-        )
-        return {chunk for chunk, unsynced in held.items() if len(receipts[chunk]) >= unsynced.need}
+    async def make_durable(self, chunks: Sequence[Stored]) -> list[Stored | None]:
+        """As :meth:`sync`, for chunks of any files that were stored without. Returns each with its new receipts, or
+        None if it is on too few disks and has to be stored again."""
+        pools = {one.chunk: self._current().pool_of(one.chunk) for one in chunks}
+        need = {chunk: pool.min_ack for chunk, pool in pools.items() if pool is not None}
+        receipts = await self.sync({one.chunk: one.holders for one in chunks if one.chunk in need}, need)
+        synced = {chunk for chunk, count in need.items() if len(receipts[chunk]) >= count}
+        return [one._replace(receipts=receipts[one.chunk]) if one.chunk in synced else None for one in chunks]
 
     async def sync_foreign(self, chunks: Collection[ChunkId]) -> set[ChunkId]:
         """Sync chunks that other clients stored, on all targets that are not down. Returns those that cannot be read

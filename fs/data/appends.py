@@ -64,7 +64,7 @@ class Appends:
         if low < high:
             yield low, self._data[low - offset : high - offset]
 
-    async def commit(self, in_doubt: Callable[[], None], *, durable: bool) -> None:
+    async def commit(self, in_doubt: Callable[[], None]) -> None:
         """Commit what is here now; more may be added meanwhile. The caller holds the file's lock. Failed or cancelled:
         the bytes stay, and ``in_doubt`` is called if they may have landed all the same."""
         data, count = self._data, len(self._data)
@@ -72,7 +72,7 @@ class Appends:
             return
         self._sent_at_bytes = expected = self._offset_bytes
         try:
-            if await self._committer.append(bytes(data), durable=durable) != expected:
+            if await self._committer.append(bytes(data)) != expected:
                 self._contents.mixed = True
         except BaseException:
             if self._committer.may_have_landed:

@@ -1,10 +1,14 @@
 """Committer: stores the units of one file and links them into it. Callers must hold the file's lock.
 
+The main rule: **a chunk is on the disks of ``min_ack`` targets before its commit is sent**. So the metadata never
+refers to bytes that a power cut can take, and whatever is committed is durable.
+
 Steps of a commit, and what remains if this client dies before the next step:
 
 1. ``PUT`` each unit to its group. *Remains: chunks that no file uses, which are deleted as garbage. The file is
    unchanged.*
-2. If the commit is to be durable, ``SYNC`` units that were stored without. *Remains: as after 1.*
+2. ``SYNC`` the units that were streamed while the file was being written, with one request to each target. The others
+   were synced by their ``PUT``. *Remains: as after 1.*
 3. ``COMMIT_EXTENTS`` (or ``COMMIT_INLINE``), in the order of writing, at most EXTENTS_PER_COMMIT_MAX at a time, fewer
    if they replace very many extents. *Remains: the file with the commits up to then; each applies completely or not at
    all.*
@@ -27,7 +31,6 @@ Every command names :attr:`Committer.session`, so none is applied once that has 
 """
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -39,11 +42,11 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
-from shoalfs.base.ids import NO_SESSION, ChunkId, TargetId
+from shoalfs.base.ids import NO_SESSION
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
-from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced, Write
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
 from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.committed_state import CommittedState
@@ -57,7 +60,6 @@ from shoalfs.fs.data.pending_writes import (
     fit_in_create,
     give_up_refused,
     patches_of,
-    syncs_needed,
 )
 from shoalfs.mds.messages import (
     CommitExtents,
@@ -74,19 +76,11 @@ from shoalfs.mds.messages import (
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
 
-log = logging.getLogger("shoal.fs.committer")
-
 T = TypeVar("T")
 StoreMany = Callable[[Sequence[Write]], Awaitable[Sequence[Stored | ShoalError]]]
 
-_UNUSED_MIN = 100  # this many more or fewer chunks to sync make no difference to an fsync
-
 
 class Committer:
-    """``undurable``: chunks that this mount committed and that may not be on disk yet, with the targets that have them.
-    Invariant: a chunk is in it from its commit until min_ack of its targets have synced it. It is also removed if the
-    file no longer uses it, once there are more such chunks than others."""
-
     def __init__(
         self,
         metadata: Metadata,
@@ -99,9 +93,6 @@ class Committer:
     ) -> None:
         self.session = NO_SESSION  # under which the bytes were written; set by the holder of the file's lock
         self.refused = refused
-        self.undurable: dict[ChunkId, tuple[TargetId, ...]] = {}
-        # Chunks of other files were linked since the last sync; their writers may not have synced them.
-        self.cloned = False
         self.truncation: SetAttr | None = None  # to no bytes; it precedes all written bytes, and is not committed
         self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
         self.is_landing = False  # the commit of an append is being sent
@@ -115,27 +106,8 @@ class Committer:
         self._is_over_quota = False  # the last commit of extents was refused with EDQUOT
         self._has_no_room = False  # the last attempt to store written bytes failed for lack of free space
 
-    @property
-    def is_undurable(self) -> bool:
-        """Whether something that was committed here may not be on disk yet."""
-        return self.cloned or bool(self.undurable)
-
-    @contextmanager
-    def cloning(self) -> Iterator[None]:
-        """Encloses a request to link chunks of other files. They may be linked even if its reply is lost."""
-        before, self.cloned = self.cloned, True
-        try:
-            yield
-        except LayoutConflict:
-            self.cloned = before
-            raise
-
-    def forget_undurable(self) -> None:
-        self.cloned = False
-        self.undurable.clear()
-
-    async def store(self, unit: Unit, *, durable: bool, shift_bytes: int = 0) -> None:
-        """Store the unit on its targets, unless it is stored already. A second caller waits for the first. Cancelled or
+    async def store(self, unit: Unit, *, shift_bytes: int = 0) -> None:
+        """Store the unit durably, unless it is stored already. A second caller waits for the first. Cancelled or
         failed: the unit is unchanged."""
         while (landed := self._in_flight.get(unit)) is not None:
             await landed.wait()
@@ -145,7 +117,7 @@ class Committer:
         self._in_flight[unit] = landed = trio.Event()
         try:
             offset = unit.offset_bytes + shift_bytes
-            unit.stored = await self._writer.store(self._contents.inode, offset, unit.payload, durable=durable)
+            unit.stored = await self._writer.store(self._contents.inode, offset, unit.payload, durable=True)
         finally:
             del self._in_flight[unit]
             landed.set()
@@ -164,20 +136,16 @@ class Committer:
 
         queue.add(Write(self._contents.inode, unit.offset_bytes, unit.payload), unit.payload_bytes, done)
 
-    async def commit(self, *, durable: bool, is_stored: bool = False) -> None:
+    async def commit(self, *, for_fsync: bool = False, is_stored: bool = False) -> None:
         """Commit everything that is in the backlog now; ``is_stored``: only its first units that are stored, if there
-        are any. If ``durable``, everything that this mount committed before is also on disk afterwards. Raises
+        are any. ``for_fsync``: more small commits are likely to follow, so a few bytes at the end go inline. Raises
         ShoalError: then the uncommitted bytes are still in the backlog."""
 
         async def attempt() -> None:
             units = self._backlog.stored if is_stored else ()
-            await self._commit_backlog(units or self._backlog.units, durable=durable)
+            await self._commit_backlog(units or self._backlog.units, for_fsync=for_fsync)
 
         await self._until_current(attempt, lambda: self._backlog.units)
-        if durable:
-            await self._sync_committed()
-        elif len(self.undurable) > 2 * max(self._contents.inode.extents, _UNUSED_MIN):
-            await self._strike_off_unused()
 
     def whole(self) -> "WholeFile | None":
         """The whole content of a file without any commit, if the request that creates the file can contain it."""
@@ -202,18 +170,21 @@ class Committer:
         while busy := [one._in_flight[unit] for one, unit in units if unit in one._in_flight]:
             await busy[0].wait()
         errors: dict[Committer, ShoalError] = {}
-        units = [(one, unit) for one, unit in units if unit.stored is None]
+        units = [(one, unit) for one, unit in units if unit.stored is None or not unit.stored.is_durable]
         landed = trio.Event()
         for one, unit in units:
             one._in_flight[unit] = landed
         try:
-            writes = [Write(one._contents.inode, unit.offset_bytes, unit.payload) for one, unit in units]
+            if units:
+                await _sync(units[0][0]._writer, [unit for _, unit in units])
+            missing = [(one, unit) for one, unit in units if unit.stored is None]
+            writes = [Write(one._contents.inode, unit.offset_bytes, unit.payload) for one, unit in missing]
             results = await store_many(writes)
         finally:
             for one, unit in units:
                 del one._in_flight[unit]
             landed.set()
-        for (one, unit), result in zip(units, results, strict=True):
+        for (one, unit), result in zip(missing, results, strict=True):
             if isinstance(result, ShoalError):
                 errors.setdefault(one, result)
             else:
@@ -225,14 +196,14 @@ class Committer:
         reply = Committed(created, 0, previous_data_version=1)
         if whole.data is None:
             self._contents.committed_extents(reply, _extents(whole.units))
-            self._remember(whole.units, durable=False)
+            self._report(whole.units)
         elif whole.data:
             self._contents.committed_inline(reply, (Patch(0, whole.data),))
         else:
             self._contents.learn(created)
         self._backlog.drop(whole.units)  # bytes taken since then are newer, and stay
 
-    async def append(self, data: Buffer, *, durable: bool) -> int:
+    async def append(self, data: Buffer) -> int:
         """Append ``data`` to the file in a commit of its own, and return its offset. Raises ShoalError. Failed or
         cancelled: see :attr:`may_have_landed`."""
         self.may_have_landed = False
@@ -243,7 +214,7 @@ class Committer:
         async def attempt() -> int:
             if self._fits_inline(self._contents.inode.size_bytes + len(view)):
                 return await self._append_inline(view)
-            return await self._append_extents(units, durable=durable)
+            return await self._append_extents(units)
 
         return await self._until_current(attempt, lambda: units)
 
@@ -271,7 +242,7 @@ class Committer:
         inode = self._contents.inode
         return self._contents.is_inline and max(inode.size_bytes, end_bytes) <= inode.inline_bytes_max
 
-    async def _commit_backlog(self, units: tuple[Unit, ...], *, durable: bool) -> None:
+    async def _commit_backlog(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
         """``units``: the first ones of the backlog."""
         for unit in units:
             # It was truncated away while being stored, or will be committed inline: wait only for its memory.
@@ -289,13 +260,13 @@ class Committer:
         if self._fits_inline(self._backlog.end_bytes):
             await self._commit_inline()
         else:
-            await self._commit_what_fits(units, durable=durable)
+            await self._commit_what_fits(units, for_fsync=for_fsync)
 
-    async def _commit_what_fits(self, units: tuple[Unit, ...], *, durable: bool) -> None:
+    async def _commit_what_fits(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
         """Once a quota has refused them together, one at a time, so that the file is short and not empty."""
         if not self._is_over_quota:
             try:
-                await self._commit_extents(units, durable=durable)
+                await self._commit_extents(units, for_fsync=for_fsync)
             except PosixError as error:
                 if error.errno != errno.EDQUOT:
                     raise
@@ -304,7 +275,7 @@ class Committer:
         self._is_over_quota = True
         with self._noting_refusal(units, are_cut_again=False):
             for unit in filter(self._backlog.has, units):
-                await self._commit_extents((unit,), durable=durable)
+                await self._commit_extents((unit,), for_fsync=for_fsync)
         self._is_over_quota = False
 
     @contextmanager
@@ -345,17 +316,18 @@ class Committer:
         self._contents.committed_inline(reply, (Patch(reply.offset_bytes, patches[0].data),))
         return reply.offset_bytes
 
-    async def _commit_extents(self, units: tuple[Unit, ...], *, durable: bool) -> None:
-        if durable and (extent := self._merger.as_inline(units, append=False)) is not None:
+    async def _commit_extents(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
+        if for_fsync and (extent := self._merger.as_inline(units, append=False)) is not None:
             await self._link(CommitExtents(self._contents.inode.ino, (extent,), ()))
             self._backlog.drop(units)
             return
         fill, version = await self._fill()
-        await self._store_all(fill, durable=True)
-        refusal = await self._store_in_order(units, durable=durable)
+        await self._store_all(fill)
+        refusal = await self._store_in_order(units)
         if refusal is not None:
             # Bytes written before are still committed, so that the file is short and not empty.
-            units, durable = tuple(takewhile(lambda unit: unit.stored is not None, units)), False
+            await _sync(self._writer, units)
+            units = tuple(takewhile(lambda unit: unit.stored is not None and unit.stored.is_durable, units))
         batches = list(commits_of(units))
         for index, batch in enumerate(batches):
             linked = [*fill, *batch] if index == 0 else batch
@@ -365,31 +337,31 @@ class Committer:
                 tuple(extents),
                 _receipts(linked),
                 inline_version=version if index == 0 else None,
-                durable=durable,
+                durable=True,
             )
             with self._noting_refusal(fill, are_cut_again=True):
                 await self._link(request)
             self._backlog.drop(batch)
-            self._remember(linked, durable=durable)
+            self._report(linked)
         if refusal is not None:
             raise refusal
 
-    async def _store_in_order(self, units: Sequence[Unit], *, durable: bool) -> PosixError | None:
+    async def _store_in_order(self, units: Sequence[Unit]) -> PosixError | None:
         """Store all units. Returns the error if there is no free space for some. Raises other errors.
 
         After such an error only the first unit is tried: sending bytes to a full target is wasted.
         """
         try:
             if self._has_no_room:
-                await self.store(units[0], durable=durable)
-            await self._store_all([*units], durable=durable)
+                await self.store(units[0])
+            await self._store_all([*units])
         except PosixError as error:
             self._has_no_room = True
             return error
         self._has_no_room = False
         return None
 
-    async def _append_extents(self, units: list[Unit], *, durable: bool) -> int:
+    async def _append_extents(self, units: list[Unit]) -> int:
         """Append units in one commit. It is rejected if the end of an inline file has changed; for other files the
         metadata service finds the end."""
         if (inlined := self._merger.as_inline(units, append=True)) is not None:
@@ -400,8 +372,8 @@ class Committer:
         promote = self._contents.is_inline
         base = inode.size_bytes if promote else 0
         version = inode.data_version if promote else version
-        await self._store_all(fill, durable=True)
-        await self._store_all(units, durable=durable, shift_bytes=inode.size_bytes)
+        await self._store_all(fill)
+        await self._store_all(units, shift_bytes=inode.size_bytes)
         linked = [*fill, *units]
         extents = [extent for unit in fill for extent in unit.extents()]
         extents += [extent for unit in units for extent in unit.extents(shift_bytes=base)]
@@ -411,11 +383,11 @@ class Committer:
             _receipts(linked),
             append=not promote,
             inline_version=version,
-            durable=durable,
+            durable=True,
         )
         with self._noting_refusal(linked, are_cut_again=True), self._landing():
             landed = await self._link(request)
-        self._remember(linked, durable=durable)
+        self._report(linked)
         return base if promote else landed
 
     async def _link(self, request: CommitExtents) -> int:
@@ -440,18 +412,15 @@ class Committer:
 
     async def _fill(self) -> tuple[list[Unit], int | None]:
         """The inline bytes, as a unit that is linked below everything else when the file stops being inline, with their
-        data version. Nothing if the file has extents or is empty.
-
-        They are on a quorum's disks, and programs may rely on that: their chunk is always stored durably.
-        """
+        data version. Nothing if the file has extents or is empty."""
         inline = await self._fetcher.inline()
         if not inline:
             return [], None
         return [Unit([(0, inline)])], self._contents.inode.data_version
 
-    async def _store_all(self, units: list[Unit], *, durable: bool, shift_bytes: int = 0) -> None:
-        """Store all units, durably if requested, whatever was stored before. The writer bounds how many at a time."""
-        store = partial(self.store, durable=durable, shift_bytes=shift_bytes)
+    async def _store_all(self, units: list[Unit], *, shift_bytes: int = 0) -> None:
+        """Store all units, durably, however they were stored before. The writer bounds how many at a time."""
+        store = partial(self.store, shift_bytes=shift_bytes)
         begun = [unit for unit in units if unit in self._in_flight]
 
         async def store_begun() -> None:
@@ -463,69 +432,25 @@ class Committer:
 
         others = [partial(store, unit) for unit in units if unit.stored is None and unit not in self._in_flight]
         await all_of([store_begun, *others] if begun else others)
-        if not durable or not units:
-            return
-        need = await self._writer.min_ack(self._contents.inode.pool)
-        volatile = {unit.stored.chunk: unit for unit in units if unit.stored and unit.stored.durable_receipts < need}
-        held = {chunk: unit.stored.holders for chunk, unit in volatile.items() if unit.stored}
-        for chunk, receipts in (await self._writer.sync(held, dict.fromkeys(held, need))).items():
-            unit = volatile[chunk]
-            assert unit.stored is not None
-            unit.stored = unit.stored._replace(receipts=receipts) if len(receipts) >= need else None
-        await all_of([partial(store, unit) for unit in units])
+        await _sync(self._writer, units)
+        if lost := [partial(store, unit) for unit in units if unit.stored is None]:
+            await all_of(lost)
 
-    async def _strike_off_unused(self) -> None:
-        """Remove chunks from ``undurable`` that were merged, overwritten or cut off. If the request fails, the next
-        commit tries again."""
-        committed = list(self.undurable)
-        try:
-            linked = await self._fetcher.linked_chunks()
-        except ShoalError as error:
-            log.debug("inode %d: cannot fetch the list of its chunks: %s", self._contents.inode.ino, error)
-            return
-        for chunk in committed:
-            if chunk not in linked:
-                self.undurable.pop(chunk, None)
-
-    async def _sync_committed(self) -> None:
-        """Sync what was committed without. Raises PosixError(EIO) if that is not possible."""
-        if self.cloned:
-            linked = await self._fetcher.linked_chunks()
-            self.undurable |= {chunk: self._writer.holders(chunk) for chunk in linked - self.undurable.keys()}
-            self.cloned = False
-        held = await self.to_sync()
-        if not held:
-            return
-        lacking = held.keys() - await self._writer.sync_all(held)
-        if lacking:
-            # Chunks that were overwritten or cut off since may be deleted already, and need no sync.
-            lacking &= await self._fetcher.linked_chunks()
-        self.synced(held.keys() - lacking)
-        if lacking:
-            raise PosixError(errno.EIO, f"{len(lacking)} chunks could not be synced on as many targets as they need")
-
-    async def to_sync(self) -> dict[ChunkId, Unsynced]:
-        """Chunks that were committed here and may not be on disk. Raises TargetDown if the file's pool no longer
-        exists."""
-        if not self.undurable:
-            return {}
-        usual = await self._writer.min_ack(self._contents.inode.pool)
-        return {
-            chunk: Unsynced({*targets, *self._writer.holders(chunk)}, syncs_needed(targets, usual))
-            for chunk, targets in self.undurable.items()
-        }
-
-    def synced(self, chunks: Iterable[ChunkId]) -> None:
-        """These chunks are on disk, or need not be."""
-        for chunk in chunks:
-            self.undurable.pop(chunk, None)
-
-    def _remember(self, units: Iterable[Unit], *, durable: bool) -> None:
+    def _report(self, units: Iterable[Unit]) -> None:
         for unit in units:
             if unit.stored:
                 self._writer.committed(unit.stored)
-            if unit.stored and not durable and unit.stored.durable_receipts < len(unit.stored.receipts):
-                self.undurable[unit.stored.chunk] = unit.stored.holders
+
+
+async def _sync(writer: ChunkWriter, units: Iterable[Unit]) -> None:
+    """Sync those that were stored without. One that does not reach enough disks is no longer stored."""
+    volatile = {unit: unit.stored for unit in units if unit.stored is not None and not unit.stored.is_durable}
+    if volatile:
+        for (unit, before), synced in zip(
+            volatile.items(), await writer.make_durable([*volatile.values()]), strict=True
+        ):
+            if unit.stored is before:  # a batch of closed files may have been quicker
+                unit.stored = synced
 
 
 def divide(extents: Sequence[Extent], reply: Committed) -> tuple[tuple[Extent, ...], tuple[Extent, ...]]:
@@ -555,4 +480,5 @@ def _extents(units: Iterable[Unit]) -> tuple[Extent, ...]:
 
 
 def _receipts(units: Iterable[Unit]) -> tuple[Receipt, ...]:
-    return tuple(receipt for unit in units if unit.stored for receipt in unit.stored.receipts)
+    """Only durable ones: the leader counts any receipt of a CREATE."""
+    return tuple(receipt for unit in units if unit.stored for receipt in unit.stored.receipts if receipt.durable)

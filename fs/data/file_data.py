@@ -15,10 +15,9 @@ import errno
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 import msgspec
 import trio
@@ -31,7 +30,7 @@ from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
-from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.appends import APPENDED_BYTES_MAX, Appends
@@ -61,8 +60,6 @@ from shoalfs.mds.messages import (
     Op,
     SetAttr,
 )
-
-UNDURABLE_CHUNKS_MAX: Final = 65_536  # of one file; beyond, write-back syncs what it stores, to keep fsync short
 
 log = logging.getLogger("shoal.fs.file_data")
 
@@ -207,15 +204,7 @@ class FileData:
     @property
     def needs_fsync(self) -> bool:
         """Whether something that this mount wrote may not be on disk yet."""
-        return self.is_dirty or self._committer.is_undurable
-
-    async def to_sync(self) -> dict[ChunkId, Unsynced]:
-        """As :meth:`Committer.to_sync`."""
-        return await self._committer.to_sync()
-
-    def synced(self, chunks: Collection[ChunkId]) -> None:
-        """These chunks are on disk; they may be of any files."""
-        self._committer.synced([chunk for chunk in self._committer.undurable if chunk in chunks])
+        return self.is_dirty or self.foreign_writes.are_adopted
 
     def changed_elsewhere(self, inode: Inode) -> bool:
         """Whether ``inode``, from a reply, shows that other clients have changed the bytes."""
@@ -285,11 +274,6 @@ class FileData:
     def forget(self) -> None:
         """Invalidate what is cached of the committed bytes."""
         self._contents.forget()
-
-    @property
-    def _syncs_long(self) -> bool:
-        """Whether so many committed chunks are not synced that an fsync would take long: store durably from now on."""
-        return len(self._committer.undurable) >= UNDURABLE_CHUNKS_MAX
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -414,16 +398,16 @@ class FileData:
         self._wrote(time.time_ns())
         return True
 
-    async def _commit_appends(self, *, durable: bool) -> None:
+    async def _commit_appends(self) -> None:
         """Begins every commit. Appends that come meanwhile may stay, unless other writes have come after them."""
-        await self._appends.commit(self._doubt_appends, durable=durable)
+        await self._appends.commit(self._doubt_appends)
         if self._dirty or self.backlog:
-            await self._appends.commit(self._doubt_appends, durable=durable)
+            await self._appends.commit(self._doubt_appends)
 
     def _doubt_appends(self) -> None:
         self.lose(PosixError(errno.EIO, "appended bytes may or may not be in the file: their commit got no reply"))
 
-    async def append(self, data: Buffer, *, durable: bool = False) -> int:
+    async def append(self, data: Buffer) -> int:
         """Append ``data`` to the file in one commit, even if other mounts append too. Returns its offset. Bytes written
         here before are committed first. After PeerUnreachable or DeadlineExceeded the data may have been appended."""
         if self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
@@ -437,7 +421,7 @@ class FileData:
                 await self.flush(durable=False)
                 async with self._exclusive(session):
                     # Bytes written meanwhile go to the offsets that the program gave, as if written after the append.
-                    landed = await self._committer.append(data, durable=durable) if data else self.size_bytes
+                    landed = await self._committer.append(data) if data else self.size_bytes
                     self._look_at_pieces()
                     return landed
         finally:
@@ -445,9 +429,9 @@ class FileData:
             budget.charge(-len(data), -len(data))
 
     async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
-        """Commit everything written before this call through any handle of this mount. If ``durable``, it is on the
-        disks of ``min_ack`` targets and of a quorum of the metadata service when this returns. ``is_last_try``: the
-        lease ends, so what cannot be committed is lost."""
+        """Commit everything written before this call through any handle of this mount. It is on the disks of
+        ``min_ack`` targets and of a quorum of the metadata service when this returns. ``durable``: for an fsync, which
+        covers cloned chunks too. ``is_last_try``: the lease ends, so what cannot be committed is lost."""
         if not (self.needs_fsync if durable else self.is_dirty):
             # No commit is in progress either: bytes stay in the backlog until its reply. Closing a file that was only
             # read comes here, and must not cost a task switch.
@@ -457,11 +441,13 @@ class FileData:
             kept = self.kept.count
             if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
                 self._services.metadata.keep_times(self.inode)
-            await self._commit_appends(durable=durable or self._syncs_long)
+            await self._commit_appends()
             self._take(self._dirty.take_all)
-            await self._committer.commit(durable=durable or self._syncs_long)
+            await self._committer.commit(for_fsync=durable)
             self.kept.ended(kept)
             self._look_at_pieces()
+            if durable:
+                await self.foreign_writes.sync_adopted()
 
     def inline_changes(self) -> CommitInline | None:
         """All its changes, for a step. None: not all are kept and fit into the inode, or a commit has had some."""
@@ -530,18 +516,17 @@ class FileData:
             self._lock.release()
 
     def created_with(self, stored: Stored) -> None:
-        """This mount has created the file with this one chunk, and has not synced it."""
+        """This mount has created the file with this one chunk."""
         contents = self._contents
         contents.learn_page(contents.inode, (stored.extent(contents.inode.size_bytes),), 0, None)
         contents.is_own, contents.foreign_changes = True, 0
-        self._committer.undurable[stored.chunk] = stored.holders
 
     async def commit_backlog(self, *, is_stored: bool = False) -> None:
         """Commit what is already taken for chunks, but not the window that is still being filled. ``is_stored``: only
         as far as it is stored, if any is."""
         async with self._exclusive():
-            await self._commit_appends(durable=self._syncs_long)
-            await self._committer.commit(durable=self._syncs_long, is_stored=is_stored)
+            await self._commit_appends()
+            await self._committer.commit(is_stored=is_stored)
             self._look_at_pieces()
 
     async def merge(self, start: int, end: int) -> int:
@@ -593,7 +578,7 @@ class FileData:
             raise PosixError(errno.EFBIG)
         async with self._exclusive(session):
             while self._appends and (request.size_bytes or 0) > self._contents.inode.size_bytes:
-                await self._commit_appends(durable=False)  # they would land behind the new end
+                await self._commit_appends()  # they would land behind the new end
             entry = await self._services.metadata.mutate(Op.SETATTR, request, Entry, session)
             if request.size_bytes is None:
                 self._contents.learn(entry.inode)
@@ -635,7 +620,7 @@ class FileData:
         with self.kept.paused():
             await self.flush(durable=False)
             async with self._exclusive(session):
-                with self._committer.cloning():
+                with self.foreign_writes.cloning():
                     reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
                     while reply.again:
                         reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
@@ -653,7 +638,7 @@ class FileData:
     def discard(self) -> None:
         """Drop uncommitted bytes that no program can read again, as when the file is unlinked and closed."""
         self.merger.tail.clear()
-        self._committer.forget_undurable()
+        self.foreign_writes.are_adopted = False
         self._drop_uncommitted()
 
     def _drop_uncommitted(self, *, is_stepped: bool = False) -> None:
@@ -695,7 +680,7 @@ class FileData:
         self.backlog.clear()
         self._committer.truncation = None
         self._appends.clear()
-        self._committer.forget_undurable()
+        self.foreign_writes.are_adopted = False
         self._contents.forget()
         self._recharge()
         return lost

@@ -1,13 +1,13 @@
 """FileTable: creates the parts that store and read the bytes of one mount, and keeps the data of its files.
 
-There is one FileData per inode as long as anything of it is worth keeping: dirty bytes, chunks that may not be on disk,
-or cached extents. So a file that is opened again finds what its last close left. New files get theirs when they
-are first used (`fs/data/plain_files.py`, `fs/data/written_files.py`).
+There is one FileData per inode as long as anything of it is worth keeping: dirty bytes or cached extents. So a file
+that is opened again finds what its last close left. New files get theirs when they are first used
+(`fs/data/plain_files.py`, `fs/data/written_files.py`).
 """
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -22,7 +22,7 @@ from shoalfs.fs.base.interfaces import Chunks, Metadata
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
-from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.refused_chunks import Discards
 from shoalfs.fs.chunks.replication import Replication
@@ -36,11 +36,9 @@ from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Extent, Inode
 
-FILES_KEPT_MAX: Final = 16_384  # closed files whose extents or unsynced chunks are remembered
+FILES_KEPT_MAX: Final = 16_384  # closed files whose extents are remembered
 
 INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyond, closed files are dropped
-
-_SYNCED_AHEAD: Final = 1_000  # of the files that are next to be dropped, with one request to each target
 
 
 class FileTable:
@@ -104,7 +102,7 @@ class FileTable:
         self._services.reader.limit_gets(budget.gets)
         self.writer = self._services.writer
         self.slow_targets = SlowTargets(metadata, [self.writer.take_done, engine.take_done])
-        self.plain = PlainFiles(self._services, self.written, self.file)
+        self.plain = PlainFiles(self._services, self.written, self.file, files_max)
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:
@@ -119,6 +117,7 @@ class FileTable:
         """Drop the read cache, and what is cached of the bytes of files that have nothing uncommitted."""
         self._cache.clear()
         self.written.clear()
+        self.plain.created.clear()
         for file in self._files.values():
             if not file.is_dirty:
                 file.forget()
@@ -160,14 +159,14 @@ class FileTable:
 
     async def sync(self, inode: Inode) -> None:
         """Make durable what this mount wrote to the file, open or closed. Raises ShoalError."""
-        file = self.file(inode) if inode.ino in self.plain.unsynced else self.find(inode.ino)
+        file = self.find(inode.ino)
         if file is not None and file.needs_fsync:
             await file.flush(durable=True)
 
     def removed(self, ino: InodeId) -> None:
         """The file has lost its last name and is not open: nothing of it is needed any more."""
         self.written.drop(ino)
-        self.plain.unsynced.pop(ino, None)
+        self.plain.created.pop(ino, None)
         file = self._files.pop(ino, None)
         if file is not None:
             for extent in file.known_extents:
@@ -206,34 +205,18 @@ class FileTable:
             nursery.start_soon(self.engine.run)
 
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
-        """Commit all dirty bytes, once (syncfs, unmount); with ``durable`` also sync what was committed before. Returns
-        the errors of the files that failed."""
+        """Commit all dirty bytes, once (syncfs, unmount); ``durable``: as in :meth:`FileData.flush`. Returns the
+        errors of the files that failed."""
         self.plain.restore_dirty()
-        if durable:
-            await self.plain.sync(len(self.plain.unsynced))
-            await self._sync_together(self._files.values())
         return await _flush_each(
             [file for file in self._files.values() if (file.needs_fsync if durable else file.is_dirty)],
             durable=durable,
         )
 
-    async def _sync_together(self, among: Iterable[FileData]) -> None:
-        """Sync what these files have committed. Chunks for which that fails are left to the files' own syncs, which
-        raise the error."""
-        files = [file for file in among if file.needs_fsync]
-        held: dict[ChunkId, Unsynced] = {}
-        for file in files:
-            with suppress(ShoalError):
-                held.update(await file.to_sync())
-        if held:
-            synced = await self._services.writer.sync_all(held)
-            for file in files:
-                file.synced(synced)
-
     @property
     def unsynced_files(self) -> int:
         """The number of files with writes that may not be on disk."""
-        return len(self.plain.dirty) + len(self.plain.unsynced) + sum(file.needs_fsync for file in self._files.values())
+        return len(self.plain.dirty) + sum(file.needs_fsync for file in self._files.values())
 
     def is_dirty(self, ino: InodeId) -> bool:
         """Whether this mount has uncommitted bytes of the file."""
@@ -279,7 +262,7 @@ class FileTable:
 
     def _inline_kept(self, change_bytes: int) -> None:
         self._inline_bytes += change_bytes
-        if self._has_too_many() or len(self.plain.unsynced) > FILES_KEPT_MAX * self._share:
+        if self._has_too_many():
             self._crowded.set()
 
     def _has_too_many(self) -> bool:
@@ -294,17 +277,11 @@ class FileTable:
         while True:
             await self._crowded.wait()
             self._crowded = trio.Event()
-            while len(self.plain.unsynced) > FILES_KEPT_MAX * self._share:
-                await self.plain.sync(_SYNCED_AHEAD)
             left = len(self._files)  # each is checked once
             while self._has_too_many() and left > 0:
                 oldest = list(islice(self._files.values(), FLUSHES_IN_FLIGHT_MAX))
                 left -= len(oldest)
                 closed = [file for file in oldest if not self._is_open(file.ino)]
-                if any(file.needs_fsync for file in closed):
-                    ahead = islice(self._files.values(), min(_SYNCED_AHEAD, len(self._files) // 4))
-                    with suppress(ShoalError):  # their own syncs meet it again
-                        await self._sync_together(ahead)
                 failures = await _flush_each([file for file in closed if file.needs_fsync], durable=True)
                 for file in oldest:
                     if not self._has_too_many():

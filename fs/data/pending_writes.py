@@ -8,7 +8,7 @@ kept for retries, until the commit that links them has succeeded:
 The main rule: units are committed in the order in which they were taken, so that later writes replace earlier ones.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -91,12 +91,6 @@ class Unit:
             Extent(start, length, chunk.chunk, within, self.payload_bytes, chunk.chunk_hash, chunk.fragments)
             for start, within, length in spans
         ]
-
-
-def syncs_needed(acknowledged: Collection[TargetId], min_ack: int) -> int:
-    """On how many targets a chunk has to be synced that ``acknowledged`` have stored: fewer than ``min_ack`` if the
-    pool required fewer at that time. If the group has moved since, its current targets are asked too, and count."""
-    return max(1, min(min_ack, len(acknowledged)))
 
 
 def give_up_refused(units: Iterable[Unit], epochs: Mapping[TargetId, int]) -> None:

@@ -4,14 +4,13 @@ Most files of an ingest are never touched again, and a FileData for each would c
 **plain file** is only its inode and its bytes, and is stored and committed in batches (`fs/pending/deferred_close.py`).
 
 The main rule: a plain file handles no errors and no changes. As soon as anything else concerns it, it gets a FileData
-in the state that it would have had all along: dirty; dirty and locked by its batch; or committed and not synced.
+in the state that it would have had all along: dirty; dirty and locked by its batch; or committed.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 
 import trio
 from msgspec.structs import replace
@@ -19,10 +18,10 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Stored
-from shoalfs.fs.chunks.chunk_writer import Unsynced, Write
+from shoalfs.fs.chunks.chunk_writer import Write
 from shoalfs.fs.data.committer import Committer, WholeFile
 from shoalfs.fs.data.file_data import FileData, Services
-from shoalfs.fs.data.pending_writes import Held, syncs_needed
+from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Inode
 
@@ -49,16 +48,20 @@ class PlainFile:
 
 class PlainFiles:
     """``file_of`` is :meth:`FileTable.file`, which calls :meth:`restore`. Invariant: a file is in at most one of
-    ``dirty`` and ``unsynced``, and has no FileData then. The limit on dirty bytes and the table bound them."""
+    ``dirty`` and ``created``, and has no FileData then. The limit on dirty bytes bounds the one, ``created_max`` the
+    other."""
 
-    def __init__(self, services: Services, written: WrittenFiles, file_of: Callable[[Inode], FileData]) -> None:
+    def __init__(
+        self, services: Services, written: WrittenFiles, file_of: Callable[[Inode], FileData], created_max: int
+    ) -> None:
+        self._created_max = created_max
         self._writer = services.writer
         self._budget = services.budget
         self._counters = services.counters
         self._written = written
         self._file_of = file_of
         self.dirty: dict[InodeId, PlainFile] = {}
-        self.unsynced: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # as they were created
+        self.created: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # the oldest first
 
     def add(self, inode: Inode, data: bytes) -> PlainFile:
         plain = self.dirty[inode.ino] = PlainFile(inode, data)
@@ -91,7 +94,7 @@ class PlainFiles:
     async def _put(self, files: Sequence[PlainFile], wholes: Sequence[WholeFile]) -> list[ShoalError | None]:
         async def store_many(others: Sequence[Write]) -> list[Stored | ShoalError]:
             writes = [Write(plain.inode, 0, (memoryview(plain.data),), False) for plain in files]
-            results = await self._writer.store_many([*writes, *others], durable=False)
+            results = await self._writer.store_many([*writes, *others])
             for plain, stored in zip(files, results, strict=False):
                 plain.stored = stored
             return results[len(files) :]
@@ -112,7 +115,9 @@ class PlainFiles:
             self._budget.charge(-len(plain.data))
             if stored is not None:
                 self._writer.committed(stored)
-                self.unsynced[result.ino] = result, stored
+                self.created[result.ino] = result, stored
+                if len(self.created) > self._created_max:
+                    self.created.popitem(last=False)
             self._written.add(result, plain.data)
             self._counters["plain_files"] += 1
         else:
@@ -135,7 +140,7 @@ class PlainFiles:
         """The one from which the FileData of this file has to be made."""
         if (plain := self.dirty.get(inode.ino)) is not None:
             return plain.inode
-        return self.unsynced.get(inode.ino, (inode,))[0]
+        return self.created.get(inode.ino, (inode,))[0]
 
     def restore(self, file: FileData) -> None:
         """Move what is here of the file into its new FileData."""
@@ -147,8 +152,8 @@ class PlainFiles:
                 file.fill(plain.data, 0)
             if plain.storing is not None:
                 plain.whole = file.begin_whole()
-        elif file.ino in self.unsynced:
-            created, stored = self.unsynced.pop(file.ino)
+        elif file.ino in self.created:
+            created, stored = self.created.pop(file.ino)
             file.created_with(stored)
             if (data := self._written.get(created)) is not None:
                 self._writer.cache(stored, data)
@@ -156,18 +161,3 @@ class PlainFiles:
     def restore_dirty(self) -> None:
         for plain in list(self.dirty.values()):
             self._file_of(plain.inode)
-
-    async def sync(self, count_max: int) -> None:
-        """Sync the oldest, and forget them. Those for which that fails get a FileData, whose sync raises the error."""
-        oldest, synced = list(islice(self.unsynced.values(), count_max)), set()
-        with suppress(ShoalError):
-            held = {}
-            for inode, stored in oldest:
-                need = syncs_needed(stored.holders, await self._writer.min_ack(inode.pool))
-                held[stored.chunk] = Unsynced({*stored.holders, *self._writer.holders(stored.chunk)}, need)
-            synced = await self._writer.sync_all(held)
-        for inode, stored in oldest:
-            if stored.chunk in synced:
-                self.unsynced.pop(inode.ino, None)
-            elif inode.ino in self.unsynced:
-                self._file_of(inode)

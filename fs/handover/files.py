@@ -123,8 +123,8 @@ class KeptFile(FileData):
         return super().attributes_set(inode, mtime=mtime)
 
     def _doubt_durability(self) -> None:
-        """Which chunks the predecessor has not synced is unknown, as for those of a clone: an fsync syncs all."""
-        self._committer.cloned = True
+        """A predecessor before 0.6.0 may have committed chunks without a sync: the next fsync syncs all."""
+        self.foreign_writes.are_adopted = True
 
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
         if self.is_outdated:
@@ -150,7 +150,7 @@ class KeptFile(FileData):
         journal.record(Entry(self.ino, offset_bytes, len(data), self._written_ns))
         return True
 
-    async def append(self, data: Buffer, *, durable: bool = False) -> int:
+    async def append(self, data: Buffer) -> int:
         """Returns -1 if a predecessor has appended the bytes."""
         if self._kept.ledger.applied_before(requests.APPEND) is not None:
             self._doubt_durability()
@@ -158,7 +158,7 @@ class KeptFile(FileData):
             return -1
         await self.flush(durable=False)
         requests.current().is_appending = lambda: self._committer.is_landing
-        return await super().append(data, durable=durable)
+        return await super().append(data)
 
     async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
         before = self._kept.journal.mark()

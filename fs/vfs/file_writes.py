@@ -96,7 +96,7 @@ class FileWrites:
                     self._pending.written(ino)
                     return file.size_bytes - len(data)
         handle.check_locks()
-        return await file.append(data, durable=handle.sync)
+        return await file.append(data)
 
     async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
         """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""

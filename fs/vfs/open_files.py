@@ -195,7 +195,7 @@ class OpenFiles:
         """Whether everything else is known that an open would fetch."""
         fetched = self._scans.take(inode)  # in any case: only a FileData notices that a chunk has moved
         table = self._file_table
-        file = table.file(inode) if inode.ino in table.plain.unsynced else table.find(inode.ino)
+        file = table.file(inode) if inode.ino in table.plain.created else table.find(inode.ino)
         if (file is not None and file.is_complete(inode)) or table.written.get(inode) is not None:
             return True
         if fetched is None or not inode.is_file:

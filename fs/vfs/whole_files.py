@@ -120,7 +120,7 @@ class WholeFiles:
         """Each request with extents in place of its bytes. The inode gives number, pool and chunk size."""
         units = [(layout, request, _units(request.data, layout.chunk_bytes)) for layout, request in files]
         writes = [Write(layout, unit.offset_bytes, unit.payload) for layout, _, own in units for unit in own]
-        results = iter(await self._core.files.writer.store_many(writes, durable=True))
+        results = iter(await self._core.files.writer.store_many(writes))
         return [_linked(request, {unit: next(results) for unit in own}) for _, request, own in units]
 
     async def _send(self, requests: Sequence[m.Create]) -> list[m.Inode | ShoalError]:

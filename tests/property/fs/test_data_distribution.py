@@ -208,7 +208,7 @@ async def stored_in_batches(monkeypatch, cluster, batches):
     writer = world.mount().writer
     for sizes in batches:
         writes = [Write(world.service.create(), 0, [memoryview(bytes(size))]) for size in sizes]
-        results = await writer.store_many(writes, durable=False)
+        results = await writer.store_many(writes)
         assert {len(stored.holders) for stored in results} == {cluster.index.pools[1].replicas}
     return world.servers
 

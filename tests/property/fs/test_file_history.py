@@ -183,7 +183,6 @@ class History:
     committed: bytearray = field(default_factory=bytearray)
     pending: list[tuple[int, bytes]] = field(default_factory=list)
     behind: bool = False
-    excused: set[int] = field(default_factory=set)  # chunks that A did not write, or was told had failed
     value: int = 0
     sessions: int = 0
     merged: int = 0  # pieces
@@ -289,13 +288,12 @@ class History:
         self.commit_pending()
         self.pending.clear()
         self.behind &= not had_pending
-        if durable:
-            self.check_durable()
+        assert not (durable and self.file.needs_fsync)
+        self.check_durable()
 
     def check_durable(self) -> None:
-        """All that A wrote since it was mounted is on two disks. B syncs whatever it does."""
-        assert not self.file.needs_fsync
-        for chunk in self.linked() - self.excused:
+        """All that is committed is on two disks, with or without an fsync."""
+        for chunk in self.linked():
             assert sum(chunk in synced for synced in self.cluster.servers.durable.values()) >= 2
 
     def linked(self) -> set[int]:
@@ -315,7 +313,6 @@ class History:
             if losing > self.cluster.lose_answers:
                 self.behind = True
                 self.committed += piece
-                self.excused |= self.linked()
             return
         self.commit_pending()
         self.pending.clear()
@@ -382,7 +379,6 @@ class History:
             self.behind |= behind and not length  # nothing was done, so nothing was learned
         except LayoutConflict:
             assert len(self.committed) <= INLINE < at + length or self.inode().storage == m.Storage.INLINE
-        self.excused |= set() if self.file.needs_fsync else self.linked()
 
     def inode(self) -> m.Inode:
         return self.cluster.extents(self.ino)[0].inode
@@ -455,7 +451,6 @@ class History:
 
     async def crash(self, at: int, length: int) -> None:
         self.pending.clear()
-        self.excused |= self.linked()
         self.cluster.lose_answers = 0
         self.mount_a()
         await self.reopen(at, length)

@@ -29,7 +29,6 @@ from shoalfs.base.ids import ChunkId, InodeId, TargetId, chunk_pg
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.chunks.placement import Placement
-from shoalfs.fs.data.pending_writes import syncs_needed
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock, Steps
 from shoalfs.mds.leader.heartbeats import Heartbeats
@@ -351,7 +350,7 @@ class DataWorld:
                 if not server.lies:
                     server.unsynced.discard(chunk)
                 synced += target not in unheard
-            if synced >= syncs_needed(holders, placement.min_ack(POOL)):
+            if synced >= max(1, min(placement.min_ack(POOL), len(holders))):
                 del writer.undurable[chunk]
                 self.promised.add(chunk)
             elif all(chunk != extent.chunk for extent in self.extents()):

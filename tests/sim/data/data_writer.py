@@ -51,8 +51,8 @@ def pieces_of(data: bytes, pool: m.Pool) -> Pieces:
 @dataclass
 class Writer:
     """``state``: idle -> storing -> stored -> idle, or gone for good. ``waiting``: targets that were sent the chunk and
-    have not answered. ``undurable``: as in fs/data/committer.py. ``makes``: the file is new, and the metadata service
-    is told of it with the extents (fs/pending/deferred_close.py)."""
+    have not answered. ``undurable``: what it has committed without a sync, as clients before 0.6.0 do. ``makes``: the
+    file is new, and the metadata service is told of it with the extents."""
 
     session: SessionId
     ino: InodeId
@@ -127,7 +127,7 @@ class Writer:
         assert self.unit is not None
         assert self.unit.stored is not None
         stored = self.unit.stored
-        if not self.durable and stored.durable_receipts < len(stored.receipts):
+        if not self.durable and not stored.is_durable:
             self.undurable[stored.chunk] = stored.holders
         self.rest()
 

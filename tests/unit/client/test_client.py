@@ -334,10 +334,10 @@ async def test_names_and_attributes_of_many_files(cluster, client):
 
 
 @pytest.mark.parametrize("syncs_early", [False, True])
-async def test_a_client_that_syncs_early_leaves_nothing_for_the_sync(cluster, syncs_early):
+async def test_a_write_leaves_nothing_for_the_sync(cluster, syncs_early):
     async with connected(cluster, syncs_early=syncs_early) as client:
         await client.write("/f", LARGE)
-        assert client.shared.files.find((await client.stat("/f")).ino).needs_fsync is not syncs_early
+        assert not client.shared.files.find((await client.stat("/f")).ino).needs_fsync
         assert await client.read("/f") == LARGE
 
 

@@ -188,14 +188,12 @@ async def test_one_failing_target_is_made_up_for_and_two_are_not(autojump_clock)
     assert extents(world, file) == [extent], "less than min_ack is never acknowledged"
 
 
-async def test_fsync_of_what_was_committed_without_syncs_the_fragments(autojump_clock) -> None:
+async def test_commit_without_fsync_syncs_the_fragments(autojump_clock) -> None:
     world = fragmented()
     file = await world.opened(world.mount(), world.service.create().ino)
     await file.write(0, random.Random(1).randbytes(CHUNK))
     await file.flush(durable=False)
     (extent,) = extents(world, file)
-    assert not any(extent.chunk in held for held in world.servers.durable.values())
-    await file.flush(durable=True)
     assert sum(extent.chunk in held for held in world.servers.durable.values()) == WIDTH
 
 

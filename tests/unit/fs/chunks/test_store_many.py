@@ -14,21 +14,20 @@ pytestmark = pytest.mark.usefixtures("autojump_clock")
 SMALL = [bytes([number]) * 1000 for number in range(10)]
 
 
-async def store(world, contents, *, durable=False, **options):
+async def store(world, contents, **options):
     writes = [Write(world.service.create(), 0, [memoryview(data)]) for data in contents]
-    return await world.mount(**options).writer.store_many(writes, durable=durable)
+    return await world.mount(**options).writer.store_many(writes)
 
 
 def copies(world, results):
     return [[world.servers.chunks[target][stored.chunk] for target in stored.holders] for stored in results]
 
 
-@pytest.mark.parametrize("durable", [False, True])
-async def test_batches_keep_to_the_limits_of_a_request(durable):
+async def test_batches_keep_to_the_limits_of_a_request():
     world, contents = World(targets=2), [noise(513 * KIB), *[noise(512 * KIB)] * 23, *SMALL * 30]
-    results = await store(world, contents, durable=durable)
+    results = await store(world, contents)
     assert copies(world, results) == [[data] * 2 for data in contents]
-    assert {stored.durable_receipts for stored in results} == {2 * durable}
+    assert all(stored.is_durable for stored in results)
     assert sorted(len(sizes) for _, sizes in world.servers.batches) == [22, 22, 45, 45, 256, 256]
 
 
@@ -50,7 +49,7 @@ async def test_parts_for_idle_servers_grow_with_what_was_stored():
     world = World()
     writer, writes = world.mount().writer, [Write(world.service.create(), 0, [memoryview(bytes(128 * KIB))])] * 8
     for _ in range(20):
-        await writer.store_many(writes, durable=False)
+        await writer.store_many(writes)
     counts = [len(sizes) for _, sizes in world.servers.batches]
     assert (counts[:4], counts[-4:]) == ([4] * 4, [8] * 4)
 

@@ -129,7 +129,7 @@ async def test_parts_of_a_batch_go_to_different_servers(autojump_clock):
     doubled = 0
     for _ in range(30):
         links.most_owed.clear()
-        await links.writer.store_many([Write(INODE, 0, [CHUNK[: 110 * KIB]])] * 96, durable=False)
+        await links.writer.store_many([Write(INODE, 0, [CHUNK[: 110 * KIB]])] * 96)
         doubled += max(links.most_owed.values()) > 1
     assert doubled <= 10, "in the order of the schedule most have"
     assert all(abs(count - 720) <= 72 for count in links.stored.values()), links.stored
@@ -141,7 +141,7 @@ async def test_a_small_chunk_does_not_wait_until_batches_end(autojump_clock):
     async def store_batches():
         nonlocal batches
         for _ in range(10):
-            await links.writer.store_many([Write(INODE, 0, [CHUNK[: 110 * KIB]])] * 100, durable=False)
+            await links.writer.store_many([Write(INODE, 0, [CHUNK[: 110 * KIB]])] * 100)
             batches += 1
 
     async with trio.open_nursery() as nursery:

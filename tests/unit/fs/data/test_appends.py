@@ -21,7 +21,7 @@ async def test_late_appends_land_behind_those_of_others(record):
     late = await new_file(world, world.mount())
     other = await world.opened(world.mount(), late.ino)
     assert late.append_in_memory(record)
-    await other.append(record[::-1], durable=True)
+    await other.append(record[::-1])
     await late.flush(durable=False)
     assert world.service.read_back(late.ino) == bytes(await late.read(0, CHUNK)) == record[::-1] + record
     assert late.is_mixed

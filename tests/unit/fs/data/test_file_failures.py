@@ -116,14 +116,14 @@ async def test_chunks_in_a_queue_share_one_wait_for_dead_targets(autojump_clock,
         down = tuple(msgspec.structs.replace(t, state=TargetState.DOWN) for t in up.targets)
         world.service.map = msgspec.structs.replace(up, epoch=2, targets=down)
         await world.clients[0].refresh_map()
-    results = await mount.writer.store_many(writes, durable=False)
+    results = await mount.writer.store_many(writes)
     assert all(isinstance(one, TargetDown | PeerUnreachable) for one in results)
     assert 20 <= trio.current_time() < 30
 
     world.service.map = msgspec.structs.replace(up, epoch=3)
     for restart_s in (0, 10):  # the next outage gets the whole wait again
         world.servers.on_put = silent_until(trio.current_time() + restart_s)
-        assert not any(isinstance(one, Exception) for one in await mount.writer.store_many(writes, durable=False))
+        assert not any(isinstance(one, Exception) for one in await mount.writer.store_many(writes))
 
 
 async def test_write_and_fsync_stall_while_targets_restart(autojump_clock) -> None:

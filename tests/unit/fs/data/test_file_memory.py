@@ -111,28 +111,23 @@ async def test_flush_all_and_stale_error() -> None:
     assert [file.needs_fsync for file in files] == [False, False, True, False, False]
 
 
-async def test_files_are_forgotten_only_when_they_are_on_disk(monkeypatch, autojump_clock) -> None:
+async def test_files_are_forgotten_only_when_they_are_committed(monkeypatch, autojump_clock) -> None:
     monkeypatch.setattr("shoalfs.fs.data.file_table.FILES_KEPT_MAX", 3)
     world = World()
     async with world.running() as mount:
-        files = [await new_file(world, mount) for _ in range(3)]
+        usual, gone, stuck = files = [await new_file(world, mount) for _ in range(3)]
         for file in files:
             await file.write(0, noise(CHUNK))
-            await file.flush(durable=False)
-        gone = files[1]
-        del world.service.files[gone.ino]  # removed meanwhile, and its chunks collected
-        lost = files[2]  # committed, and then lost by its targets before they synced
-        for held in world.servers.chunks.values():
-            for chunk in [*gone._committer.undurable, *lost._committer.undurable]:
-                held.pop(chunk, None)
+        del world.service.files[gone.ino]
+        world.service.before = lambda op, request: PeerUnreachable() if request.ino == stuck.ino else None
         for _ in range(9):
             await new_file(world, mount)
         await trio.sleep(1)
-        assert mount.find(files[0].ino) is None
-        assert durable_copies(world, files[0].ino) == [2]
+        assert mount.find(usual.ino) is None
+        assert durable_copies(world, usual.ino) == [2]
         assert mount.find(gone.ino) is None
-        assert mount.find(lost.ino) is lost
-        assert lost.needs_fsync
+        assert mount.find(stuck.ino) is stuck
+        assert stuck.is_dirty
 
 
 async def test_writers_readers_and_flushes_side_by_side(autojump_clock) -> None:

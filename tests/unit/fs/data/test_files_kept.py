@@ -7,7 +7,6 @@ import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.world import World, durable_copies, new_file
 
 
 @pytest.fixture
@@ -50,18 +49,3 @@ async def test_an_open_file_is_not_forgotten(cluster, monkeypatch, limit):
         await one.close(again)
         await one.write_file(b"d", b"y" * 100)
         await forgotten(one, ino)
-
-
-async def test_files_are_synced_together_before_they_are_forgotten(monkeypatch, nursery, autojump_clock):
-    monkeypatch.setattr("shoalfs.fs.data.file_table.FILES_KEPT_MAX", 400)
-    fake = World(replicas=2)
-    mount, inos = fake.mount(), []
-    nursery.start_soon(mount.run)
-    for _ in range(420):
-        file = await new_file(fake, mount)
-        await file.write(100_000, b"x")
-        await file.flush(durable=False)
-        inos.append(file.ino)
-    await trio.sleep(1)
-    assert [durable_copies(fake, ino) for ino in inos if mount.find(ino) is None] == [[2]] * 20
-    assert len(fake.servers.syncs) == len(fake.servers.chunks)

@@ -99,18 +99,6 @@ async def test_one_in_very_many_pieces_is_committed_alone(cluster, mount):
     await is_there(cluster, directory, {b"f": (b"p" + bytes(999)) * 99 + b"p"})
 
 
-async def test_what_it_wrote_is_synced_by_a_later_fsync(cluster, mount):
-    """The receipts were of pages in memory: who fsyncs has to know of these chunks."""
-    one, directory = mount
-    ino = await one.write_file(b"f", LARGE, directory)
-    await one.closes.settle()
-    assert one.data_path.find(ino).needs_fsync
-    number, _ = await one.vfs.files.open(ROOT, ino, 0)
-    await one.vfs.files.fsync(number)
-    assert not one.data_path.find(ino).needs_fsync
-    await one.close(number)
-
-
 async def test_refused_receipts_have_it_stored_again(cluster, mount, monkeypatch):
     """As after a restart of a chunkserver between the two steps. The others of its batch are told."""
     one, directory = mount

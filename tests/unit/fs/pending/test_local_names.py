@@ -278,7 +278,6 @@ async def test_chunks_are_on_disk_before_a_rename_replaces_a_file(cluster):
     async with alone(cluster) as (one, top):
         await at_rest(one, b"old", top)
         new = await at_rest(one, b"new", top, b"x" * 100_000)
-        assert one.data_path.find(new).needs_fsync
         await one.vfs.rename(ROOT, top, b"new", top, b"old", 0)
         assert one.steps.steps == 1
         assert not one.data_path.find(new).needs_fsync

@@ -130,7 +130,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
         await one.close(number)
 
     if moment == "storing":
-        monkeypatch.setattr(table.writer, "store_many", lambda writes, durable: late(store(writes, durable=durable)))
+        monkeypatch.setattr(table.writer, "store_many", lambda writes: late(store(writes)))
     elif moment in ("sent", "stored ahead"):
         intercept_files(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
     if moment == "stored ahead":
@@ -203,34 +203,15 @@ async def test_a_failure_of_storing_ahead_is_not_that_of_the_commit(cluster, mou
     await is_there(cluster, top, files)
 
 
-async def test_no_chunk_is_forgotten_before_its_sync(mount, monkeypatch):
+async def test_chunks_are_on_disk_before_their_files_are_created(mount, monkeypatch):
     one, top = mount
-    table, synced = one.data_path, []
-    real = table.writer._sync_batch
-
-    async def noted(target, chunks):
-        synced.extend(chunks)
-        return await real(target, chunks)
-
-    monkeypatch.setattr(table.writer, "_sync_batch", noted)
+    table = one.data_path
+    monkeypatch.setattr(table.plain, "_created_max", 2)
+    monkeypatch.setattr(table.writer, "_sync_batch", away)
     _, inos = several(one, top)
     await one.closes.settle()
-    chunks = [table.plain.unsynced[ino][1].chunk for ino in inos]
-    number, _ = await one.vfs.files.open(ROOT, inos[0], os.O_RDONLY)
-    await one.vfs.files.fsync(number)
+    assert [*table.plain.created] == [*inos[-2:]]
+    assert all(stored.is_durable for _, stored in table.plain.created.values())
+    number, _ = await one.vfs.files.open(ROOT, inos[-1], os.O_RDONLY)
+    await one.vfs.files.fsync(number)  # it asks no chunkserver
     await one.close(number)
-    assert synced == [chunks[0]] * 2
-    await one.vfs.rename(ROOT, top, b"f1", top, b"f0", 0)
-    assert synced[2:] == [chunks[1]] * 2
-    with monkeypatch.context() as patch:
-        patch.setattr(table.writer, "_sync_batch", away)
-        patch.setattr("shoalfs.fs.chunks.placement.Placement.may_come_back", lambda *_: False)
-        assert len(await table.flush_all(durable=True)) == 1
-    assert not await table.flush_all(durable=True)
-    assert synced[4:] == [chunks[2]] * 2
-
-    monkeypatch.setattr("shoalfs.fs.data.file_table.FILES_KEPT_MAX", 4)
-    several(one, top, 5, b"g")
-    await one.closes.settle()
-    await wait_until(lambda: not table.plain.unsynced)
-    assert len(synced[6:]) == 10

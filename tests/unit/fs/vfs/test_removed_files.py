@@ -1,6 +1,5 @@
 """What a mount remembers of files that were removed: nothing, once nobody has them open."""
 
-import logging
 import os
 
 import pytest
@@ -122,31 +121,9 @@ async def test_a_removed_directory_leaves_no_names(cluster):
         assert len(one.cache._names) <= 1
 
 
-async def test_file_removed_elsewhere_is_forgotten_without_a_warning(cluster, monkeypatch, caplog):
-    """Its chunks were never synced, and are gone."""
-    async with cluster.client() as one, cluster.client() as two:
-        await ready(one, two)
-        ino = await one.write_file(b"f", LARGE)
-        await closed(one)
-        assert one.data_path.find(ino).needs_fsync
-        await two.vfs.unlink(ROOT, ROOT_INODE, b"f")
-        with trio.fail_after(10):
-            while await gone(two, ino) is False:
-                await trio.sleep(0.05)
-        monkeypatch.setattr("shoalfs.fs.chunks.chunk_writer.ChunkWriter.sync", nothing_there)
-        with caplog.at_level(logging.WARNING):
-            assert await one.data_path.flush_all(durable=True) == []
-        assert not one.data_path.find(ino).needs_fsync
-        assert not [record for record in caplog.records if "write-back" in record.message]
-
-
 async def gone(client, ino):
     try:
         await client.session.read(m.GETATTR, m.GetAttr(ino, client.metadata.session))
     except Exception:
         return True
     return False
-
-
-async def nothing_there(self, held, need):
-    return dict.fromkeys(held, ())

@@ -202,10 +202,10 @@ async def test_a_rename_makes_what_was_written_durable_first(cluster):
     async with cluster.client() as one:
         await one.write_file(b"tmp", LARGE)
         file = one.data_path.find((await one.vfs.lookup(ROOT, ROOT_INODE, b"tmp")).ino)
-        assert file.needs_fsync
+        await file.write(len(LARGE), b"dirty")
         await one.vfs.rename(ROOT, ROOT_INODE, b"tmp", ROOT_INODE, b"checkpoint", 0)
         assert not file.needs_fsync
-        assert await one.read_file(b"checkpoint") == LARGE
+        assert await one.read_file(b"checkpoint") == LARGE + b"dirty"
 
 
 async def test_extended_attributes_and_layouts(cluster):
