@@ -12,10 +12,16 @@ _UNSAFE: Final = re.compile(
     "]"
 )
 
+_CHARS_MAX: Final = 10_000  # room for two paths of the greatest length
+_KEPT_CHARS: Final = 400
+
 
 def printable(text: str) -> str:
     r"""``text`` with every unsafe character escaped: ``\x1b``, ``\u202e``; a byte that is not UTF-8 as ``\xe9``. The
-    result is one line: newlines are escaped, too."""
+    result is one line: newlines are escaped, too. Of a text of more than 10,000 characters only both ends are kept: a
+    message has its subject at the beginning, and its cause at the end."""
+    if len(text) > _CHARS_MAX:
+        text = f"{text[:_KEPT_CHARS]} [{len(text) - 2 * _KEPT_CHARS:,} characters left out] {text[-_KEPT_CHARS:]}"
     return _UNSAFE.sub(_written_out, text)
 
 

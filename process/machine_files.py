@@ -14,12 +14,10 @@ All are for the owner of the directory alone, who runs the servers. Any process 
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.user_files import TEXT_BYTES_MAX, read_up_to
 from shoalfs.process.new_file import new_file
-
-_FILE_BYTES_MAX: Final = 1 << 20
 
 
 class MachineFiles:
@@ -37,7 +35,9 @@ class MachineFiles:
         """Raises UserError."""
         try:
             with open(path, "rb", opener=self._open) as file:
-                return file.read(_FILE_BYTES_MAX)
+                return read_up_to(file, TEXT_BYTES_MAX)
+        except ValueError as error:
+            raise UserError(f"{path}: {error}: `shoal cluster leave --force`, then join again") from error
         except PermissionError as error:
             raise UserError(f"{path}: {error.strerror}: run this as root") from error
         except OSError as error:
@@ -52,7 +52,8 @@ class MachineFiles:
         """Only ``nodes`` must exist. Raises UserError."""
         if path != self.nodes and not path.exists():
             return ()
-        return tuple(filter(None, map(str.strip, self.read(path).decode(errors="replace").splitlines())))
+        lines = map(str.strip, self.read(path).decode("utf-8-sig", "replace").splitlines())
+        return tuple(line for line in lines if line and not (path == self.nodes and line.startswith("#")))
 
     def write(self, path: Path, content: bytes) -> None:
         """Replace a file; it is on disk on return. Raises OSError."""

@@ -8,6 +8,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.limits import MIB
+from shoalfs.base.user_files import read_up_to
+
+LIST_BYTES_MAX: Final = 256 * MIB
+LINES_MAX: Final = 4_000_000  # all paths are checked before the first is used, so they are kept in memory
+_PATH_CHARS_MAX: Final = 4_096
+_TOO_LONG: Final = "name directories instead of their files, or split the list"
 
 _MARKS: Final = (  # UTF-32 first: its little-endian mark begins with that of UTF-16
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -17,7 +24,6 @@ _MARKS: Final = (  # UTF-32 first: its little-endian mark begins with that of UT
 )
 _UNMARKED_LE: Final = re.compile(rb"[^\0]\0[^\0]\0")  # two ASCII characters in UTF-16
 _UNMARKED_BE: Final = re.compile(rb"\0[^\0]\0[^\0]")
-_LINE_END: Final = re.compile(r"\r\n|\r|\n")
 
 
 def read_paths(source: str) -> list[str]:
@@ -25,20 +31,28 @@ def read_paths(source: str) -> list[str]:
     UserError if one does not exist, with the line and the likely cause."""
     try:
         with open(0 if source == "-" else source, "rb", closefd=source != "-") as file:
-            text = _decoded(file.read())
+            text = _decoded(read_up_to(file, LIST_BYTES_MAX))
     except OSError as error:
         raise UserError(f"--from {source}: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise UserError(f"--from {source}: invalid {error.encoding} at byte {error.start}: save it as UTF-8") from error
+    except ValueError as error:
+        raise UserError(f"--from {source}: {error}: {_TOO_LONG}") from error
+    end = "\0" if "\0" in text else "\n"
+    if end == "\n":
+        text = text.replace("\r\n", end).replace("\r", end)
+    if text.count(end) > LINES_MAX:
+        raise UserError(f"--from {source}: more than {LINES_MAX:,} lines: {_TOO_LONG}")
     paths = []
-    for number, line in enumerate(text.split("\0") if "\0" in text else _LINE_END.split(text), 1):
+    for number, line in enumerate(text.split(end), 1):
         path = line.removeprefix("\ufeff")  # in any line: lists are concatenated
-        if not path.strip():
+        if not path.strip() or (end == "\n" and path.startswith("#") and not os.path.lexists(path)):
             continue
         try:
             os.lstat(path)
         except OSError as error:
-            cause = next((cause for meant, cause in _mistakes(path) if os.path.lexists(meant)), error.strerror)
+            mistakes = _mistakes(path) if len(path) <= _PATH_CHARS_MAX else ()
+            cause = next((cause for meant, cause in mistakes if os.path.lexists(meant)), error.strerror)
             raise UserError(f"--from {source}, line {number}: {path[:300]!r}: {cause}") from error
         paths.append(path)
     return paths

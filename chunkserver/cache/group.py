@@ -5,13 +5,12 @@ which signs one certificate for all members and is then discarded. It gives no r
 accepts connections with it, and dials with the certificate of its machine, whose rights decide what it gets.
 """
 
-import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.base.limits import MIB
+from shoalfs.base.user_files import read_text
 from shoalfs.process.config import Address
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, everybody_reads
 from shoalfs.transport.carriers.tls_session import Context
@@ -20,20 +19,44 @@ PEERS_MAX: Final = 1024
 _NAME: Final = "cache-group"
 
 
-def _addresses(places: Sequence[str], where: str) -> tuple[str, ...]:
-    if not 0 < len(places) <= PEERS_MAX:
-        raise UserError(f"{where}: expected 1 to {PEERS_MAX} caches: see `shoal cache group --help`")
+def _address(place: str, where: str) -> str:
     try:
-        return tuple(dict.fromkeys(str(Address.parse(f"tcp:{place.removeprefix('tcp:')}")) for place in places))
+        return str(Address.parse(f"tcp:{place.removeprefix('tcp:')}"))
     except ValueError as error:
         raise UserError(f"{where}: {error}") from None
+
+
+def _distinct(places: Sequence[str], where: str) -> tuple[str, ...]:
+    if not 0 < len(places) <= PEERS_MAX:
+        raise UserError(f"{where}: expected 1 to {PEERS_MAX} caches: see `shoal cache group --help`")
+    return tuple(dict.fromkeys(places))
+
+
+def _peers(path: str) -> Iterator[str]:
+    """Raises OSError, and UserError, which quotes no line that may be a part of the key."""
+    try:
+        lines = read_text(path).split("\n")
+    except ValueError as error:
+        raise UserError(f"{path}: {error}") from None
+    is_in_block = False
+    for number, line in enumerate(lines, 1):
+        words = line.partition("#")[0].split()
+        if not words:
+            continue
+        if words[0].startswith("-----"):
+            is_in_block = words[0] == "-----BEGIN"
+        elif len(words) == 2 and words[0].lower() == "peer":
+            yield _address(words[1].strip("\"'"), f"{path}, line {number}")
+        elif not is_in_block or len(words) > 1:
+            raise UserError(f"{path}, line {number}: expected `peer HOST:PORT`, or a comment that begins with #")
 
 
 def new_group(places: Sequence[str]) -> bytes:
     """The file for caches at these HOST:PORT. Raises UserError."""
     from shoalfs.transport.carriers import signing  # cryptography takes a tenth of a second to load
 
-    lines = "".join(f"peer {address}\n" for address in _addresses(places, "cache group"))
+    addresses = _distinct([_address(place, "cache group") for place in places], "cache group")
+    lines = "".join(f"peer {address}\n" for address in addresses)
     signer, key, now_s = signing.new_key(), signing.new_key(), int(time.time())
     authority = signing.new_authority(signer, _NAME, "0", now_s)
     holder = signing.Holder(name=_NAME, role="storage", address="cache.invalid", public_key=signing.public_of(key))
@@ -45,8 +68,7 @@ class Group:
     and OSError."""
 
     def __init__(self, path: str, machine: TlsPaths | None = None) -> None:
-        with open(path, errors="replace") as file:
-            self.addresses = _addresses(re.findall(r"^peer (\S+)$", file.read(MIB), re.MULTILINE), path)
+        self.addresses = _distinct(list(_peers(path)), path)
         if everybody_reads(path):
             raise UserError(f"{path}: every user can read the key of this group: chmod 600 {path}")
         machine = machine or TlsPaths(path, path, path)

@@ -15,7 +15,7 @@ name. Secrets are handed to the client of the store only; no error text has one 
 import configparser
 import http.client
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -23,6 +23,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from shoalfs.base.user_files import read_text
 from shoalfs.chunkserver.objects.bucket import StoreAway
 
 _ASK_S: Final = 5.0
@@ -87,24 +88,43 @@ def _in_file(path: str, profile: str) -> Keys | None:
 def ini_section(path: str, name: str) -> Mapping[str, str]:
     """A section of a file of credentials; empty if there is none. Raises StoreAway, whose message never quotes the
     file."""
-    parser = configparser.ConfigParser(interpolation=None)
+    parser = configparser.ConfigParser(interpolation=None, inline_comment_prefixes=("#", ";"))
     try:
-        with open(path, encoding="utf-8") as file:
-            parser.read_file(file)
+        parser.read_file(_unindented(read_text(path)))
     except OSError as error:
         raise StoreAway(f"{path}: the credentials cannot be read: {error.strerror}") from error
-    except (configparser.Error, UnicodeDecodeError):
-        raise StoreAway(f"{path}: not a file of credentials: expected lines `name = value` below [{name}]") from None
-    return dict(parser[name]) if name in parser else {}
+    except ValueError as error:
+        raise StoreAway(f"{path}: not a file of credentials: {error}") from None
+    except (configparser.DuplicateOptionError, configparser.DuplicateSectionError) as error:
+        raise StoreAway(f"{path}: line {error.lineno} repeats an earlier name: remove one of them") from None
+    except configparser.ParsingError as error:
+        line = error.lineno if isinstance(error, configparser.MissingSectionHeaderError) else error.errors[0][0]
+        expected = f"expected lines `name = value` below [{name}]"
+        raise StoreAway(f"{path}: not a file of credentials: line {line}: {expected}") from None
+    section: Mapping[str, str] = next((parser[one] for one in (name, f"profile {name}") if one in parser), {})
+    return {key: value.strip("\"'") for key, value in section.items()}
+
+
+def _unindented(text: str) -> Iterator[str]:
+    """configparser appends an indented line to the value before it. That is meant only below a name without a value,
+    such as `s3 =`."""
+    nested_in = None  # the indentation of such a name
+    for line in text.split("\n"):
+        bare = line.strip()
+        indentation = len(line) - len(line.lstrip())
+        if not bare or (nested_in is not None and indentation > nested_in):
+            yield line
+        else:
+            nested_in = indentation if bare.endswith("=") and not bare.partition("=")[2] else None
+            yield bare
 
 
 def _of_container(url: str, environment: Mapping[str, str]) -> Keys:
     token = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN", "")
     if path := environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"):
         try:
-            with open(path, encoding="ascii") as file:
-                token = file.read().strip()
-        except (OSError, UnicodeDecodeError):
+            token = read_text(path).strip().encode("ascii").decode()
+        except (OSError, ValueError):
             raise StoreAway(f"{path}: the token for the container's credentials cannot be read") from None
     return _decoded(url, _ask("GET", url, {"Authorization": token} if token else {}))
 

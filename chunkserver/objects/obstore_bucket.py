@@ -9,7 +9,9 @@ it gets, because the hash of the data is signed. Its ETag is the MD5 of what it 
 encrypted with KMS; where it has been that once, a new object with another ETag is read back and compared.
 """
 
+import codecs
 import hashlib
+import json
 import os
 import re
 import threading
@@ -25,6 +27,7 @@ import msgspec
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import KIB, MIB
+from shoalfs.base.user_files import read_text
 from shoalfs.chunkserver.objects import credentials
 from shoalfs.chunkserver.objects.bucket import Listed, NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.location import ObjectLocation
@@ -36,7 +39,6 @@ READ_S: Final = 20.0  # a read that fails is repeated for this long
 WRITE_S: Final = 60.0
 PAUSE_S: Final = 0.1  # the shortest before a patient request is repeated
 _BEAT_S: Final = 8.0  # for small objects that are written again and again: the next one is as good
-_KEY_FILE_BYTES_MAX: Final = 1 << 20
 _JOINED_BYTES: Final = 256 * KIB  # ranges closer than this are one request: the gap costs less than a round trip
 _TRIED_BYTES_MAX: Final = 64 * KIB  # small objects, such as that of each term, show what the ETags of a store are
 _PIECE_BYTES: Final = 512 * KIB  # of a stream, at least: obstore clears and fills each, best in the processor's cache
@@ -337,9 +339,15 @@ class ObstoreBucket:
         return store.AzureStore(place.bucket, config=self._azure(), **options)
 
     def _check_google_key(self, file: str) -> None:
-        """obstore calls a valid file of any other type malformed. Raises StoreAway, OSError, ValueError."""
-        with open(file, "rb") as opened:
-            kind = msgspec.json.decode(opened.read(_KEY_FILE_BYTES_MAX), type=_GoogleKey).type
+        """obstore calls a valid file of any other type malformed. Raises StoreAway, OSError."""
+        try:
+            text = read_text(file)
+            kind = msgspec.convert(json.loads(text), _GoogleKey).type
+            with open(file, "rb") as opened:
+                if opened.read(len(codecs.BOM_UTF8)) == codecs.BOM_UTF8:
+                    raise ValueError("it begins with a byte-order mark: save it as UTF-8 without one")
+        except (ValueError, RecursionError, msgspec.ValidationError) as error:  # none quotes the file
+            raise StoreAway(f"{self.url}: the credentials in {file} are malformed: {error}") from None
         if kind not in ("service_account", "authorized_user"):
             raise StoreAway(
                 f"{self.url}: {file} has credentials of type {kind[:40]!r}, which are not supported: use the key of a "

@@ -6,7 +6,9 @@ token that was truncated in a terminal from one that the cluster does not know.
 
 import base64
 import binascii
-from typing import Annotated, Final
+import re
+from contextlib import suppress
+from typing import Annotated, Final, TextIO
 
 import msgspec
 
@@ -20,6 +22,8 @@ TEXT_CHARS_MAX: Final = 8192
 
 _PREFIX: Final = "shoal1-"
 _CHECKSUM_BYTES: Final = 4
+# What editors, mail and chat programs put around a token, and into a line that they wrap.
+_PASTED: Final = re.compile(r"""[\s\\"'`<>\u00ad\u200b\ufeff\u2018\u2019\u201c\u201d]""")
 
 
 class JoinToken(Message, frozen=True):
@@ -43,8 +47,12 @@ class JoinToken(Message, frozen=True):
 
 def parse(text: str) -> JoinToken:
     """Raises UserError, which never repeats the text: it may be most of a secret."""
-    text = text.strip()
-    if not text.startswith(_PREFIX) or len(text) > TEXT_CHARS_MAX:
+    if len(text) > TEXT_CHARS_MAX:
+        raise UserError(f"token: it has more than {TEXT_CHARS_MAX:,} characters: give only the token")
+    text = _PASTED.sub("", text)
+    if _PREFIX in text and not text.startswith(_PREFIX):
+        raise UserError(f"token: there is text before it: give only the part from {_PREFIX} on")
+    if not text.startswith(_PREFIX):
         raise UserError(f"token: expected a string that begins with {_PREFIX}, from `shoal cluster token create`")
     try:
         whole = base64.urlsafe_b64decode(f"{text.removeprefix(_PREFIX)}==")
@@ -55,8 +63,21 @@ def parse(text: str) -> JoinToken:
         if token.role not in RIGHTS or not all(Address.parse(node).startswith("tcp:") for node in token.nodes):
             raise ValueError("role or address")
     except (ValueError, RecursionError, msgspec.DecodeError):
-        raise UserError("token: it is truncated or altered: copy all of it again") from None
+        raise UserError("token: it is truncated or altered: copy all of it again, and nothing else") from None
     return token
+
+
+def read(lines: TextIO) -> JoinToken:
+    """A token of one or more lines. No more is read once it is whole, or after an empty line: ``lines`` may be a
+    terminal. Raises as :func:`parse`."""
+    text = ""
+    while len(text) <= TEXT_CHARS_MAX and (line := lines.readline(TEXT_CHARS_MAX + 1)):
+        if text.strip() and not line.strip():
+            break
+        text += line
+        with suppress(UserError):
+            return parse(text)
+    return parse(text)
 
 
 def _checksum(body: bytes) -> bytes:

@@ -144,7 +144,7 @@ def join(
 ) -> None:
     """Join a cluster in the role that the token grants, and set up this machine's certificate, configuration and
     services. A failed join can be repeated. A member can join again to get a role with more rights."""
-    parsed = join_token.parse(sys.stdin.readline(join_token.TEXT_CHARS_MAX + 1) if token == "-" else token)  # noqa: S105
+    parsed = join_token.read(sys.stdin) if token == "-" else join_token.parse(token)  # noqa: S105
     if parsed.name and name not in (None, parsed.name):
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
     local = joining.join(

@@ -16,6 +16,7 @@ What belongs to one life of the group is left out: sessions with their chunk ran
 the last applied entry.
 """
 
+import codecs
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -164,9 +165,22 @@ def _line(kind: _Kind, key: bytes, value: bytes) -> bytes:
 
 # --- reading --------------------------------------------------------------------------------------------------------
 
+_COMPRESSED: Final = (
+    b"\x1f\x8b",
+    b"\x28\xb5\x2f\xfd",
+    b"\xfd7zXZ",
+    b"BZh",
+    b"PK\x03\x04",
+)  # gzip, zstd, xz, bzip2, zip
+_TEXT_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
 
 def read_header(line: bytes) -> Header:
     """Raises UserError if this is not the first line of a dump that this program reads."""
+    if line.startswith(_COMPRESSED):
+        raise _refused(1, "the file is compressed: unpack it, or pipe it in and name - as the file")
+    if line.startswith(_TEXT_MARKS) or line.endswith(b"\r\n"):
+        raise _refused(1, "an editor or a transfer has changed its encoding or line ends: copy it again, as binary")
     header = _decoded(line, Header, 1)
     if header.shoal_dump != VERSION:
         raise UserError(f"load: the dump has version {header.shoal_dump}, this program reads {VERSION}")

@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.tls import everybody_reads
+from shoalfs.transport.carriers.tls import everybody_reads, read_pem
 
 log: Final = logging.getLogger("shoal.s3.tls")
 
@@ -52,9 +52,13 @@ class ServerCertificate:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
         try:
+            for path in (self._cert, self._key):
+                read_pem(path)
             context.load_cert_chain(self._cert, self._key)
         except ssl.SSLError as error:
             raise UserError(f"wrong TLS files {self._cert}, {self._key}: {error.reason or error}") from error
+        except ValueError as error:
+            raise UserError(f"wrong TLS file {path}: {error}") from error
         except OSError as error:
             raise UserError(f"cannot read the TLS files {self._cert}, {self._key}: {error.strerror}") from error
         return context

@@ -18,13 +18,15 @@ from typing import Final, Protocol
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
-from shoalfs.base.limits import KIB
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.base.user_files import read_up_to, refuse_wide
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, PeerCertificate, Settings
 from shoalfs.transport.native.payloads import JOB_BYTES_MIN, Kind, is_job
 from shoalfs.transport.wire.link import Link, LinkInfo, size_of, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
+PEM_BYTES_MAX: Final = 4 * MIB
 _PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
 _RECEIVED_BYTES_MIN: Final = 32 * KIB
 
@@ -148,11 +150,24 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
     return ends
 
 
+def read_pem(path: str) -> str:
+    """Raises OSError, and ValueError for the mistakes that OpenSSL does not name, or answers with a prompt."""
+    with open(path, "rb") as file:
+        data = read_up_to(file, PEM_BYTES_MAX)
+    if data.startswith(b"\x30") and data[1:2] >= b"\x77" and b"-----BEGIN" not in data:  # a long ASN.1 sequence
+        raise ValueError("this is DER or PKCS #12: convert it to PEM with openssl")
+    refuse_wide(data)
+    if b"-----\r" in data and b"\n" not in data:
+        raise ValueError("its lines end with CR alone: save it with the line ends of Unix")
+    if b"BEGIN ENCRYPTED PRIVATE KEY" in data or b"Proc-Type: 4,ENCRYPTED" in data:
+        raise ValueError("the key has a passphrase: remove it with `openssl pkey`")
+    return data.decode(errors="replace")
+
+
 def certificates_end(path: str) -> list[datetime]:
     """When each certificate in a PEM file expires. Raises UserError if it has none that can be read."""
     try:
-        with open(path, errors="replace") as file:
-            found = re.findall(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", file.read(), re.DOTALL)
+        found = re.findall(f"{ssl.PEM_HEADER}[^-]*{ssl.PEM_FOOTER}", read_pem(path))
         if not found:
             raise ValueError("it has none in PEM")
         return [ends_at(ssl.PEM_cert_to_DER_cert(pem)) for pem in found]
@@ -178,10 +193,11 @@ def _from_files(paths: TlsPaths, settings: Settings) -> Context:
     """Raises UserError."""
     for what, path in (("authority", paths.ca), ("certificate", paths.cert), ("key", paths.key)):
         try:
-            with open(path, "rb"):
-                pass
+            read_pem(path)
         except OSError as error:
             raise UserError(f"cannot read the TLS {what} {path}: {error.strerror}") from error
+        except ValueError as error:
+            raise UserError(f"cannot read the TLS {what} {path}: {error}") from error
     try:
         return Context(replace(settings, files=(paths.ca, paths.cert, paths.key)))
     except ValueError as error:

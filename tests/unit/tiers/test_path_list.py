@@ -57,3 +57,21 @@ def test_missing_path_is_named_with_line_and_cause(tmp_path, paths, line, encodi
 def test_truncated_utf16_is_refused(tmp_path, paths):
     with pytest.raises(UserError, match="invalid utf-16"):
         read(tmp_path, paths[0].encode("utf-16")[:-1])
+
+
+def test_comments_are_skipped_unless_a_file_has_that_name(tmp_path, paths, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "#draft#").touch()
+    assert read(tmp_path, f"# for the job\n{paths[0]}\n#draft#\n".encode()) == [paths[0], "#draft#"]
+
+
+def test_list_past_its_limits_is_refused(tmp_path, monkeypatch):
+    with open(tmp_path / "large", "wb") as file:
+        file.truncate(4 << 30)
+    with pytest.raises(UserError, match="larger than 256 MiB: name directories"):
+        read_paths(str(tmp_path / "large"))
+    with pytest.raises(UserError, match="more than 4,000,000 lines"):
+        read(tmp_path, b"/\n" * 4_000_001)
+    monkeypatch.setattr("shoalfs.tiers.path_list.LIST_BYTES_MAX", 1 << 20)
+    with pytest.raises(UserError, match="larger than 1 MiB"):
+        read_paths("/dev/zero")

@@ -2,6 +2,8 @@
 
 import base64
 import binascii
+import io
+import textwrap
 
 import msgspec
 import pytest
@@ -9,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.cluster.join_token import JoinToken, parse
+from shoalfs.cli.cluster.join_token import JoinToken, parse, read
 
 TOKEN = JoinToken(("tcp:10.0.0.1:7400", "tcp:[fd00::2]:7400"), bytes(range(32)), b"\xff" * 16, "storage", 1_800_000_000)
 
@@ -17,6 +19,27 @@ TOKEN = JoinToken(("tcp:10.0.0.1:7400", "tcp:[fd00::2]:7400"), bytes(range(32)),
 def test_token_is_one_word_that_a_shell_leaves_alone():
     assert parse(f" {TOKEN}\n") == TOKEN
     assert str(TOKEN).replace("-", "").replace("_", "").isalnum()
+
+
+@pytest.mark.parametrize("around", ["{}", '"{}"', "'{}'", "`{}`", "\u201c{}\u201d", "\ufeff{}\r\n", "\n  {}  \n\n"])
+@pytest.mark.parametrize("wrap", ["", "\n", "\r\n", " \\\n    "])
+def test_pasted_token_may_be_quoted_and_wrapped(around, wrap):
+    text = around.format(wrap.join(textwrap.wrap(str(TOKEN), 40, break_on_hyphens=False)))
+    assert parse(text) == read(io.StringIO(text)) == TOKEN
+
+
+def test_no_line_is_awaited_behind_a_whole_token_or_an_empty_line():
+    lines = io.StringIO(f"{TOKEN}\n{str(TOKEN)[:50]}\n\nrest")
+    assert read(lines) == TOKEN
+    with pytest.raises(UserError, match="truncated"):
+        read(lines)
+    assert lines.read() == "rest"
+
+
+@pytest.mark.parametrize(("text", "cause"), [(f"shoal cluster join {TOKEN}", "text before"), ("x\n" * 9000, "8,192")])
+def test_refusal_of_other_text_names_the_cause(text, cause):
+    with pytest.raises(UserError, match=cause):
+        read(io.StringIO(text))
 
 
 def test_token_that_is_cut_off_or_changed_is_refused():
