@@ -100,6 +100,7 @@ CHANGES_TOGETHER_MAX: Final = 64  # of one client, in one batch; far below SLOTS
 STEP_COMMANDS_MAX: Final = 3  # STEPS of one client in one request; each has a slot of its own
 SLOTS_PER_SESSION: Final = 256  # mutations that one session may have in flight; each slot keeps one recorded answer
 SESSION_TTL_MS: Final = 20_000
+COURTESY_MS_DEFAULT: Final = 3_600_000  # a silent session keeps what no other client needs for this long
 SESSION_RENEWALS_PER_TTL: Final = 10  # so a cut of 15 s leaves 3 s to connect again
 LEASE_TTLS: Final = 0.8  # of the TTL: a client relies on its leases for this long after it sent its last renewal
 LEASES_PER_SESSION_MAX: Final = 131_072  # on inodes, and as many on directories: about 20 MB of the leader's memory

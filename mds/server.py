@@ -359,7 +359,7 @@ def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> 
 
 def _leader_state(table: MdsTable) -> LeaderState:
     return LeaderState(
-        SessionTable(table.session_ttl_ms),
+        SessionTable(table.session_ttl_ms, table.session_courtesy_ms),
         repairs=ReReplication(int(table.repair_bytes_per_s)),
         evictions=MisplacedReplicas(table.garbage_grace_ms),
         scrub_period_ms=table.scrub_period_ms,

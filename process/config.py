@@ -28,6 +28,7 @@ from shoalfs.base.limits import (
     CHUNK_BYTES_DEFAULT,
     CHUNK_BYTES_MAX,
     CHUNK_BYTES_MIN,
+    COURTESY_MS_DEFAULT,
     DISK_CALL_MS_MAX,
     GARBAGE_GRACE_MS_DEFAULT,
     INLINE_BYTES_DEFAULT,
@@ -122,8 +123,11 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     """The leader serves reads without contacting its followers while its lease is valid. Set it to `false` if the rates
     of the nodes' monotonic clocks may differ by more than 15 %: each read then waits for a round trip to a quorum."""
     session_ttl_ms: Annotated[int, Meta(ge=2_000, le=SESSION_TTL_MS)] = SESSION_TTL_MS
-    """A session expires if its mount does not renew it for this long. Other clients may have to wait this long for the
-    leases of a dead mount."""
+    """A session is silent if its mount does not renew it for this long. Other clients may have to wait this long for
+    the leases and locks of a dead mount."""
+    session_courtesy_ms: Annotated[int, Meta(ge=0)] = COURTESY_MS_DEFAULT
+    """A silent session keeps its uncommitted writes and its locks for this long, unless another client needs one of
+    them. 0: it ends with its TTL."""
     target_out_ms: Annotated[int, Meta(ge=1_000)] = TARGET_OUT_MS_DEFAULT
     """A target that is down for this long is marked out, and its data is re-replicated to other targets."""
     repair_bytes_per_s: ByteSize = ByteSize(REPAIR_BYTES_PER_S_DEFAULT)

@@ -167,8 +167,16 @@ class BackgroundPlan:
             self._state.map_index(txn)
 
     def expire_sessions(self) -> Steps:
-        for session in self._state.sessions.expired(self._clock.now_ms()):
-            text = f"session {session} expired: not renewed within its TTL"
+        sessions, now_ms = self._state.sessions, self._clock.now_ms()
+        lapsed, expired = sessions.lapse(now_ms), sessions.expire(now_ms)
+        if self._state.coherence is not None:
+            for session in lapsed:
+                self._state.coherence.recalls.end_attempts(session)
+        if kept := [session for session in lapsed if sessions.accepts(session)]:
+            why = "is silent: it keeps its writes and locks until another client needs them"
+            yield PAUSE._replace(text="\n".join(f"session {one} {why}" for one in kept), level=logging.WARNING)
+        for session in expired:
+            text = f"session {session} expired: it is silent, and was fenced, in another client's way, or out of time"
             yield Proposal(m.Op.END_SESSION, [m.EndSession(session, expired=True)], text, logging.WARNING)
             self._state.session_ended(session)
 
@@ -253,14 +261,13 @@ class BackgroundPlan:
 
     def reap_orphans(self) -> Steps:
         """Remove inodes without a name that no session has open. From this decision on, none may open them."""
-        now_ms = self._clock.now_ms()
         with self._store.read() as txn:
             orphans = scans.orphans(txn, _ORPHANS_PER_ROUND, self._orphans_after)
         after, self._orphans_after = self._orphans_after, orphans[-1] if len(orphans) == _ORPHANS_PER_ROUND else 0
         # A file that was just created without a name counts as open a moment later, so only orphans seen twice are
         # removed.
         due = self._closed_before
-        self._closed_before = [i for i in orphans if not self._state.sessions.may_be_open(i, now_ms)]
+        self._closed_before = [i for i in orphans if not self._state.sessions.may_be_open(i)]
         for at in range(0, len(due), _REAPED_TOGETHER):
             yield from self._reap(due[at : at + _REAPED_TOGETHER])
         yield from self._count_open(after, set(orphans).difference(self._closed_before))
@@ -281,9 +288,9 @@ class BackgroundPlan:
 
     def _reap(self, seen: Sequence[InodeId]) -> Steps:
         """Those that are still orphans, and not open."""
-        sessions, now_ms = self._state.sessions, self._clock.now_ms()
+        sessions = self._state.sessions
         with self._store.read() as txn:
-            closed = [ino for ino in seen if scans.is_orphan(txn, ino) and not sessions.may_be_open(ino, now_ms)]
+            closed = [ino for ino in seen if scans.is_orphan(txn, ino) and not sessions.may_be_open(ino)]
         self._state.reaping.update(closed)
         try:
             while closed:

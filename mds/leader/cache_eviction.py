@@ -108,7 +108,7 @@ class CacheEviction:
         return (inode.is_file and not inode.size_bytes) or self._state.locks.is_locked(inode.ino)
 
     def _choose(self, txn: ReadTxn, scan: CacheScan, surplus_bytes: int) -> list[m.Command]:
-        if not self._state.locks.knows_all(self._now_ms()):
+        if self._state.locks.unreclaimed:
             return []
         commands = []
         for _ in range(_EVICTED_TOGETHER):

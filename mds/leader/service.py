@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Payload
-from shoalfs.base.errors import NotAllowed, NotLeader, PosixError, SessionGone, ShoalError
+from shoalfs.base.errors import NotAllowed, NotLeader, Overloaded, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
@@ -193,6 +193,7 @@ class MdsService:
         service.add(m.MUTATE, self._mutate, self._prompt_mutate)
         locks = LockService(
             self._state.locks,
+            self._state.sessions,
             self._lead,
             self._hear,
             self._now_ms,
@@ -293,6 +294,7 @@ class MdsService:
 
     def _read(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
+        self._state.sessions.hear(self._now_ms())
         self._hear_asking(call, request)
         with self._store.read() as txn:
             if isinstance(request, m.Heartbeat):
@@ -409,6 +411,8 @@ class MdsService:
         self._state.sessions.note_slow(request.session, request.slow)
         if reports:
             self._writes.restore(txn, request)
+        if not self._coherence.recalls.catch_up(request.session):
+            raise Overloaded("the session has yet to acknowledge the recalls that it has missed")
         self._coherence.table.used(request.session, request.used)
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)
@@ -455,6 +459,7 @@ class MdsService:
     async def _mutate(self, call: Call, request: m.Mutate, payload: memoryview) -> Any:
         request = authorised(request, call.peer.role, call.connection.proved)
         await self._lead()
+        self._state.sessions.hear(self._now_ms())
         self._check_owner(call, request)
         _count_written(call, request)
         return await self._apply(request)
@@ -571,6 +576,7 @@ class MdsService:
         """Ends a session once its client has dropped all caches, or once its TTL is over."""
         await self._lead()
         session = request.session
+        self._state.sessions.hear(self._now_ms())
         if not self._state.sessions.knows(session):
             raise PosixError(errno.ENOENT, f"there is no session {session}")
         dropped = trio.Event()

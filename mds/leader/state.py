@@ -107,7 +107,7 @@ class LeaderState:
         """Leadership begins: drop what is known from the last one."""
         sessions = scans.sessions(txn)
         self.sessions.lead(sessions, now_ms, scans.session_owners(txn))
-        self.locks.lead(term, [session for session, _ in sessions], now_ms + self.sessions.ttl_ms)
+        self.locks.lead(term, [session for session, _ in sessions])
         self.targets.lead(now_ms)
         self.garbage.clear()
         self.repairs.clear()

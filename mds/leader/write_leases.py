@@ -118,7 +118,8 @@ class WriteLeases:
             is_stored = not 0 < request.ino <= keys.U64_MAX or txn.get(keys.inode(request.ino)) is not None
             creator = None if is_stored else scans.reserver_of(txn, request.ino)
         if creator is not None and creator != request.session:
-            await self._coherence.recalls.write_back_all(creator)
+            with self._coherence.needs.waiting(request.session, lambda: (creator,)):
+                await self._coherence.recalls.write_back_all(creator)
 
     async def _recall_small(self, request: m.LeaseFree) -> None:
         """Only small files and directories, because a mount drops the pages of one and the names of the other."""

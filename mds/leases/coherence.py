@@ -115,6 +115,7 @@ class Coherence:
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX)
         self.recalls = Recalls(nursery, sessions, is_current)
+        self.needs = sessions.needs
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
         self.sharing = Sharing(nursery, self, now_ms)
@@ -303,7 +304,7 @@ class Coherence:
             await self._grace.wait_for_reports(session)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
-            with self.holdups.waiting(session, writer, "write", ino):
+            with self.holdups.waiting(session, writer, "write", ino), self.needs.waiting(session, lambda: (writer,)):
                 await self.recall_write(writer, ino).wait()
         if holders := self.sharing.others(session, ino, name):
             await self.sharing.wait_for(session, self.sharing.inodes[ino], holders)
@@ -357,7 +358,8 @@ class Coherence:
         if through_ms or self._sessions.in_grace(session):
             return m.WriteLeased(granted=False, through_ms=through_ms)
         if ino in self._writing_back:
-            await self._writing_back[ino].wait()
+            with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
+                await self._writing_back[ino].wait()
             self._check_current()
         wanted = WriteSet(inodes={ino}, directories={ino} if directory else set())
         change = self.table.begin(session, wanted, self._now_ms())
@@ -460,11 +462,12 @@ class Coherence:
             new = [(writer, ino) for ino, writer in change.writers.items() if ino not in self._writing_back]
             self.recalls.write_back_many([(*one, self._begin_recall(*one)) for one in new])
         pending = [(writer, ino, self.recall_write(writer, ino)) for ino, writer in change.writers.items()]
-        if change.recalls:
-            await self._wait_recalled(change)
-        for writer, ino, event in pending:
-            with self.holdups.waiting(change.session, writer, "write", ino):
-                await event.wait()
+        with self.needs.waiting(change.session, lambda: (writer for writer, _, done in pending if not done.is_set())):
+            if change.recalls:
+                await self._wait_recalled(change)
+            for writer, ino, event in pending:
+                with self.holdups.waiting(change.session, writer, "write", ino):
+                    await event.wait()
 
     async def _wait_recalled(self, change: Change) -> None:
         dropped = trio.Event()
@@ -500,6 +503,6 @@ class Coherence:
         self.recalls.ended(session)
 
     def evict(self, session: SessionId, dropped: Callable[[], None]) -> None:
-        """Have the session drop all caches; ``dropped`` is called when it has done so, or has ended."""
+        """Have the session drop all caches; ``dropped`` is called when it has done so, is silent, or has ended."""
         self._sessions.fence(session)
         self.recalls.push(session, WriteSet(), dropped, everything=True)

@@ -1,7 +1,7 @@
 """Makes the sessions that write below some directories commit what they keep under leases, as a snapshot needs it.
 
 A session is asked if one of its write leases, claims or ranges is on an inode there. So a writer elsewhere delays no
-snapshot, even if it is dead.
+snapshot, even if it is dead. A silent writer keeps its session: the snapshot is taken without its writes, and says so.
 """
 
 from collections import defaultdict
@@ -40,10 +40,10 @@ class Writers:
         :meth:`missing`. It takes as long as a session needs: the caller sets the deadline. Raises NotLeader."""
         sessions, coherence = self._sessions, self._coherence
         unreported = {session: sessions.client(session) for session in sessions.unreported}
-        while sessions.unreported and not coherence.is_over:  # noqa: ASYNC110 - a pure table; their leases are not known yet
+        while sessions.unreported - sessions.silent and not coherence.is_over:  # noqa: ASYNC110 - a pure table
             await trio.sleep(_PAUSE_S)
         for session, client in unreported.items():
-            if not sessions.knows(session):
+            if not sessions.has_reported(session):
                 self._missing[MissingWrites(session, client, has_ended=True)] = None
         written: defaultdict[SessionId, set[InodeId]] = defaultdict(set)
         for session in coherence.table.sessions():
@@ -76,7 +76,7 @@ class Writers:
         return tuple(one for one, inos in self._missing.items() if inos is None or self._may_be_below(inos, (root,)))
 
     async def _ask(self, session: SessionId, client: str, inos: Collection[InodeId]) -> None:
-        reply = await self._coherence.recalls.write_back_all(session)
+        reply = await self._coherence.recalls.write_back_all(session, until_silent=True)
         # A mount that has lost its session replies that it keeps nothing.
         if reply is None or not self._sessions.accepts(session):
             self._missing[MissingWrites(session, client, has_ended=True)] = inos

@@ -24,8 +24,10 @@ class Grace:
         """Wait for the reports of all other sessions, or for the end of this leadership. All mounts may be waiting,
         while the thread is needed for their reports: so only a few tasks poll, and a few resume in each iteration of
         the event loop. The last session to report does not wait for itself, so it must not get behind those that do."""
-        await self._wait_while(lambda: len(self._sessions.unreported) > 1, self._before_last_report)
-        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report)
+        sessions = self._sessions
+        with sessions.needs.waiting(session, lambda: sessions.unreported):  # any of them may hold what it needs
+            await self._wait_while(lambda: len(sessions.unreported) > 1, self._before_last_report)
+            await self._wait_while(lambda: sessions.in_grace(session), self._for_last_report)
 
     async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore) -> None:
         if not lasts():

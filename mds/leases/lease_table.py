@@ -379,13 +379,16 @@ class LeaseTable:
         return change
 
     def acknowledged(self, change: Change, session: SessionId) -> None:
-        """The session has dropped what ``change`` recalled, or has ended."""
+        """The session has dropped what ``change`` recalled, is silent, or has ended. If the change was given up
+        meanwhile, its marks are gone and the session may have new leases on the same inodes: these stay."""
         recall = change.recalls.pop(session, None)
         held = self._held.get(session)
         if recall is None or held is None:
             return
         if recall is held.surplus:
             held.surplus = None
+        if change.ended:
+            return
         for ino in recall.inodes:
             self.drop_inode(session, ino)
         for directory in recall.directories:

@@ -3,18 +3,23 @@
 One message to a session is in flight at a time; recalls that come meanwhile travel together in the next one. So many
 concurrent mutations cost one round trip to each session concerned.
 
-**A recall ends with the session's reply, or with the session.** One that is cut off ends with its TTL: until then its
-client relies on its leases. One that renews for RECALL_TIMEOUT_TTLS and does not reply is fenced
-(:meth:`~shoalfs.mds.leases.session_table.SessionTable.fence`), so that it expires, too.
+**A recall ends with the session's reply, or once the session is silent**: until then its client relies on its leases.
+One that renews for RECALL_TIMEOUT_TTLS and does not reply is fenced
+(:meth:`~shoalfs.mds.leases.session_table.SessionTable.fence`), so that it falls silent, too. A silent session may
+return, with caches that it has had no time to drop. So it gets the recalls that it has missed, and no renewal is
+answered before it has acknowledged them (:meth:`Recalls.catch_up`).
 
 The recall of a write lease (:meth:`Recalls.write_back`) is a message of its own, because a client may need long to
-commit its written bytes, and no acknowledgement may wait for that. It is repeated as long as the client makes progress.
+commit its written bytes, and no acknowledgement may wait for that. It is repeated as long as the client makes progress,
+and ends only with the reply or with the session.
 """
 
 import logging
 import secrets
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -50,6 +55,7 @@ log = logging.getLogger("shoal.mds.recalls")
 _LOOK_MS: Final = 500
 _ASK_AGAIN_S: Final = 1.0  # from one request to write back to the next, at least
 _PAUSE_S = 0.05  # between attempts, when there is no connection to the session
+_SILENT_PAUSE_S: Final = 0.2  # the same for a silent session
 
 
 @dataclass(slots=True)
@@ -76,6 +82,8 @@ class Recalls:
         self._links: dict[SessionId, Connection] = {}
         self._lines: dict[SessionId, _Line] = {}
         self._attempts: dict[trio.CancelScope, SessionId] = {}
+        self._missed: dict[SessionId, WriteSet] = {}  # whole directories instead of names, so the leases bound them
+        self._replayed: Counter[SessionId] = Counter()  # recalls of what was missed, until they end; no zero entries
         self.sent = 0  # messages
         self.items_recalled = 0  # names, inodes and directories in these messages
 
@@ -93,9 +101,9 @@ class Recalls:
             if older is connection:
                 raise PeerUnreachable(reason)
         self._links[session] = connection
-        self._end_attempts(session)
+        self.end_attempts(session)
 
-    def _end_attempts(self, session: SessionId) -> None:
+    def end_attempts(self, session: SessionId) -> None:
         """No reply will come over the connection that they use."""
         for attempt, asked in self._attempts.items():
             if asked == session:
@@ -107,13 +115,28 @@ class Recalls:
 
     def ended(self, session: SessionId) -> None:
         self._links.pop(session, None)
-        self._end_attempts(session)
+        self._missed.pop(session, None)
+        self.end_attempts(session)
+
+    def catch_up(self, session: SessionId) -> bool:
+        """Send the session the recalls that it has missed while it was silent. Returns whether it has acknowledged all
+        of them, and may rely on its leases again."""
+        if (missed := self._missed.pop(session, None)) is not None:
+            for part in _parts(missed):
+                self._replayed[session] += 1
+                self.push(session, part, partial(self._end_replay, session))
+        return session not in self._replayed
+
+    def _end_replay(self, session: SessionId) -> None:
+        self._replayed[session] -= 1
+        if not self._replayed[session]:
+            del self._replayed[session]
 
     def push(
         self, session: SessionId, what: WriteSet, acknowledged: Callable[[], None], *, everything: bool = False
     ) -> None:
-        """Have the session drop ``what``. ``acknowledged`` is called once it has, or once it or the leadership has
-        ended."""
+        """Have the session drop ``what``. ``acknowledged`` is called once it has, once it is silent, or once it or the
+        leadership has ended."""
         line = self._lines.setdefault(session, _Line())
         line.waiting.append(_Recall(what, everything, acknowledged))
         if not line.busy:
@@ -133,7 +156,7 @@ class Recalls:
             del self._lines[session]
 
     async def _recall(self, session: SessionId, batch: list[_Recall]) -> None:
-        """Return when the session has acknowledged, or has ended."""
+        """Return when the session has acknowledged, is silent, or has ended."""
         what = WriteSet()
         for recall in batch:
             what.add(recall.what)
@@ -152,7 +175,11 @@ class Recalls:
                 if not self._sessions.hold(session, ino):
                     log.warning("session %d has too many files open", session)
 
-        await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens)
+        reply = await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens, until_silent=True)
+        if reply is None and self._sessions.accepts(session):
+            missed = self._missed.setdefault(session, WriteSet())
+            missed.inodes.update(what.inodes)
+            missed.directories.update(what.directories, (directory for directory, _ in what.names))
 
     def write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
         """Have the session commit its written bytes of ``ino``. ``done`` is called once it keeps none, or once it or
@@ -178,26 +205,28 @@ class Recalls:
                 self.write_back(session, ino, call)
 
     async def _write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
-        progress, since = None, trio.current_time()
+        sessions, progress, since_ms = self._sessions, None, 0
         while (reply := await self._ask_write_back(WriteBack(session, ino))) is not None and not reply.done:
+            if not sessions.knows(session):
+                break
             if reply.progress != progress:
-                progress, since = reply.progress, trio.current_time()
-            elif trio.current_time() - since > self._sessions.ttl_ms * WRITE_BACK_STALL_TTLS / 1000:
+                progress, since_ms = reply.progress, sessions.contact_ms(session)
+            elif sessions.contact_ms(session) - since_ms > sessions.ttl_ms * WRITE_BACK_STALL_TTLS:
                 self._fence(session, f"makes no progress with the write-back of inode {ino}")
         done()
 
-    async def write_back_all(self, session: SessionId) -> WrittenBack | None:
+    async def write_back_all(self, session: SessionId, *, until_silent: bool = False) -> WrittenBack | None:
         """Have the session commit all that it has changed so far, however long that takes. None: it or the leadership
-        has ended."""
+        has ended, or it is silent, with ``until_silent``."""
         request = WriteBack(session, ALL_WRITES, serial=1 + secrets.randbits(62))
         while True:
-            reply = await self._ask_write_back(request)
+            reply = await self._ask_write_back(request, until_silent=until_silent)
             if reply is None or reply.done:
                 return reply
 
-    async def _ask_write_back(self, request: WriteBack) -> WrittenBack | None:
+    async def _ask_write_back(self, request: WriteBack, *, until_silent: bool = False) -> WrittenBack | None:
         attempt_ms, sent = int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS), trio.current_time()
-        reply = await self._call(request.session, WRITE_BACK, request, attempt_ms)
+        reply = await self._call(request.session, WRITE_BACK, request, attempt_ms, until_silent=until_silent)
         if reply is not None and not reply.done:
             await trio.sleep_until(sent + _ASK_AGAIN_S)
         return reply
@@ -224,12 +253,18 @@ class Recalls:
         request: Q,
         attempt_ms: int,
         on_answer: Callable[[A], None] | None = None,
+        *,
+        until_silent: bool,
     ) -> A | None:
-        """Send the request until the session answers; None if the session or the leadership has ended. An attempt lasts
-        until the session would be fenced, at least ``attempt_ms``: the next would make the client begin again."""
+        """Send the request until the session answers; None if the session or the leadership has ended, or, with
+        ``until_silent``, once the session is silent. An attempt lasts until the session would be fenced, at least
+        ``attempt_ms``: the next would make the client begin again."""
         sessions, since_ms = self._sessions, None
         while self._is_current() and sessions.knows(session):
-            since_ms = sessions.contact_ms(session) if since_ms is None else since_ms
+            is_silent = session in sessions.silent
+            if is_silent and until_silent:
+                break
+            since_ms = sessions.contact_ms(session) if since_ms is None or is_silent else since_ms
             left_ms = int(sessions.ttl_ms * RECALL_TIMEOUT_TTLS) - (sessions.contact_ms(session) - since_ms)
             if left_ms <= 0:
                 self._fence(session, f"does not acknowledge {method.name}")
@@ -244,13 +279,20 @@ class Recalls:
                         log.debug("session %d did not acknowledge: %s", session, error)
                     finally:
                         del self._attempts[attempt]
-            await trio.sleep(_PAUSE_S)
+            await trio.sleep(_SILENT_PAUSE_S if is_silent else _PAUSE_S)
         return None
 
     def _fence(self, session: SessionId, reason: str) -> None:
         if self._sessions.accepts(session):
             log.warning("session %d %s: it is fenced, and ends when its TTL expires", session, reason)
             self._sessions.fence(session)
+
+
+def _parts(missed: WriteSet) -> Iterator[WriteSet]:
+    """Each fits a message."""
+    inodes, directories, step = sorted(missed.inodes), sorted(missed.directories), RECALLED_PER_MESSAGE_MAX // 2
+    for at in range(0, max(len(inodes), len(directories)), step):
+        yield WriteSet(inodes=set(inodes[at : at + step]), directories=set(directories[at : at + step]))
 
 
 def _take_batch(waiting: list[_Recall]) -> list[_Recall]:

@@ -2,8 +2,14 @@
 
 That a session *exists* is replicated state. Only the leader knows when it was last renewed and which inodes it has
 open, because a Raft entry for every open would cost more than the open. So a new leader begins with a **grace period**:
-it gives every session a fresh TTL, and requests its open inodes at its next renewal. Until all have reported, or the
-TTL has passed, every orphan counts as open.
+it gives every session a fresh TTL, and requests its open inodes at its next renewal. Until all have reported or ended,
+every orphan counts as open.
+
+**Courtesy.** A session that is not renewed within its TTL is **silent**: its client has stopped using its caches, so no
+recall of those waits for it. It keeps its writes and locks until another client needs one, or ``courtesy_ms`` is over.
+
+Silence is measured on a clock that stops while the leader hears no peer at all, or does not run. That clock is never
+ahead of the real one, so a client's leases always end before its session counts as silent.
 """
 
 from collections import Counter
@@ -14,7 +20,8 @@ from typing import Final
 
 from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import SESSION_RENEWALS_PER_TTL
+from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
+from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.messages import SLOW_REPORTED_MAX, SlowTarget
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
@@ -25,8 +32,10 @@ _READ_BYTES_MAX: Final = 1 << 48  # between two renewals: whatever a client repo
 class _Live:
     client: str
     renewed_ms: int
+    heard_ms: int  # the same moment, on the clock of silence
     reported: bool  # its opens are known and its old caches dropped: it has reported, or was opened under this leader
     is_fenced: bool = False  # fenced: it did not drop its caches in time, so its requests are rejected, and it expires
+    back_ms: int | None = None  # when it was renewed after a cut that had outlasted its leases
     contact_ms: int = 0  # see :meth:`SessionTable.contact_ms`
     opens: set[InodeId] = field(default_factory=set)
     owner: str = ""  # the identity that may use it: see LinkInfo.peer
@@ -36,13 +45,16 @@ class _Live:
 
 
 class SessionTable:
-    def __init__(self, ttl_ms: int) -> None:
+    def __init__(self, ttl_ms: int, courtesy_ms: int = COURTESY_MS_DEFAULT) -> None:
         self.ttl_ms = ttl_ms
+        self.courtesy_ms = courtesy_ms
+        self.needs = Needs()
+        self.silent: set[SessionId] = set()  # as :meth:`lapse` has found them; not to be changed by others
+        self._heard_ms = self._heard_at_ms = 0  # the clock of silence and the real one, when a peer was last heard
         self.slack_ms = 0  # a session that has reported lives so much longer
         self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
         # Invariant: the number of sessions that have the inode in their ``opens``; no zero entries.
         self._holders: Counter[InodeId] = Counter()
-        self._grace_until_ms = 0
         self._unreported: set[SessionId] = set()  # Invariant: those of ``_live`` that are not ``reported``
 
     def lead(
@@ -50,18 +62,32 @@ class SessionTable:
     ) -> None:
         """Leadership begins: all sessions of the replicated state get a fresh TTL, and have yet to report."""
         owners = owners or {}
-        self._live = {sid: _Live(client, now_ms, reported=False, owner=owners.get(sid, "")) for sid, client in sessions}
+        self.hear(now_ms)
+        self._live = {
+            sid: _Live(client, now_ms, self._heard_ms, reported=False, owner=owners.get(sid, ""))
+            for sid, client in sessions
+        }
         self._unreported = set(self._live)
         self._holders.clear()
-        self._grace_until_ms = now_ms + self.ttl_ms if self._live else now_ms
+        self.silent.clear()
+
+    def hear(self, now_ms: int) -> None:
+        """A request of any peer has arrived."""
+        self._heard_ms, self._heard_at_ms = self._clock_ms(now_ms), now_ms
+
+    def _clock_ms(self, now_ms: int) -> int:
+        """The clock of silence. Some peer sends within half a TTL, so only that much of a longer gap counts."""
+        return self._heard_ms + min(now_ms - self._heard_at_ms, self.ttl_ms // 2)
 
     def opened(self, session: SessionId, client: str, now_ms: int, owner: str = "") -> None:
         """A session was opened under this leader (or its opening was repeated)."""
-        self._live.setdefault(session, _Live(client, now_ms, reported=True)).owner = owner
+        self.hear(now_ms)
+        self._live.setdefault(session, _Live(client, now_ms, self._heard_ms, reported=True)).owner = owner
 
     def ended(self, session: SessionId) -> None:
         live = self._live.pop(session, None)
         self._unreported.discard(session)
+        self.silent.discard(session)
         if live is not None:
             for ino in live.opens:
                 self._drop(ino)
@@ -121,7 +147,11 @@ class SessionTable:
             more_bytes = min(max(0, read_bytes - live.read_bytes), _READ_BYTES_MAX)
             live.read_bytes_per_s = 1000 * more_bytes // (now_ms - live.renewed_ms)
         live.contact_ms += min(now_ms - live.renewed_ms, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
-        live.renewed_ms, live.read_bytes = now_ms, read_bytes
+        if now_ms - live.renewed_ms > self.ttl_ms * LEASE_TTLS:
+            live.back_ms = now_ms
+        self.hear(now_ms)
+        self.silent.discard(session)
+        live.renewed_ms, live.heard_ms, live.read_bytes = now_ms, self._heard_ms, read_bytes
         if opens is not None and not live.reported:
             live.reported = True
             self._unreported.discard(session)
@@ -151,9 +181,9 @@ class SessionTable:
                 live.opens.remove(ino)
                 self._drop(ino)
 
-    def may_be_open(self, ino: InodeId, now_ms: int) -> bool:
+    def may_be_open(self, ino: InodeId) -> bool:
         """Whether a session has the inode open, or might have, in the grace period."""
-        return ino in self._holders or self._in_grace(now_ms)
+        return ino in self._holders or bool(self._unreported)
 
     def may_have_open(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the session has the inode open, or has not reported yet."""
@@ -164,14 +194,45 @@ class SessionTable:
         """The sessions that are known to have some of these inodes open, and which."""
         return {session: found for session, live in self._live.items() if (found := live.opens & inos)}
 
-    def expired(self, now_ms: int) -> list[SessionId]:
-        """Sessions that were not renewed within their TTL."""
+    def lapse(self, now_ms: int) -> list[SessionId]:
+        """Count the sessions as silent that were not renewed within their TTL. Returns those that were not before."""
+        clock_ms = self._clock_ms(now_ms)
 
         def is_over(session: SessionId) -> bool:
             live = self._live[session]
-            return now_ms - live.renewed_ms > self.ttl_ms + (self.slack_ms if live.reported else 0)
+            ttl_ms = self.ttl_ms + (self.slack_ms if live.reported else 0)
+            return session in self.silent or clock_ms - live.heard_ms > ttl_ms
 
-        return sorted(takewhile(is_over, self._live))
+        found = sorted(set(takewhile(is_over, self._live)) - self.silent)
+        self.silent.update(found)
+        return found
+
+    def revoke(self, waiter: SessionId, holders: Iterable[SessionId], now_ms: int) -> bool:
+        """``waiter`` needs writes or locks of ``holders``: fence the silent ones. Returns whether there are any.
+
+        A waiter that is cut off itself, or was until less than a TTL ago, fences none. The holder may be behind the
+        same switch, and the first client to return must not cost all others their sessions."""
+        if waiter:
+            live = self._live.get(waiter)
+            if live is None or waiter in self.silent or now_ms - live.renewed_ms > self.ttl_ms // 2:
+                return False
+            if live.back_ms is not None and now_ms - live.back_ms < self.ttl_ms:
+                return False
+        silent = self.silent.intersection(holders) - {waiter}
+        for holder in silent:
+            self.fence(holder)
+        return bool(silent)
+
+    def expire(self, now_ms: int) -> list[SessionId]:
+        """The silent sessions that have to end. They are fenced, because no renewal may follow this decision."""
+        if not self.silent:
+            return []
+        for need in self.needs:
+            self.revoke(need.waiter, need.holders(), now_ms)
+        for session in self.silent:
+            if self._clock_ms(now_ms) - self._live[session].heard_ms > self.ttl_ms + self.courtesy_ms:
+                self.fence(session)
+        return sorted(session for session in self.silent if self._live[session].is_fenced)
 
     def describe(self, now_ms: int) -> list[tuple[SessionId, str, int, int]]:
         """(session, client, opens, milliseconds since the last renewal) of each, for status."""
@@ -187,9 +248,6 @@ class SessionTable:
 
     def slow(self, session: SessionId) -> tuple[SlowTarget, ...]:
         return self._live[session].slow
-
-    def _in_grace(self, now_ms: int) -> bool:
-        return now_ms < self._grace_until_ms and bool(self._unreported)
 
     def _drop(self, ino: InodeId) -> None:
         self._holders[ino] -= 1

@@ -27,6 +27,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
+from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
@@ -53,6 +54,7 @@ class Leases(Protocol):
 
     table: LeaseTable
     recalls: Recalls
+    needs: Needs
     holdups: Holdups
     contention: Contention
 
@@ -144,7 +146,8 @@ class Sharing:
                 use, shared.lately = shared.lately, _Use()
                 shared.is_ending = (now_ms >= shared.until_ms and not has_writers) or use.is_of_one_writer
                 if shared.is_ending:
-                    await self.wait_for(SessionId(0), shared, parts.members)
+                    for recalled in [self.recall(shared, member) for member in parts.members]:
+                        await recalled.wait()  # no client needs these parts, so a silent member keeps them
                 elif isinstance(parts, Claims):
                     for holder in parts.idle_holders(now_ms - _UNUSED_MS):
                         self.recall(shared, holder)
@@ -197,9 +200,11 @@ class Sharing:
 
     async def wait_for(self, session: SessionId, shared: Shared, holders: Iterable[SessionId]) -> None:
         """Recall the parts of all these holders at the same time."""
-        for holder, recalled in [(holder, self.recall(shared, holder)) for holder in holders]:
-            with self._leases.holdups.waiting(session, holder, "write", shared.ino):
-                await recalled.wait()
+        pending = [(holder, self.recall(shared, holder)) for holder in holders]
+        with self._leases.needs.waiting(session, lambda: (holder for holder, done in pending if not done.is_set())):
+            for holder, recalled in pending:
+                with self._leases.holdups.waiting(session, holder, "write", shared.ino):
+                    await recalled.wait()
 
     # --- mutations ---------------------------------------------------------------------------------------------------
 

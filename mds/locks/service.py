@@ -1,8 +1,9 @@
 """The leader's side of file locks: who may request them, which requests wait, and what a new leader does first.
 
 Locks are in the leader's memory (docs/decisions/0008-locks.md). A new leader knows none, so it begins with a **grace
-period**: it grants no lock until each session that it found has reclaimed its locks (RECLAIM_LOCKS), or that session's
-TTL is over. When a session ends, its locks are released at once, after it was fenced.
+period**: it grants no lock until each session that it found has reclaimed its locks (RECLAIM_LOCKS), or has ended.
+When a session ends, its locks are released at once, after it was fenced. A silent session keeps its locks until another
+one requests or tests a lock that conflicts, or may conflict: that ends the silent session.
 
 A request that waits stays here, for at most LOCK_PARK_MS, and is answered when its lock is granted: clients do not
 poll.
@@ -12,10 +13,10 @@ carried out, all others of its owner for those bytes are sent back. The client r
 """
 
 import errno
-from collections.abc import Awaitable, Callable, Iterable, Set
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -36,6 +37,24 @@ _KINDS = frozenset(m.LockKind)
 _FINAL = frozenset({m.LockOutcome.DONE, m.LockOutcome.CONFLICT, m.LockOutcome.CANCELLED, m.LockOutcome.DEADLOCK})
 
 Find = Callable[[InodeId], m.Inode | None]
+
+
+class _Needs(Protocol):
+    def waiting(
+        self, waiter: SessionId, holders: Callable[[], Iterable[SessionId]]
+    ) -> AbstractContextManager[None]: ...
+
+
+class Sessions(Protocol):
+    """Of :class:`~shoalfs.mds.leases.session_table.SessionTable`."""
+
+    @property
+    def needs(self) -> _Needs: ...
+
+    @property
+    def silent(self) -> Set[SessionId]: ...
+
+    def revoke(self, waiter: SessionId, holders: Iterable[SessionId], now_ms: int) -> bool: ...
 
 
 class _Parked:
@@ -70,12 +89,10 @@ class LeaderLocks:
         # Files with a free lock that a session leaves to others for a moment. The event: another session has it.
         self._left_free: dict[InodeId, trio.Event] = {}
         self._parked: dict[tuple[SessionId, int], _Parked] = {}
-        # Sessions of the replicated state that have not reclaimed their locks yet, and when the grace period ends.
-        self._unreclaimed: set[SessionId] = set()
-        self._grace_until_ms = 0
+        self._unreclaimed: set[SessionId] = set()  # sessions of the replicated state that have yet to reclaim locks
         self.term = 0
 
-    def lead(self, term: int, sessions: Iterable[SessionId], grace_until_ms: int) -> None:
+    def lead(self, term: int, sessions: Iterable[SessionId]) -> None:
         """Leadership begins. Waiting requests end: their clients reclaim locks, then repeat them."""
         for parked in list(self._parked.values()):
             parked.end(m.LockOutcome.RECLAIM)
@@ -83,7 +100,6 @@ class LeaderLocks:
         self._turns = Turns()
         self._parked = {}
         self._unreclaimed = set(sessions)
-        self._grace_until_ms = grace_until_ms
         self.term = term
 
     def opened(self, session: SessionId) -> None:
@@ -98,8 +114,9 @@ class LeaderLocks:
         self._table.end(session)
         self._answer_granted()
 
-    def knows_all(self, now_ms: int) -> bool:
-        return not self._unreclaimed or now_ms >= self._grace_until_ms
+    @property
+    def unreclaimed(self) -> Set[SessionId]:
+        return self._unreclaimed
 
     def reclaim(self, session: SessionId, locks: Iterable[m.Lock]) -> list[InodeId]:
         """Grant a session the locks that it reclaims, once. Returns the files where it cannot have them."""
@@ -108,9 +125,6 @@ class LeaderLocks:
         lost = restored(self._table, session, locks)
         self._unreclaimed.discard(session)
         return lost
-
-    def has_reclaimed(self, session: SessionId) -> bool:
-        return session not in self._unreclaimed
 
     def test(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
         return self._table.conflict(session, lock)
@@ -121,8 +135,8 @@ class LeaderLocks:
     def holders(self, ino: InodeId) -> Set[SessionId]:
         return self._table.holders(ino)
 
-    def holder(self, session: SessionId, lock: m.Lock) -> SessionId:
-        return self._table.holder(session, lock)
+    def in_the_way(self, session: SessionId, lock: m.Lock) -> Iterator[SessionId]:
+        return self._table.in_the_way(session, lock)
 
     def set(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
         """Raises PosixError(ENOLCK) if the session has too many."""
@@ -207,6 +221,7 @@ class LockService:
     def __init__(
         self,
         locks: LeaderLocks,
+        sessions: Sessions,
         lead: Callable[[], Awaitable[None]],
         hear: Callable[[Call, SessionId], None],
         now_ms: Callable[[], int],
@@ -219,6 +234,7 @@ class LockService:
         self.holdups = Holdups(now_ms)
         self._find = find
         self._locks = locks
+        self._sessions = sessions
         self._lead = lead
         self._hear = hear
         self._now_ms = now_ms
@@ -263,7 +279,7 @@ class LockService:
             return self._answer(m.LockOutcome.GRACE)
         if not request.wait or lock.kind == m.LockKind.UNLOCK:
             conflict = self._locks.set(request.session, lock)
-            is_free = self._locks.knows_all(self._now_ms()) and not self._locks.is_locked(lock.ino)
+            is_free = not self._locks.unreclaimed and not self._locks.is_locked(lock.ino)
             if is_free and self._writer(lock.ino) == request.session:
                 return m.LockAnswer(m.LockOutcome.DONE, self._locks.term, is_private=True)
             return self._answer(m.LockOutcome.CONFLICT if conflict else m.LockOutcome.DONE, conflict)
@@ -272,11 +288,12 @@ class LockService:
         if isinstance(parked, m.LockOutcome):
             return self._answer(parked)
         attempt.parked = parked
-        holder = self._locks.holder(request.session, lock)
+        holder = next(self._locks.in_the_way(request.session, lock), SessionId(0))
         try:
             with (
                 trio.move_on_after(LOCK_PARK_MS / 1000),
                 self.holdups.waiting(request.session, holder, "lock", lock.ino),
+                self._sessions.needs.waiting(request.session, lambda: self._locks.in_the_way(request.session, lock)),
             ):
                 await parked.ended.wait()
         finally:
@@ -317,11 +334,13 @@ class LockService:
             await self._lead()
             self._hear(call, session)
             _check_lock(lock)
-            if term != self._locks.term or not self._locks.has_reclaimed(session):
+            if term != self._locks.term or session in self._locks.unreclaimed:
                 return self._answer(m.LockOutcome.RECLAIM)
             if lock.kind == m.LockKind.UNLOCK:
                 return None
-            if not self._locks.knows_all(self._now_ms()):
+            holders = self._locks.unreclaimed or self._locks.in_the_way(session, lock)
+            is_revoking = self._sessions.silent and self._sessions.revoke(session, holders, self._now_ms())
+            if is_revoking or self._locks.unreclaimed:
                 return self._answer(m.LockOutcome.GRACE)
             writer = self._writer(lock.ino)
             if writer in (None, session) or self._locks.holders(lock.ino) - {writer}:

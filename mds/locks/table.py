@@ -77,9 +77,9 @@ class LockTable:
         held = next(self._conflicts((session, lock.owner), lock), None)
         return held and _as_lock(session, lock, held)
 
-    def holder(self, session: SessionId, lock: Lock) -> SessionId:
-        """The session of a lock that conflicts; 0 if there is none."""
-        return next((held.owner[0] for held in self._conflicts((session, lock.owner), lock)), SessionId(0))
+    def in_the_way(self, session: SessionId, lock: Lock) -> Iterator[SessionId]:
+        """The session of each lock that conflicts."""
+        return (held.owner[0] for held in self._conflicts((session, lock.owner), lock))
 
     def holds(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> bool:
         return any(held.owner == (session, owner) for held in self._held.get((ino, flock), ()))

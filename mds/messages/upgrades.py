@@ -35,8 +35,9 @@ class Versions(Message, frozen=True):
         newest = self.newest
         if newest == self.cluster_version:
             return []
+        remedy = {CLIENT: "end its session with `shoal session evict`"}
         return [
-            f"{one.role} {one.name} is not connected: start it, or take it out of the cluster"
+            f"{one.role} {one.name} is not connected: start it, or {remedy.get(one.role, 'take it out of the cluster')}"
             if one.version is None
             else f"{one.role} {one.name} has version {one.version}: start it again with the new release"
             for one in self.processes

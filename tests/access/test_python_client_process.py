@@ -156,7 +156,7 @@ def test_client_goes_on_after_its_session_expired(fresh):
     fresh.up()
     fresh.kill("mds-1")
     tables = configuration(fresh, "mds-1")
-    tables["mds"]["session_ttl_ms"] = 4000
+    tables["mds"] |= {"session_ttl_ms": 4000, "session_courtesy_ms": 0}
     arguments = [sys.executable, "-c", PRELUDE + STANDS_STILL, fresh.point]
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with running(fresh, "mds-1", tables), subprocess.Popen(arguments, text=True, **pipes) as job:

@@ -166,6 +166,7 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
         assert_waited_for_lease(began)
         (cluster.point / "absent").touch()
         (cluster.point / "f").write_text("second")
+        assert (cluster.point / "dirty").read_text() == "committed"  # this ends its session
         assert mode_of.ask() in (None, "0o600"), f"not the old {mode:o}"
         assert text_of.ask() in (None, "second")
         assert presence_of.ask() in (None, "True")
@@ -190,7 +191,7 @@ def test_mount_without_opens_stopped_past_its_lease_is_not_stale(cluster: Cluste
         before = os.fstat(held.fileno())
         began = time.monotonic()
         with stopped(cluster._mounts["other"]):
-            (cluster.point / "f").write_bytes(b"other")  # waits until the session has ended
+            (cluster.point / "f").write_bytes(b"other")  # waits until the session is silent
             os.utime(cluster.point / "f", ns=(before.st_atime_ns, before.st_mtime_ns))
             assert_waited_for_lease(began)
             assert reader.ask() is None, "nothing is answered from memory"

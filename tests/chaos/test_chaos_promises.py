@@ -80,7 +80,7 @@ def test_promises_hold_on_a_slow_link_and_under_two_faults():
             cluster.mds.kill()
             cluster.mds.wait()
             cluster.start_mds()
-            wait_until(lambda: "expired: not renewed" in cluster.log("mds"), "the session has ended", 5 * TTL_S)
+            wait_until(lambda: "expired: it is silent" in cluster.log("mds"), "the session has ended", 5 * TTL_S)
             cut.heal()
         run("tc", "-n", slow.netns, "qdisc", "del", "dev", "eth0", "root")
         cluster.wait_fsck_clean()

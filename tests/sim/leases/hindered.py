@@ -2,6 +2,8 @@
 
 import trio
 
+from shoalfs.mds.client.session import MdsClient
+from shoalfs.mds.messages import RENEW
 from sim.kernel.linux import Kernel
 from sim.leases.lease_network import Line
 
@@ -11,6 +13,7 @@ class Hindered:
 
     line: Line
     linux: Kernel
+    session: MdsClient
 
     def stop(self) -> None:
         """As SIGSTOP: nothing arrives, nothing leaves, the kernel goes on with what it has."""
@@ -22,7 +25,7 @@ class Hindered:
         self.line.heal()
 
     async def hinder(self, kind: str, long_s: float) -> None:
-        """ "reset", "cut" or "stop" for so long; nothing for what else there is."""
+        """ "reset", "cut", "stop" or "mute" for so long; nothing for what else there is."""
         if kind == "reset":
             self.line.reset()
         elif kind == "cut":
@@ -33,3 +36,18 @@ class Hindered:
             self.stop()
             await trio.sleep(long_s)
             self.go_on()
+        elif kind == "mute" and hasattr(self, "session"):
+            await self._mute(long_s)
+
+    async def _mute(self, long_s: float) -> None:
+        """Only its renewals are held up: it falls silent, and still gets leases."""
+        leader, until = self.session._leader, trio.current_time() + long_s
+        call = leader.call
+
+        async def held(method, *rest):
+            if method is RENEW:
+                await trio.sleep_until(until)
+            return await call(method, *rest)
+
+        leader.call = held
+        await trio.sleep_until(until)

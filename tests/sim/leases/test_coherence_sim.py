@@ -9,6 +9,7 @@ from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.lease_table import LeaseTable
+from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
 from sim.hunt import hunt
 from sim.leases.coherence_world import simulate
@@ -16,6 +17,7 @@ from sim.seeds import seeds
 
 SECONDS = 20.0
 EVERYTHING = ("reset", "cut", "stop", "leader")
+SILENCES = ("mute", "mute", "stop")
 PLANTED_SEEDS = 100
 FOUND_BY = {
     "no_grace_after_a_new_leader": 5,
@@ -31,6 +33,11 @@ def test_no_mount_is_told_what_is_no_longer_true(seed: int):
     assert world.counts["questions"] > 300, world.counts
     assert world.counts["kernel"], "nothing was answered from a cache"
     assert world.counts["mutations"] > 40
+
+
+@pytest.mark.parametrize("seed", seeds(1, quick=0))
+def test_a_mount_that_was_silent_misses_no_change(seed: int):
+    assert simulate(seed, SECONDS, SILENCES).counts["mute"]
 
 
 def test_with_nothing_broken_nothing_fails():
@@ -143,3 +150,10 @@ def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)
     name = plant.__name__
     hunt(name, lambda seed: simulate(seed, SECONDS, EVERYTHING), PLANTED_SEEDS, FOUND_BY.get(name, 0))
+
+
+@pytest.mark.long
+@pytest.mark.release
+def test_missed_recalls_that_are_not_repeated_are_found(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Recalls, "catch_up", lambda self, session: True)
+    hunt("no catching up", lambda seed: simulate(seed, SECONDS, SILENCES), PLANTED_SEEDS, 2)

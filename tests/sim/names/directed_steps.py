@@ -424,7 +424,7 @@ async def the_session_is_lost_amid_steps(world: StepWorld) -> None:
     await changer.mkdir(top, b"a")
     _has_steps(changer, 1)
     mount.line.cut()
-    await trio.sleep(2 * TTL_S)
+    await looker.mount.programs.lookup(top.ino, b"a")  # it needs the directory, which ends the silent session
     mount.line.reset()
     mount.line.heal()
     await trio.sleep(TTL_S)

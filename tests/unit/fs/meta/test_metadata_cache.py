@@ -169,7 +169,7 @@ async def test_a_recall_stops_waiting_for_the_pages_of_a_write_that_needs_the_le
 
 
 @pytest.mark.long
-async def test_mount_that_never_drops_is_ended_after_its_ttl(cluster):
+async def test_mount_that_never_drops_is_passed_over_after_its_ttl(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
         ino = await one.write_file(b"f", b"data")
@@ -183,7 +183,7 @@ async def test_mount_that_never_drops_is_ended_after_its_ttl(cluster):
             await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
         waited_s = trio.current_time() - began
         assert waited_s >= TTL_MS / 1000, "the mount may believe in its leases for so long"
-        assert session not in await live_sessions(cluster)
+        assert session in await live_sessions(cluster), "no client needs its writes"
 
 
 async def for_ever(*_):

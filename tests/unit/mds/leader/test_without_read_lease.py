@@ -12,7 +12,7 @@ from unit.fs.meta.test_metadata_cache import for_ever, live_sessions
 async def test_a_silent_session_ends(tmp_path):
     async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=1_000) as cluster:
         await cluster.stop_mds()
-        table = msgspec.structs.replace(cluster.mds_options.table, read_lease=False)
+        table = msgspec.structs.replace(cluster.mds_options.table, read_lease=False, session_courtesy_ms=0)
         cluster.mds_options = replace(cluster.mds_options, table=table)
         await cluster.start_mds()
         async with cluster.client() as one:

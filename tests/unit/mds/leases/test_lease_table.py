@@ -217,3 +217,13 @@ def test_lease_of_many_inodes_refuses_changed_and_excess_ones():
     assert table.lease_inodes(C, inos[:1]) == []
     assert set(table.begin(C, WriteSet(inodes={inos[0]}), 0).recalls) == {A}
     table.end(change)
+
+
+def test_late_acknowledgement_of_a_change_that_was_given_up_ends_no_newer_lease():
+    table, reader, ino = LeaseTable(16), SessionId(2), InodeId(9)
+    table.lease_inode(reader, ino)
+    change = table.begin(SessionId(1), WriteSet(inodes={ino}), 0)
+    table.end(change)
+    assert table.lease_inode(reader, ino)
+    table.acknowledged(change, reader)
+    assert table.holders(ino) == {reader}

@@ -35,4 +35,4 @@ async def test_release_beside_an_acknowledgement(nursery, is_closed_last):
     what.inodes.add(FILE)
     recalls.push(SESSION, what, acknowledged.set)
     await acknowledged.wait()
-    assert sessions.may_be_open(FILE, 0) != is_closed_last
+    assert sessions.may_be_open(FILE) != is_closed_last

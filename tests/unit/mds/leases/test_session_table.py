@@ -16,12 +16,46 @@ def table_with(*sessions: SessionId) -> SessionTable:
     return table
 
 
-def test_a_session_expires_one_ttl_after_its_last_renewal():
+def renew_through(table, session, start_ms, end_ms):
+    for now_ms in range(start_ms, end_ms + 1, 1_000):
+        table.renew(session, None, now_ms)
+
+
+def test_a_session_is_silent_one_ttl_after_its_last_renewal_and_until_its_next():
     table = table_with(A, B)
-    assert table.renew(B, None, 10_000) is False
-    assert table.expired(TTL) == []
-    assert table.expired(TTL + 1) == [A]
-    assert table.expired(10_000 + TTL + 1) == [A, B]
+    renew_through(table, B, 0, TTL)
+    assert table.lapse(TTL) == []
+    assert table.lapse(TTL + 1) == [A]
+    assert (table.lapse(TTL + 2), table.expire(TTL + 2), table.silent) == ([], [], {A})
+    table.renew(A, None, TTL + 3)
+    assert not table.silent
+
+
+def test_time_in_which_no_peer_is_heard_does_not_count():
+    table = table_with(A, B)
+    assert table.lapse(1_000 * TTL) == []
+    renew_through(table, B, 1_000 * TTL, 1_000 * TTL + TTL // 2)
+    assert table.lapse(1_000 * TTL + TTL // 2) == []
+    assert table.lapse(1_000 * TTL + TTL // 2 + 1) == [A]
+
+
+def test_session_that_has_to_end_is_renewed_no_more():
+    table = table_with(A, B)
+    renew_through(table, B, 0, 2 * TTL)
+    table.lapse(2 * TTL)
+    with table.needs.waiting(B, lambda: [A]):
+        assert table.expire(2 * TTL) == [A]
+    assert not table.accepts(A)
+
+
+def test_waiter_that_is_cut_off_itself_ends_no_session():
+    table = table_with(A, B)
+    renew_through(table, B, 0, 2_000)
+    for now_ms in range(2_000, TTL + 1, 1_000):
+        table.hear(now_ms)
+    assert table.lapse(TTL + 1) == [A]
+    with table.needs.waiting(B, lambda: [A]):
+        assert table.expire(TTL + 1) == []
 
 
 def test_an_inode_is_open_until_every_holder_released_it():
@@ -30,9 +64,9 @@ def test_an_inode_is_open_until_every_holder_released_it():
     table.hold(A, FILE)
     table.hold(B, FILE)
     table.release(A, [FILE, OTHER])
-    assert table.may_be_open(FILE, 0)
+    assert table.may_be_open(FILE)
     table.release(B, [FILE])
-    assert not table.may_be_open(FILE, 0)
+    assert not table.may_be_open(FILE)
 
 
 def test_the_end_of_a_session_closes_what_it_had_open():
@@ -40,7 +74,7 @@ def test_the_end_of_a_session_closes_what_it_had_open():
     table.hold(A, FILE)
     table.ended(A)
     assert not table.knows(A)
-    assert not table.may_be_open(FILE, 0)
+    assert not table.may_be_open(FILE)
     table.ended(A)
     table.release(A, [FILE])
 
@@ -48,26 +82,27 @@ def test_the_end_of_a_session_closes_what_it_had_open():
 def test_new_leader_treats_all_as_open_until_sessions_report():
     table = SessionTable(TTL)
     table.lead([(A, "a"), (B, "b")], 1_000)
-    assert table.may_be_open(FILE, 1_000)
+    assert table.may_be_open(FILE)
     assert table.renew(A, None, 1_100) is True
     assert table.renew(A, [OTHER], 1_200) is False
-    assert table.may_be_open(FILE, 1_200), "B has not reported yet"
+    assert table.may_be_open(FILE), "B has not reported yet"
     assert table.renew(B, [], 1_300) is False
-    assert not table.may_be_open(FILE, 1_300)
-    assert table.may_be_open(OTHER, 1_300)
+    assert not table.may_be_open(FILE)
+    assert table.may_be_open(OTHER)
 
 
-def test_grace_period_ends_with_the_ttl_without_a_report():
+def test_grace_period_ends_with_the_session_without_a_report():
     table = SessionTable(TTL)
     table.lead([(A, "a")], 0)
-    assert table.may_be_open(FILE, TTL - 1)
-    assert not table.may_be_open(FILE, TTL)
+    assert table.may_be_open(FILE)
+    table.ended(A)
+    assert not table.may_be_open(FILE)
 
 
 def test_a_leader_without_sessions_has_no_grace_period():
     table = SessionTable(TTL)
     table.lead([], 5)
-    assert not table.may_be_open(FILE, 5)
+    assert not table.may_be_open(FILE)
 
 
 def test_leading_anew_forgets_the_opens_of_the_leadership_before():
@@ -75,7 +110,7 @@ def test_leading_anew_forgets_the_opens_of_the_leadership_before():
     table.hold(A, FILE)
     table.lead([(A, "a")], 0)
     table.renew(A, [], 0)
-    assert not table.may_be_open(FILE, 0)
+    assert not table.may_be_open(FILE)
 
 
 def test_opens_are_bounded(monkeypatch):

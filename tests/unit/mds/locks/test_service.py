@@ -10,6 +10,7 @@ from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LOCK_PARK_MS, SESSION_TTL_MS
 from shoalfs.mds import messages as m
+from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.client import LockClient
 from shoalfs.mds.locks.service import LOCK_WAITS_PER_SESSION_MAX, LeaderLocks, LockService
 
@@ -36,9 +37,10 @@ class Group:
     def fail_over(self):
         self.term += 1
         self.locks = LeaderLocks()
-        self.locks.lead(self.term, self.sessions, self.now_ms + SESSION_TTL_MS)
+        self.locks.lead(self.term, self.sessions)
         self.service = LockService(
             self.locks,
+            SessionTable(SESSION_TTL_MS),
             self.lead,
             self.hear,
             lambda: self.now_ms,
@@ -223,16 +225,16 @@ async def test_a_new_leader_gives_nothing_out_until_it_knows_all(group, autojump
     assert await three.locks.set(sh(end=0)) is None
 
 
-async def test_dead_session_delays_locks_for_its_ttl_only(group, autojump_clock):
+async def test_dead_session_delays_locks_until_it_has_ended(group, autojump_clock):
     one, two = group.client(), group.client()
     await one.locks.set(ex())
     group.fail_over()
-    group.now_ms += SESSION_TTL_MS
+    group.now_ms += 2 * SESSION_TTL_MS
+    with trio.move_on_after(10) as waiting:
+        await two.locks.set(ex())
+    assert waiting.cancelled_caught
+    group.end(one.session)
     assert await two.locks.set(ex()) is None
-    # It comes back all the same, too late: its lock is lost, and it is told.
-    await one.locks.leader_is(group.term)
-    assert one.lost == [F]
-    assert not one.locks.holds(F, 1, flock=False)
 
 
 async def test_an_ended_session_frees_and_wakes(group):
