@@ -117,8 +117,9 @@ class Machine(Protocol):
     def port(self, table: Sequence[DevicePort], local_ip: str, fabric: Fabric) -> Port:
         """The port that serves this address. Raises NoVerbs."""
 
-    def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
-        """Create a queue pair, with all the memory that it needs, and release it. Raises NoVerbs."""
+    def queue_pair(self, local_ip: str, fabric: Fabric, *, accepts: bool) -> None:
+        """Create a queue pair, with all the memory that it needs, and release it. ``accepts``: also one for a server.
+        Raises NoVerbs."""
 
     def tls(self, config: Config) -> datetime | None:
         """When the certificate of [tls] ends. Raises UserError if a file is missing or invalid, or if peers reject the
@@ -303,7 +304,7 @@ def _rdma(machine: Machine, config: Config) -> Iterator[Line]:
         yield Line(Mark.WRONG, "device", str(error), "ibv_devinfo")
         return
     if unknown := [name for name in machine.rdma_hardware() if all(port.device != name for port in table)]:
-        text = f"{', '.join(unknown)}: the kernel has it, but libibverbs has no driver for it or may not open it"
+        text = f"{', '.join(unknown)}: the kernel has it, but libibverbs has no driver for it or cannot use it"
         remedy = "ls -l /dev/infiniband; if ibv_devinfo shows it, install shoalfs from source, with that rdma-core"
         yield Line(Mark.NOTE if table else Mark.WRONG, "device", text, remedy)
     elif not table:
@@ -384,7 +385,7 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
             yield Line(Mark.WRONG, "address", f"{ip}: {error}", "ip address show; rdma link show")
             continue
         try:
-            machine.queue_pair(ip, config.net.fabric)
+            machine.queue_pair(ip, config.net.fabric, accepts=bool(config.mds.listen or config.chunkserver.listen))
         except NoVerbs as error:
             yield Line(Mark.WRONG, "address", f"{ip}: {port.device}/{port.number}: {error}", "ulimit -l; dmesg | tail")
         else:

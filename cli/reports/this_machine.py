@@ -145,9 +145,10 @@ class ThisMachine:
         return ""
 
     def device_table(self) -> Sequence[DevicePort]:
-        from shoalfs.transport.rdma.ports import device_table
+        from shoalfs.transport.rdma.ports import DeviceTable
 
-        return device_table()
+        with closing(DeviceTable()) as table:
+            return table.read()
 
     def local_ips(self, address: str) -> list[str]:
         host, _, port = address.removeprefix("tcp:").rpartition(":")
@@ -160,10 +161,11 @@ class ThisMachine:
     def port(self, table: Sequence[DevicePort], local_ip: str, fabric: Fabric) -> Port:
         return sysfs.find_port(table, local_ip, fabric)
 
-    def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
+    def queue_pair(self, local_ip: str, fabric: Fabric, *, accepts: bool) -> None:
         from shoalfs.transport.rdma.queue_pair import process_verbs
 
-        process_verbs().pair(local_ip, "doctor", pulls=False, fabric=fabric).close()
+        for pulls in {False, accepts}:
+            process_verbs().pair(local_ip, "doctor", pulls=pulls, fabric=fabric).close()
 
     def tls(self, config: Config) -> datetime | None:
         return None if config.tls.paths is None else own_certificate_ends(config.tls.paths)

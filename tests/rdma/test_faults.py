@@ -492,3 +492,13 @@ async def test_device_without_reliable_connections_is_named(place, monkeypatch):
     async with place.network() as network:
         with pytest.raises(PeerUnreachable, match="rxe0 has no reliable connections"):
             await network.call(server.address, ECHO, Number(1))
+
+
+async def test_device_without_shared_receive_queues_accepts(place, monkeypatch):
+    from shoalfs.transport.rdma.device import Device
+
+    monkeypatch.setattr(Device, "join_receives", lambda *_: None)
+    server = await place.start()
+    async with place.network() as network:
+        for size in (*[100] * 3 * RDMA_CREDITS, 3 * MIB):
+            assert (await network.call(server.address, ECHO, Number(size), b"x" * size)).payload == b"x" * size

@@ -3,6 +3,7 @@
 import ctypes
 import errno
 import logging
+import secrets
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ from pyverbs.base import PyverbsCM
 from pyverbs.device import Context
 from pyverbs.mr import MR
 from pyverbs.pd import PD
-from pyverbs.pyverbs_error import PyverbsRDMAError
+from pyverbs.pyverbs_error import PyverbsError, PyverbsRDMAError
 from pyverbs.qp import QP, QPAttr, QPInitAttr
 from pyverbs.srq import SRQ, SrqAttr, SrqInitAttr
 from pyverbs.wr import SGE, RecvWR
@@ -20,7 +21,7 @@ from shoalfs.transport.rdma.last_receives import LastReceives
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, Block, Pool
 from shoalfs.transport.rdma.native_channel import ReceiveTable, extension
 from shoalfs.transport.rdma.port_table import NoVerbs
-from shoalfs.transport.rdma.ports import verbs
+from shoalfs.transport.rdma.ports import release, verbs
 
 log: Final = logging.getLogger("shoal.transport.rdma")
 
@@ -46,34 +47,95 @@ def native_address(pair: QP) -> int:
 
 
 class Device:
-    """One opened device. Raises NoVerbs, PyverbsError."""
+    """One opened device. Raises NoVerbs, PyverbsError.
+
+    It is *retired* when it was removed, or when a failure has left its queues in an unknown state. It then gets no new
+    pairs, and is closed with its last one. The next pair opens the device again.
+    """
 
     def __init__(self, name: str) -> None:
         if not _HAS_ACCESSOR and not _IS_AS_DECLARED:
             raise NoVerbs("this pyverbs is unknown: install release 39 or newer")
         self._inline_bytes: tuple[int, ...] = _INLINE_BYTES
         self.context = Context(name=name)
-        self.domain = PD(self.context)
+        try:
+            self._shares_receives = self.context.query_device().max_srq > 0
+            self.domain = PD(self.context)
+        except PyverbsError:
+            release(self.context)
+            raise
+        self.is_retired = False
         self.last_receives = LastReceives()
         self._registered: dict[int, Any] = {}  # by the number of the block; for local access only
         self._receives: list[SharedReceives] = []
+        self._pairs = 0
+        self._unreleased = 0  # objects that could not be closed
+        self._held: list[tuple[Pool, Block]] = []  # the device may write to them until it is closed
+        self._vector = secrets.randbelow(1 << 16)  # the processes of a machine begin with different ones
 
-    def join_receives(self, pool: Pool) -> "SharedReceives":
-        """The receive queue for one more accepted connection, until it leaves. Raises NoVerbs, PyverbsError."""
+    def next_vector(self) -> int:
+        """For a completion queue. A vector is one interrupt, which one core handles."""
+        self._vector += 1
+        return self._vector % max(1, int(self.context.num_comp_vectors))
+
+    def join_receives(self, pool: Pool) -> "SharedReceives | None":
+        """The receive queue for one more accepted connection, until it leaves. None: the device has no shared ones.
+        Raises NoVerbs, PyverbsError."""
         receives = next((receives for receives in self._receives if receives.has_room), None)
-        if receives is None:
-            receives = SharedReceives(self)
-            self._receives.append(receives)
-        receives.join(pool)
+        if receives is None and self._shares_receives:
+            try:
+                receives = SharedReceives(self)
+                self._receives.append(receives)
+            except PyverbsRDMAError as error:
+                if error.error_code not in (errno.EOPNOTSUPP, errno.ENOSYS):
+                    raise
+                self._shares_receives = False
+        if receives is not None:
+            receives.join(pool)
         return receives
 
+    def hold(self, pool: Pool, block: Block) -> None:
+        """Give the block back when the device is closed."""
+        self._held.append((pool, block))
+
+    def add_pair(self) -> None:
+        self._pairs += 1
+
+    def remove_pair(self) -> None:
+        self._pairs -= 1
+        if self.is_retired and not self._pairs:
+            self.close()
+
+    def release(self, thing: Any) -> bool:
+        """As :func:`ports.release`, for an object of this device."""
+        if not (is_released := release(thing)):
+            self._unreleased += 1
+            self.retire("a queue or a registration cannot be destroyed")
+        return is_released
+
+    def check(self, port: int) -> None:
+        """A call has failed. Most causes, such as the limit of locked memory, are not in the device."""
+        try:
+            self.context.query_port(port)
+        except PyverbsError as error:
+            self.retire(str(error))
+
+    def retire(self, why: str) -> None:
+        """It must have a pair."""
+        if not self.is_retired:
+            log.warning("%s: %s: new connections open the device again", self.context.name, why)
+        self.is_retired = True
+
     def close(self) -> None:
-        for receives in self._receives:
-            receives.close()
-        for region in self._registered.values():
-            region.close()
-        self.domain.close()
-        self.context.close()
+        """The kernel destroys with the context what could not be destroyed before."""
+        self.is_retired = True
+        for thing in (*(receives.queue for receives in self._receives), *self._registered.values(), self.domain):
+            self.release(thing)
+        # A context first closes what is left of it, and forgets one such object with each attempt that fails.
+        if any(release(self.context) for _ in range(self._unreleased + 2)):
+            while self._held:
+                pool, block = self._held.pop()
+                pool.give_back(block)
 
     def queue_pair(self, domain: Any, attributes: QPInitAttr, initial: QPAttr) -> Any:
         """Make a queue pair. ``attributes.max_inline_data`` is then what it takes. Raises NoVerbs, PyverbsError."""
@@ -127,7 +189,7 @@ class SharedReceives:
         return len(self._requests) - self._spare < _CONNECTIONS_PER_QUEUE * RDMA_CREDITS
 
     def join(self, pool: Pool) -> None:
-        """Provide receives for one more connection. Raises NoVerbs."""
+        """Provide receives for one more connection. Raises NoVerbs, PyverbsError."""
         if self._spare >= RDMA_CREDITS:
             self._spare -= RDMA_CREDITS
             return
@@ -143,11 +205,13 @@ class SharedReceives:
     def leave(self) -> None:
         self._spare += RDMA_CREDITS
 
-    def close(self) -> None:
-        self.queue.close()
-
     def post(self, number: int) -> None:
-        self.queue.post_recv(self._requests[number])
+        """Raises PyverbsError."""
+        try:
+            self.queue.post_recv(self._requests[number])
+        except PyverbsError as error:
+            self._device.retire(str(error))  # the queue lacks a buffer
+            raise
 
     def _fill(self, pool: Pool) -> None:
         """Divide a whole block into receive buffers. Raises NoVerbs."""
@@ -156,8 +220,9 @@ class SharedReceives:
             raise NoVerbs("all registered memory is in use")
         try:
             key = self._device.register(block).lkey
-        except PyverbsRDMAError:  # the limit of locked memory, which each further dialler meets again
+        except PyverbsError:  # the limit of locked memory, which each further dialler meets again
             pool.give_back(block)
             raise
+        self._device.hold(pool, block)
         for start in range(0, BLOCK_BYTES - RDMA_MESSAGE_BYTES + 1, RDMA_MESSAGE_BYTES):
             self._fresh.append((block.address + start, key))

@@ -19,6 +19,13 @@ class Rests:
 
     def __init__(self) -> None:
         self._until: dict[str, tuple[float, str]] = {}  # in the order of their ends
+        self.had_verbs: set[str] = set()
+
+    def note_verbs(self, place: str) -> None:
+        """Verbs to ``place`` work."""
+        if len(self.had_verbs) >= CONNECTIONS_MAX:
+            self.had_verbs.pop()
+        self.had_verbs.add(place)
 
     def begin(self, place: str, reason: str, now: float) -> None:
         """Use TCP for ``place`` from now on, for RDMA_REST_MS."""

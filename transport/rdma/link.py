@@ -32,7 +32,7 @@ class QueuePair(Protocol):
 
     @property
     def is_memory_short(self) -> bool:
-        """Whether the rest of the registered memory is for ordinary connections."""
+        """Whether the rest of the registered memory, or of the descriptors, is for ordinary connections."""
         ...
 
     def channel(self, socket: int) -> object:
@@ -40,7 +40,7 @@ class QueuePair(Protocol):
         ...
 
     def close(self) -> None:
-        """Destroy the queue pair. Another one can use its memory afterwards."""
+        """Destroy the queue pair. Another one can use its memory afterwards. This never fails."""
         ...
 
 
@@ -121,7 +121,7 @@ class VerbsLink:
     def offer_channel(self) -> object | None:
         """A channel that a native stream may adopt, before this link is used again. Raises Overloaded."""
         if self._pair.is_memory_short:
-            raise Overloaded(f"{self.name}: the rest of the registered memory is for ordinary connections")
+            raise Overloaded(f"{self.name}: the rest of the memory and open files for RDMA is for ordinary connections")
         return None if self._unsent else self._channel
 
     def close(self) -> None:

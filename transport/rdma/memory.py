@@ -8,7 +8,6 @@ blocks are taken, and stays.
 import ctypes
 import logging
 import mmap
-import os
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -20,6 +19,7 @@ from shoalfs.base.limits import (
     RDMA_CREDITS,
     RDMA_MESSAGE_BYTES,
 )
+from shoalfs.base.machine_memory import machine_bytes, total_bytes
 
 log = logging.getLogger("shoal.transport.rdma")
 
@@ -31,6 +31,7 @@ OUT_AT: Final = IN_AT + RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES
 BULK_BYTES: Final = RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES
 BLOCK_BYTES: Final = -(-(OUT_AT + BULK_BYTES) // (64 * KIB)) * 64 * KIB
 SLAB_BLOCKS: Final = 128
+_BLOCKS_MIN: Final = 16
 _HUGE_PAGE_BYTES: Final = 2 * MIB
 _MAP_HUGETLB: Final = 0x40000
 _MAP_HUGE_2MB: Final = 21 << 26  # otherwise the default size, which may be larger than a slab
@@ -46,9 +47,10 @@ class Block(NamedTuple):
 
 
 def blocks_of_machine() -> int:
-    """How many blocks a process may have. Registered memory is locked, so it gets only a share of the machine's."""
-    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return max(SLAB_BLOCKS, machine_bytes // _MEMORY_SHARE // BLOCK_BYTES)
+    """How many blocks a process may have. Registered memory is locked, so it gets only a share of the machine's, or of
+    its cgroup's limit."""
+    total = total_bytes()
+    return max(SLAB_BLOCKS if total == machine_bytes() else _BLOCKS_MIN, total // _MEMORY_SHARE // BLOCK_BYTES)
 
 
 class Pool:

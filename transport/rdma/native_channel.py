@@ -22,10 +22,17 @@ class ReceiveTable:
 
     def __init__(self, count: int) -> None:
         self._table = array("B", bytes(count * _BUFFER.size))
+        self._count = 0
         self.address = self._table.buffer_info()[0]
 
     def note(self, number: int, address: int, key: int) -> None:
         _BUFFER.pack_into(self._table, number * _BUFFER.size, address, RDMA_MESSAGE_BYTES, key)
+        self._count = max(self._count, number + 1)
+
+    @property
+    def has_lost_buffer(self) -> bool:
+        """Whether a shared queue has refused one. The extension then sets its length to 0."""
+        return 0 in memoryview(self._table).cast("I")[2::4][: self._count]
 
 
 class Direction(enum.IntEnum):

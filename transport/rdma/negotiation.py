@@ -212,6 +212,11 @@ class Dialled(_Switch):
         super().__init__(below, sock, choice)
         self._place = below.name
 
+    @property
+    def has_lost_verbs(self) -> bool:
+        """Whether it is on TCP, although an earlier connection to its place had verbs."""
+        return self._path is self._below and self._place in self._choice.rests.had_verbs
+
     async def handshake(self) -> None:
         await self._path.handshake()
         if self._choice.transport is Transport.AUTO:
@@ -267,6 +272,7 @@ class Dialled(_Switch):
             with trio.fail_after(RDMA_PROBE_MS / 1000):
                 await link.handshake()
             self._use(link)
+            self._choice.rests.note_verbs(self._place)
         except (NoVerbs, PeerUnreachable) as error:
             reason = str(error)
         except trio.TooSlowError:

@@ -6,7 +6,8 @@ Only this module, device.py and ports.py use pyverbs, which is loaded only where
 A dialled pair has a protection domain of its own, in which its bulk slots are registered for the peer: the remote keys
 work over this queue pair only, and end with it. An accepted pair exposes no memory.
 
-This module makes, connects and destroys pairs. In between, the extension posts and polls (verbs_channel.h).
+This module makes, connects and destroys pairs. In between, the extension posts and polls (verbs_channel.h). Any call
+of the library may fail, and all do once a driver is unloaded: that ends connections, and never the process.
 
 The code relies on these facts about pyverbs, seen in release 44 and good up to 64:
 
@@ -19,10 +20,12 @@ import atexit
 import ctypes
 import logging
 import os
+import resource
 import secrets
 import time
 import weakref
 from array import array
+from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
@@ -39,12 +42,12 @@ from shoalfs.base.limits import (
     RDMA_CREDITS,
     RDMA_MESSAGE_BYTES,
 )
-from shoalfs.transport.rdma.device import Device, native_address
+from shoalfs.transport.rdma.device import Device, SharedReceives, native_address
 from shoalfs.transport.rdma.memory import BULK_BYTES, IN_AT, OUT_AT, RECEIVE_AT, SEND_AT, SEND_SLOTS, Pool
 from shoalfs.transport.rdma.messages import RDMA_VERSION, Endpoint, Offer
 from shoalfs.transport.rdma.native_channel import COUNTERS, Layout, ReceiveTable, extension
 from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric, NoVerbs, Port, gid_text
-from shoalfs.transport.rdma.ports import as_no_verbs, device_table, verbs
+from shoalfs.transport.rdma.ports import DeviceTable, as_no_verbs, verbs
 from shoalfs.transport.rdma.sysfs import find_port
 
 log = logging.getLogger("shoal.transport.rdma")
@@ -54,6 +57,8 @@ _SEND_ID: Final = 1 << 56  # the id of a receive is below this: the number of it
 _WORK_MAX: Final = 2 * SEND_SLOTS + RDMA_BULK_SLOTS
 _COMPLETIONS_MAX: Final = _WORK_MAX + 2 * RDMA_CREDITS
 _PORT_KEPT_S: Final = 10.0
+_DESCRIPTORS_EACH: Final = 6  # the socket, the completion channel, and an eventfd and an epoll for each direction
+_DESCRIPTORS_SHARE: Final = 4  # pairs take at most one of this many: a chunkserver needs most for its segments
 _READS_AT_ONCE: Final = RDMA_BULK_SLOTS
 # An unacknowledged packet is sent again after the fabric's timeout, seven times in all. Soft-RoCE takes a count of 7
 # as "for ever". A missing receive is tried again after 0.64 ms, three times; it means a bug, or a hostile peer.
@@ -68,6 +73,8 @@ class Verbs:
 
     def __init__(self) -> None:
         self.native = extension()
+        self.table = DeviceTable()
+        self.open_pairs = 0
         self._devices: dict[str, Device] = {}
         self._ports: dict[tuple[str, Fabric], tuple[float, Port]] = {}  # by address: when it was found, and it
         self.pairs: weakref.WeakSet[VerbsPair] = weakref.WeakSet()
@@ -78,15 +85,29 @@ class Verbs:
         if any(pair._closing for pair in self.pairs):
             return  # a native thread may still post to that one; the kernel closes all
         for device in self._devices.values():
-            device.close()
+            if not device.is_retired:
+                device.close()
         self._devices.clear()
+        self.table.close()
 
     def pair(self, local_ip: str, name: str, *, pulls: bool, fabric: Fabric = ANY_FABRIC) -> "VerbsPair":
         """A queue pair, not connected yet, on the port that ``local_ip`` belongs to."""
+        if not _has_descriptors_for(self.open_pairs + 1):
+            raise NoVerbs("the limit of open files allows no more queue pairs")
         port = self._port(local_ip, fabric)
+        known = self._devices.get(port.device)
+        try:
+            return self._pair_on(port, name, pulls, fabric)
+        except NoVerbs:
+            if known is None or not known.is_retired:
+                raise
+        self._ports.clear()  # the device may be back already, with other addresses
+        return self._pair_on(self._port(local_ip, fabric), name, pulls, fabric)
+
+    def _pair_on(self, port: Port, name: str, pulls: bool, fabric: Fabric) -> "VerbsPair":
         with as_no_verbs(port.device):
             device = self._devices.get(port.device)
-            if device is None:
+            if device is None or device.is_retired:
                 device = self._devices[port.device] = Device(port.device)
             return VerbsPair(self, device, port, f"{name} verbs {port.device}", pulls=pulls, fabric=fabric)
 
@@ -94,10 +115,21 @@ class Verbs:
         """The port for ``local_ip``, kept for _PORT_KEPT_S: finding it takes milliseconds, but addresses move."""
         now = time.monotonic()
         found_at, port = self._ports.get((local_ip, fabric), (0.0, None))
-        if port is None or now - found_at > _PORT_KEPT_S:
-            port = find_port(device_table(), local_ip, fabric)
+        device = None if port is None else self._devices.get(port.device)
+        if port is None or now - found_at > _PORT_KEPT_S or (device is not None and device.is_retired):
+            port = find_port(self.table.read(fabric.device.partition("/")[0]), local_ip, fabric)
             self._ports[local_ip, fabric] = now, port
         return port
+
+
+def _has_descriptors_for(pairs: int) -> bool:
+    """Raises the soft limit if that is needed: a program that uses the Python client often has one of 1,024."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = pairs * _DESCRIPTORS_EACH * _DESCRIPTORS_SHARE
+    if soft < needed <= hard:
+        with suppress(OSError, ValueError):  # above fs.nr_open
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 2 * needed), hard))
+    return needed <= resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 @cache
@@ -155,26 +187,29 @@ class VerbsPair:
         self._pool = verbs_of_process.pool
         self._peer_slots = (0, 0, 0, 0)
         self._first_psn = secrets.randbelow(1 << 24)
-        if pulls:
-            self._receives = device.join_receives(self._pool)
-        block = self._pool.take()
-        if block is None:
-            if pulls:
-                self._receives.leave()
-            raise NoVerbs("all registered memory is in use")
-        self._block = block
+        self._verbs = verbs_of_process
+        self._receives: SharedReceives | None = None
         self._pair: Any = None
         self._closing: list[Any] = []  # in the order in which they have to be closed
+        block = self._pool.take()
+        if block is None:
+            raise NoVerbs("all registered memory is in use")
+        self._block = block
+        device.add_pair()
+        verbs_of_process.open_pairs += 1
         try:
             self._make(device)
         except BaseException:
+            device.check(port.number)
             self._destroy()
             raise
 
     def _make(self, device: Device) -> None:
+        if self.pulls:
+            self._receives = device.join_receives(self._pool)
         channel = CompChannel(device.context)
         self._closing.insert(0, channel)
-        self._queue = CQ(device.context, _COMPLETIONS_MAX, None, channel, 0)
+        self._queue = CQ(device.context, _COMPLETIONS_MAX, None, channel, device.next_vector())
         self._closing.insert(0, self._queue)
         self._register(device)
         cap = QPCap(max_send_wr=_WORK_MAX, max_recv_wr=RDMA_CREDITS)
@@ -182,7 +217,7 @@ class VerbsPair:
             qp_type=verbs.IBV_QPT_RC,
             scq=self._queue,
             rcq=self._queue,
-            srq=self._receives.queue if self.pulls else None,
+            srq=None if self._receives is None else self._receives.queue,
             cap=cap,
             sq_sig_all=0,
         )
@@ -213,7 +248,8 @@ class VerbsPair:
         self.landing, self.outgoing = landing, outgoing
 
     def _post_first_receives(self) -> None:
-        if self.pulls:
+        if self._receives is not None:
+            self._table = self._receives.table
             return
         start = self._block.address + RECEIVE_AT
         self._own_receives = [
@@ -256,7 +292,7 @@ class VerbsPair:
 
     @property
     def is_memory_short(self) -> bool:
-        return self._pool.is_half_taken
+        return self._pool.is_half_taken or not _has_descriptors_for(2 * self._verbs.open_pairs)
 
     def channel(self, socket: int) -> object:
         at = self._block.address
@@ -267,37 +303,51 @@ class VerbsPair:
             at + SEND_AT,
             at + IN_AT,
             at + OUT_AT,
-            (self._receives.table if self.pulls else self._table).address,
+            self._table.address,
             self.traffic.buffer_info()[0],
             *self._peer_slots,
         )
         return self.native.channel(native_address(self._pair), self._pair.qp_num, socket, layout.packed(), self.close)
 
     def close(self) -> None:
-        if self.pulls:
+        if self._receives is not None:
             try:
                 self._pair.modify(QPAttr(qp_state=verbs.IBV_QPS_ERR), verbs.IBV_QP_STATE)
                 if self._is_connected:
                     self._device.await_last_receive(self._pair)
             except (PyverbsError, OSError) as error:
-                log.debug("%s: closing: %s", self.name, error)
+                self._device.retire(str(error))  # the pair may take shared receives with it
             self._device.last_receives.forget(self._pair.qp_num)
             self._return_receives()
         self._destroy()
 
     def _return_receives(self) -> None:
         """Post the shared receives again that this pair has used."""
-        while completions := self._queue.poll(RDMA_CREDITS)[1]:
-            for completion in completions:
-                if completion.wr_id < _SEND_ID:
-                    self._receives.post(completion.wr_id)
+        if self._receives is None:
+            return
+        try:
+            while completions := self._queue.poll(RDMA_CREDITS)[1]:
+                for completion in completions:
+                    if completion.wr_id < _SEND_ID:
+                        self._receives.post(completion.wr_id)
+        except PyverbsError as error:
+            self._device.retire(str(error))
+        if self._receives.table.has_lost_buffer:
+            self._device.retire("a shared queue has refused a receive buffer")
 
     def _destroy(self) -> None:
+        is_in_use = False
         for thing in self._closing:
-            thing.close()
-            if thing is self._pair and self.pulls:
+            is_released = self._device.release(thing)
+            if thing is self._pair:
+                is_in_use = not is_released
                 self._return_receives()  # of a device that has not reported its last one
         self._closing.clear()
-        if self.pulls:
+        if self._receives is not None:
             self._receives.leave()
-        self._pool.give_back(self._block)
+        if is_in_use:
+            self._device.hold(self._pool, self._block)
+        else:
+            self._pool.give_back(self._block)
+        self._verbs.open_pairs -= 1
+        self._device.remove_pair()

@@ -155,10 +155,12 @@ static void post_again(struct flow *flow, uint64_t number)
 {
     struct ibv_recv_wr request = {.wr_id = number, .sg_list = receive_buffer(flow, number), .num_sge = 1};
     struct ibv_recv_wr *bad;
-    struct ibv_qp *pair = flow->pair;
+    struct ibv_qp *qp = flow->pair;
 
-    if (pair->srq ? ibv_post_srq_recv(pair->srq, &request, &bad) : !flow->error && ibv_post_recv(pair, &request, &bad))
+    if (qp->srq ? ibv_post_srq_recv(qp->srq, &request, &bad) : !flow->error && ibv_post_recv(qp, &request, &bad)) {
         flow_fail(flow, EIO, "the device refuses a receive buffer");
+        request.sg_list->length = 0; /* ReceiveTable.has_lost_buffer */
+    }
     flow->credits_owed++;
 }
 

@@ -7,12 +7,13 @@ with the error of that dial. The caller decides whether to try another peer.
 One thread encrypts for a connection. So the calls of some methods may use **further connections** to their address: one
 is dialled when all have a backlog, and closed when it has been idle for a while. No call waits for such a dial. The
 caller's congestion control keeps the backlog of a slow link short, so that has only one.
+
+A connection that has fallen back from verbs to TCP is closed between two calls once verbs work again.
 """
 
-import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from math import inf
 from typing import Final
 
@@ -28,9 +29,11 @@ from shoalfs.base.limits import (
     REDIAL_MS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
+from shoalfs.base.machine_processors import processors
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import Bare, bare
+from shoalfs.transport.rdma.negotiation import Dialled
 from shoalfs.transport.rpc.connection import Connection, Reply
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.service import Service
@@ -42,6 +45,8 @@ PARALLEL_MAX: Final = 8  # connections to one address
 PARALLEL_IDLE_S: Final = 5.0  # a further connection is closed after this time without a call, or twice that
 
 _PROCESSORS_EACH: Final = 4
+_VERBS_RETRY_S: Final = 30.0
+_IDLE_POLL_S: Final = 0.05
 _RANDOM: Final = secrets.SystemRandom()
 
 
@@ -81,7 +86,7 @@ class Network:
         parallel: Collection[AnyMethod],
     ) -> None:
         self._parallel = frozenset(method.number for method in parallel)
-        self._further_max = min(len(os.sched_getaffinity(0)) // _PROCESSORS_EACH, PARALLEL_MAX) - 1
+        self._further_max = min(processors() // _PROCESSORS_EACH, PARALLEL_MAX) - 1
         self.counters = service.counters
         self._carriers = carriers
         self._hello = hello
@@ -224,7 +229,7 @@ class Network:
         assert peer.dialling is not None
         with peer.scope:
             try:
-                peer.connection, _ = await self._connect(peer.address, self._hello)
+                peer.connection, link = await self._connect(peer.address, self._hello)
             except (ShoalError, UserError) as error:
                 self.counters["dials_failed"] += 1
                 peer.failure = error
@@ -238,11 +243,33 @@ class Network:
             peer.broken = trio.Event()
             if peer.first is not None:
                 self._nursery.start_soon(_close_when_idle, peer.first, peer, peer.connection)
+            elif isinstance(link, Dialled) and link.has_lost_verbs:
+                self._nursery.start_soon(self._return_to_verbs, peer, peer.connection)
             try:
                 await peer.connection.run()
             finally:
                 peer.connection = None
                 peer.broken.set()
+
+    async def _return_to_verbs(self, peer: _Peer, connection: Connection) -> None:
+        has_verbs, broken = False, peer.broken
+        while True:
+            with trio.move_on_after(_IDLE_POLL_S if has_verbs else _VERBS_RETRY_S):
+                await broken.wait()
+                return
+            if not has_verbs:
+                has_verbs = await self._probe_verbs(peer.address)
+            elif not (connection.in_flight or connection.backlogged):
+                connection.close("verbs work again")
+                return
+
+    async def _probe_verbs(self, address: str) -> bool:
+        with trio.move_on_after(DIAL_TIMEOUT_MS / 1000), suppress(ShoalError, UserError):
+            link = await self._carriers.dial(address)
+            with closing(link):
+                await link.handshake()
+                return link.info.carrier == "verbs"
+        return False
 
     async def _connect(self, address: str, hello: Hello) -> tuple[Connection, Link]:
         self.counters["dials"] += 1

@@ -132,7 +132,7 @@ class Fake:
     def port(self, table, local_ip, fabric):
         return choose_port(table, local_ip, fabric.device)
 
-    def queue_pair(self, local_ip, fabric):
+    def queue_pair(self, local_ip, fabric, *, accepts):
         if self.pair is not None:
             raise self.pair
 

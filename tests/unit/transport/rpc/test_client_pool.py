@@ -201,7 +201,7 @@ async def test_callers_keep_their_own_deadlines_with_a_deaf_server(place, autoju
 async def test_a_backlog_opens_further_connections_until_they_are_idle(
     place, fabric, autojump_clock, monkeypatch, processors, method, size_bytes, dials
 ):
-    monkeypatch.setattr(network_module.os, "sched_getaffinity", lambda _: range(processors))
+    monkeypatch.setattr(network_module, "processors", lambda: processors)
     server, payload, closed = await place.start(), bytes(size_bytes), []
     close = network_module.Connection.close
     monkeypatch.setattr(network_module.Connection, "close", lambda *both: (closed.append(both[1:]), close(*both)))
