@@ -10,6 +10,7 @@ import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import MIB
+from shoalfs.base.machine_processors import processors
 from shoalfs.cli.bench import launchers, report, running
 from shoalfs.cli.bench.meeting import open_meeting
 from shoalfs.cli.bench.plan import PARTS, Settings
@@ -74,7 +75,7 @@ def bench(
     if not os.path.isdir(directory) or not os.access(directory, os.W_OK | os.X_OK):
         raise UserError(f"bench: {directory}: name a directory in which you can create files")
     machines = machines or launchers.count(os.environ, has_terminal=_has_terminal())
-    processes = processes or min(32, max(8, 2 * len(os.sched_getaffinity(0))))
+    processes = processes or min(32, max(8, 2 * processors()))
     settings = Settings(processes, seconds, *_room(directory, size_text, machines, processes), parts)
     name = name or (launchers.name(os.environ) if machines > 1 else secrets.token_hex(4))
     if (found := _run(directory, name, machines, wait, settings)) is not None:

@@ -19,7 +19,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.limits import IMAGE_MEMORY_SHARE, MIB, READ_CACHE_BYTES_DEFAULT
-from shoalfs.base.machine_memory import room_bytes
+from shoalfs.base.machine_memory import room_bytes, total_bytes
 from shoalfs.client.connect import own_user
 from shoalfs.client.datasets import catalog, loop_device, neighbours
 from shoalfs.client.datasets.catalog import Reference
@@ -72,8 +72,8 @@ def is_open_to_all(point: str) -> bool:
 def preload(image: int, advance: Callable[[int], None]) -> None:
     """Read the image into the page cache, without its holes. Raises OSError."""
     found, end = os.fstat(image), 0
-    if found.st_blocks * 512 > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2:
-        raise OSError(errno.ENOMEM, "preload: the version exceeds half of this machine's memory: use cache=DIR instead")
+    if found.st_blocks * 512 > total_bytes() // 2:
+        raise OSError(errno.ENOMEM, "preload: the version exceeds half of the memory here: use cache=DIR instead")
     buffer = memoryview(bytearray(GROUP_BYTES))
     while end < found.st_size:
         start = os.lseek(image, end, os.SEEK_DATA)

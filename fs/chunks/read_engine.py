@@ -23,6 +23,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.fragments import cut
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import DISK_SHED_MS, MIB
+from shoalfs.base.machine_processors import processors
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import REFUSED_MS, LocalReads
 from shoalfs.fs.base.memory import Budget
@@ -68,7 +69,9 @@ class ReadEngine:
         self._chunks = chunks
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         spent_bytes = _SPENT_BYTES if has_page_cache else budget.cache_bytes
-        self.native = module.new_engine(budget.cache_bytes, spent_bytes, budget.gets, TIMEOUT_MS, self._wake)
+        self.native = module.new_engine(
+            budget.cache_bytes, spent_bytes, budget.gets, processors(), TIMEOUT_MS, self._wake
+        )
         self.cache = EngineCache(self.native, budget.cache_bytes)
         self._local = LocalReads(chunks.call, self.native, has_page_cache=has_page_cache)
         self._placement: Placement | None = None

@@ -1,7 +1,6 @@
 /* The life of an engine, and the loop of its workers. */
 #include "engine.h"
 
-#include <sched.h>
 #include <stdlib.h>
 #include <unistd.h>
 
@@ -163,14 +162,8 @@ static void watch_forks(void)
 
 /* --- beginning and end -------------------------------------------------------------------------------------------- */
 
-static unsigned usable_cores(void)
-{
-    cpu_set_t cores;
-
-    return sched_getaffinity(0, sizeof cores, &cores) ? CPU_SETSIZE : (unsigned)CPU_COUNT(&cores); /* or has more */
-}
-
-struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, int timeout_ms, int wake)
+struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, unsigned cores, int timeout_ms,
+                          int wake)
 {
     struct engine *engine = calloc(1, sizeof *engine);
     size_t buckets = 1024;
@@ -195,7 +188,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     engine->wake.fd = wake;
     engine->timeout_ms = timeout_ms;
     engine->workers.allowed = threads;
-    engine->workers.cores = usable_cores();
+    engine->workers.cores = cores;
     engine->workers.main = work;
     engine->buffers.engine_lock = &engine->lock;
     engine->buffers.spare_bytes_max = cache_bytes / SPARE_SHARE;

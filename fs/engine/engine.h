@@ -192,7 +192,8 @@ unsigned local_give_up(struct engine *engine, int64_t waited_ms);
 /* --- engine.c: without the lock --- */
 
 /* NULL, with errno. */
-struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, int timeout_ms, int wake);
+struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, unsigned cores, int timeout_ms,
+                          int wake);
 void engine_keep_neighbours(struct engine *engine, size_t bytes);
 void engine_clear(struct engine *engine);
 /* Ends all runs and links, and waits for no disk. Afterwards nothing is written to ``wake``. */

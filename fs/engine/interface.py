@@ -129,5 +129,8 @@ class Streams(Protocol):
 class Module(Protocol):
     def new_streams(self) -> Streams: ...
 
-    def new_engine(self, cache_bytes: int, spent_bytes_max: int, threads: int, timeout_ms: int, wake: int, /) -> Engine:
-        """``wake``: an eventfd, which is signalled when there is something for Python to do. Raises OSError."""
+    def new_engine(
+        self, cache_bytes: int, spent_bytes_max: int, threads: int, cores: int, timeout_ms: int, wake: int, /
+    ) -> Engine:
+        """``cores``: that the process can keep busy. ``wake``: an eventfd, which is signalled when there is something
+        for Python to do. Raises OSError."""

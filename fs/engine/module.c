@@ -252,14 +252,14 @@ static PyTypeObject engine_type = {
 static PyObject *method_new_engine(PyObject *Py_UNUSED(module), PyObject *args)
 {
     unsigned long long cache_bytes, spent_bytes_max;
-    unsigned threads;
+    unsigned threads, cores;
     int timeout_ms, wake;
     EngineObject *self;
 
-    if (!PyArg_ParseTuple(args, "KKIii", &cache_bytes, &spent_bytes_max, &threads, &timeout_ms, &wake) ||
+    if (!PyArg_ParseTuple(args, "KKIIii", &cache_bytes, &spent_bytes_max, &threads, &cores, &timeout_ms, &wake) ||
         !(self = PyObject_New(EngineObject, &engine_type)))
         return NULL;
-    if ((self->engine = engine_new(cache_bytes, spent_bytes_max, bounded_threads(threads), timeout_ms, wake)))
+    if ((self->engine = engine_new(cache_bytes, spent_bytes_max, bounded_threads(threads), cores, timeout_ms, wake)))
         return (PyObject *)self;
     PyErr_SetFromErrno(PyExc_OSError);
     PyObject_Free(self);

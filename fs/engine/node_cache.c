@@ -17,8 +17,9 @@
 static bool read_directly(int fd, const struct range *at, char *buffer)
 {
     uint64_t range[] = {at->offset, at->length / PAGE_BYTES * PAGE_BYTES}, pages[5];
+    uint64_t page_bytes = (uint64_t)getpagesize(); /* it counts the kernel's pages, which may have 64 KiB */
 
-    if ((!syscall(CACHESTAT, fd, range, pages, 0) && pages[0] * PAGE_BYTES >= range[1]) || fcntl(fd, F_SETFL, O_DIRECT))
+    if ((!syscall(CACHESTAT, fd, range, pages, 0) && pages[0] * page_bytes >= range[1]) || fcntl(fd, F_SETFL, O_DIRECT))
         return false;
     if (pread(fd, buffer, round_up(at->length, PAGE_BYTES), at->offset) >= (ssize_t)at->length)
         return true;

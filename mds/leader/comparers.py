@@ -8,7 +8,6 @@ the leader's thread compares by itself for some time, at its slower pace.
 
 import fcntl
 import logging
-import os
 import subprocess
 import sys
 from collections import deque
@@ -21,6 +20,7 @@ import msgspec
 import trio
 
 from shoalfs.base.limits import CONTROL_BYTES_MAX
+from shoalfs.base.machine_processors import processors
 from shoalfs.mds.leader.compare_worker import LENGTH_BYTES, framed
 from shoalfs.mds.leader.heartbeats import Compared
 from shoalfs.mds.redundancy.used_chunks import Difference, InventoryPart
@@ -51,7 +51,7 @@ class Comparers:
     def __init__(self, store: LmdbStore, path: Path) -> None:
         self._store = store
         self._command = [sys.executable, "-m", "shoalfs.mds.leader.compare_worker", str(path)]
-        self._processes = max(1, min(PROCESSES_MAX, len(os.sched_getaffinity(0)) // 2))
+        self._processes = max(1, min(PROCESSES_MAX, processors() // 2))
         self._waiting: deque[_Work] = deque()
         self._idle = trio.lowlevel.ParkingLot()  # of tasks with a process
         self._resting = trio.lowlevel.ParkingLot()  # of those without

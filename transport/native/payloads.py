@@ -16,11 +16,12 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count
 from shoalfs.base.limits import KIB
+from shoalfs.base.machine_processors import processors
 from shoalfs.transport.native import loading
 
 JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
 BUFFERS_MAX: Final = 1024  # that are sent at a time: IOV_MAX of Linux
-JOBS_MAX: Final = max(32, 2 * len(os.sched_getaffinity(0)))  # of one process at a time
+JOBS_MAX: Final = max(32, 2 * processors())  # of one process at a time
 
 Chunk: TypeAlias = Sequence[Buffer]
 Attributes: TypeAlias = list[tuple[int, str, str]]  # of a distinguished name: number of its part (RDN), kind, value

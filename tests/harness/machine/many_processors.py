@@ -6,6 +6,10 @@ import sys
 if __name__ == "__main__":
     os.sched_getaffinity = lambda _: set(range(32))
 
+    from shoalfs.base import machine_processors
+
+    machine_processors.quota = lambda: None
+
     from shoalfs.__main__ import main
 
     sys.exit(main())

@@ -41,7 +41,9 @@ class Rig:
         self.requests, self.locations, self.results, self.failures = [], {}, {}, []
         self.used_links = set()
         self.wake = os.eventfd(0, os.EFD_NONBLOCK)
-        self.engine = module.new_engine(cache_bytes, cache_bytes, threads, timeout_ms, self.wake)
+        self.engine = module.new_engine(
+            cache_bytes, cache_bytes, threads, len(os.sched_getaffinity(0)), timeout_ms, self.wake
+        )
         self.engine.set_map(0, array("I", [1, 0, 2, 1]).tobytes(), array("I", [0, 2, 1, 2]).tobytes())
 
     def __enter__(self):

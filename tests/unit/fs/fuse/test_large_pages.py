@@ -6,6 +6,7 @@ import shutil
 import socket
 import struct
 import subprocess
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -59,3 +60,42 @@ def test_waiting_request_is_refused_although_the_kernel_wants_a_larger_buffer(mo
         kernel.send(struct.pack("=IIQ", 16, 3, 77))
         refuse_requests(ours.fileno())
         assert struct.unpack("=IiQ", kernel.recv(100, socket.MSG_DONTWAIT)) == (16, -errno.EIO, 77)
+
+
+CACHED_RANGE = r"""
+#define getpagesize large_page
+#define syscall cachestat_of_test
+#define fcntl going_direct
+#include "node_cache.c"
+#include <stdarg.h>
+
+static uint64_t cached_pages;
+
+int large_page(void) { return 65536; }
+int going_direct(int fd, int command, ...) { return -printf("disk "); }
+
+long cachestat_of_test(long number, ...)
+{
+    va_list rest;
+
+    va_start(rest, number);
+    va_arg(rest, int);
+    va_arg(rest, void *);
+    *va_arg(rest, uint64_t *) = cached_pages;
+    return 0;
+}
+
+int main(void)
+{
+    for (cached_pages = 15; cached_pages <= 16; cached_pages++)
+        printf("%d ", (int)cached_pages + read_directly(0, &(struct range){.length = 1 << 20}, NULL));
+}
+"""
+
+
+def test_chunk_in_the_page_cache_is_not_read_from_the_disk(tmp_path):
+    (tmp_path / "main.c").write_text(CACHED_RANGE)
+    folders = [f"-I{folder}" for folder in (ROOT / "fs/engine", ROOT, sysconfig.get_path("include"))]
+    only_used = ["-ffunction-sections", "-Wl,--gc-sections"]
+    subprocess.run(["cc", *LANGUAGE, *folders, *only_used, "main.c"], cwd=tmp_path, check=True)
+    assert subprocess.check_output([tmp_path / "a.out"]) == b"disk 15 16 "
