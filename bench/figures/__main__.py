@@ -2,7 +2,8 @@
 
 It needs root, MooseFS, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
 .shoal/figures. The pages and the picture are written from all results there, so a part can be repeated by its name.
-A row that fails, hangs, or finds no time left is shown as failed, and the exit status is then 1.
+The ceilings of scale.md follow from the page. A row that fails, hangs, or finds no time left is shown as failed,
+and the exit status is then 1.
 """
 
 import argparse
@@ -11,12 +12,13 @@ import subprocess
 import sys
 import time
 
-from bench.figures import tables
+from bench.figures import ceilings, tables
 from bench.peers.report import machine
 
 from harness.programs import ROOT
 
 PAGES = (ROOT / "docs/reference/performance.md", ROOT / "README.md")
+SCALE = ROOT / "docs/reference/scale.md"
 RESULTS = ROOT / ".shoal/figures"
 PARTS = {
     "everyday": "--only programs,calls --systems shoalfs,moosefs,holder,three,kubernetes,squash,local --seconds 0.75",
@@ -80,6 +82,7 @@ def main() -> int:
             print(
                 f"with {cause}:", "; ".join(f"{title}: {times:.1f} times" for times, title in slower) or "no slowdown"
             )
+    SCALE.write_text(ceilings.updated(SCALE.read_text(), PAGES[0].read_text()))
     if failed or not runs:
         print(f"incomplete: repeat with `python -m bench figures {' '.join(failed)}`", file=sys.stderr)
     return int(bool(failed or not runs))
