@@ -19,6 +19,7 @@ from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.cli.reports.risks import stopped_writes
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
@@ -106,10 +107,12 @@ def create(
     data, width = (1, replicas) if replicas is not None else fragments(erasure or "")
     assert width is not None
     request = CreatePool(name, width, data, min_ack or 0, "" if media in (None, "any") else media or "", cost or "")
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.CREATE_POOL, request))
+    warning = call(locate(mds, config, state), partial(_apply, op=Op.CREATE_POOL, request=request, name=name))
     is_cold = request.media == OBJECT_STORE
     use = f"shoal tier move PATH {name}" if is_cold else f"shoal pool use {name} DIRECTORY"
     say(f"pool {name} was created: use it with `{use}`")
+    if warning:
+        say(warning)
 
 
 @app.command("set")
@@ -128,11 +131,20 @@ def change(
     if replicas is None and min_ack is None and rename is None and media is None and cost is None:
         raise UserError("pool set: give --replicas N, --min-ack N, --media CLASS, --cost LABEL or --rename NEW")
     request = SetPool(name, rename, min_ack, replicas, media="" if media == "any" else media, cost=cost)
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_POOL, request))
+    warning = call(locate(mds, config, state), partial(_apply, op=Op.SET_POOL, request=request, name=rename or name))
     say(
         f"pool {name} was changed"
         + (": `shoal status` shows the progress of its copies" if replicas is not None else "")
     )
+    if warning:
+        say(warning)
+
+
+async def _apply(operator: Operator, *, op: Op, request: CreatePool | SetPool, name: str) -> str:
+    """Returns a warning about the pool that has this name afterwards, if there is one."""
+    await mutate(operator, op, request)
+    map_ = (await ask_status(operator)).map
+    return next((stopped_writes(map_, pool) for pool in map_.pools if pool.name == name), "")
 
 
 @app.command("remove")

@@ -5,10 +5,11 @@ one.
 """
 
 from collections import Counter
+from collections.abc import Iterator
 from typing import Final
 
 from shoalfs.cli.reports.diagnosis import scarce_metadata, single_copies
-from shoalfs.mds.messages import MdsStatus, Pool
+from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, MdsStatus, Pool
 
 _LOCAL: Final = "this machine"
 
@@ -50,6 +51,29 @@ def _of_pool(found: MdsStatus, pool: Pool) -> str:
     return (
         f"{count} of {len(groups)} placement groups of pool {pool.name} would be lost if {machine} failed: add "
         "storage machines, and the data is rebalanced automatically"
+    )
+
+
+def stopped_writes(map_: ClusterMap, pool: Pool) -> str:
+    """Says that the pool takes no writes while one of its servers is down; empty if it does. Another server takes over
+    an object store."""
+    nodes = {target.id: target.node for target in map_.targets}
+    groups = [[nodes[one] for one in group.targets if one in nodes] for group in map_.groups if group.pool == pool.id]
+
+    def left_without(node: str) -> Iterator[int]:
+        return (len(group) - group.count(node) for group in groups)
+
+    needed = sorted(node for node in set().union(*groups) if all(left < pool.min_ack for left in left_without(node)))
+    if not needed or pool.media == OBJECT_STORE:
+        return ""
+    who = needed[0] if len(needed) == 1 else f"one of {', '.join(needed)}"
+    least = min(max(left_without(node)) for node in needed)
+    remedy = "add a storage machine"
+    if least >= pool.data:
+        remedy += f", or accept less redundancy meanwhile with `shoal pool set {pool.name} --min-ack {least}`"
+    return (
+        f"pool {pool.name} takes no writes while {who} is down, since min_ack is {pool.min_ack} and a placement group "
+        f"then has at most {least} of its targets: {remedy}"
     )
 
 
