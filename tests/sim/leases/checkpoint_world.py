@@ -42,7 +42,7 @@ NAME = b"latest"
 REPEATS = (5, 300)  # of its value, in a checkpoint: one that lives in the metadata, and one in chunks
 PIECES = 4
 CHECKPOINT_CAUSES = (*CAUSES, "power")
-_APPENDS_MAX = 100  # the log is never synced, so it must fit its inode to survive a loss of power
+_APPENDS_MAX = 100
 _LOAD_ATTEMPTS = 4  # the file may be replaced and removed between looking it up and opening it
 
 

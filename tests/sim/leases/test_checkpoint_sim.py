@@ -4,9 +4,10 @@ one, whole, and what was saved survives; and planted mistakes are found."""
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from harness.in_process.metadata import bounded
-from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.ops import invalidation
@@ -50,17 +51,17 @@ def test_power_is_lost_and_the_log_is_followed():
 Patch = pytest.MonkeyPatch
 
 
-def an_fsync_does_not_wait_for_disks(patch: Patch) -> None:
-    real = FileData.flush
+def a_commit_does_not_wait_for_disks(patch: Patch) -> None:
+    real = ChunkWriter.store
 
-    async def flush(self: Any, *, durable: bool) -> None:
-        await real(self, durable=False)
+    async def store(self: Any, *arguments: Any, **options: Any) -> Any:
+        return await real(self, *arguments, **options | {"durable": False})
 
-    async def harden(self: Any, *arguments: Any) -> None:
-        """Not done."""
+    async def make_durable(self: Any, chunks: Any) -> Any:
+        return [one._replace(receipts=tuple(replace(r, durable=True) for r in one.receipts)) for one in chunks]
 
-    patch.setattr(FileData, "flush", flush)
-    patch.setattr(Vfs, "_harden", harden)
+    patch.setattr(ChunkWriter, "store", store)
+    patch.setattr(ChunkWriter, "make_durable", make_durable)
 
 
 def a_rename_is_not_told_to_who_looked_the_name_up(patch: Patch) -> None:
@@ -83,7 +84,7 @@ def nothing_is_committed_before_the_rename(patch: Patch) -> None:
 
 
 MISTAKES = {
-    an_fsync_does_not_wait_for_disks: (("power",), 7),
+    a_commit_does_not_wait_for_disks: (("power",), 7),
     a_rename_is_not_told_to_who_looked_the_name_up: ((), 0),
     nothing_is_committed_before_the_rename: (("kill",), 0),
 }
