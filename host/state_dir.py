@@ -15,8 +15,8 @@
 Under systemd /var/lib/shoalfs belongs to the servers' user, who could put links in it. Root starts and stops nothing
 from a directory of another user, and keeps the logs and session files of its mounts in /var/lib/shoalfs-root instead.
 
-Files are written under another name and renamed. They are not synced: a record that is empty or lost after a power
-failure is about a process that the power failure has ended. For an empty cluster.json, commands print the remedy.
+cluster.json and the records are synced under another name, and renamed. A power cut can leave a blank record of a
+release before 0.6.0, which counts as none: its process has ended. The configurations are written again at each start.
 """
 
 import hashlib
@@ -140,7 +140,8 @@ class StateDir:
             names = sorted(os.listdir(self.at("run")))
         except FileNotFoundError:
             return []
-        found = [self._read(self.at("run", name), RunRecord) for name in names if name.endswith((".json", _OF_UI))]
+        paths = [self.at("run", name) for name in names if name.endswith((".json", _OF_UI))]
+        found = [self._read(path, RunRecord, may_be_blank=True) for path in paths]
         return sorted(
             (record for record in found if record is not None),
             key=lambda record: (KINDS.index(record.kind), record.name),
@@ -196,10 +197,11 @@ class StateDir:
                 "name another directory with --state"
             )
 
-    def _read(self, path: str, kind: type[T]) -> T | None:
+    def _read(self, path: str, kind: type[T], *, may_be_blank: bool = False) -> T | None:
         try:
             with open(path, "rb") as file:
-                return msgspec.json.decode(file.read(), type=kind)
+                content = file.read()
+            return None if may_be_blank and not content.strip(b"\0") else msgspec.json.decode(content, type=kind)
         except FileNotFoundError:
             return None
         except msgspec.DecodeError as error:
@@ -208,7 +210,7 @@ class StateDir:
     def _write(self, path: str, value: msgspec.Struct) -> None:
         with new_file(Path(path).parent, os.path.basename(path)) as new:
             new.file.write(msgspec.json.format(msgspec.json.encode(value)))
-            new.finish(Path(path), durable=False)
+            new.finish(Path(path))
 
 
 def _name_of(point: str) -> str:

@@ -44,7 +44,7 @@ def opened_directory(path: str, follows: Callable[[int], bool] = lambda owner: o
 
 def give(directory: str, user: pwd.struct_passwd) -> None:
     """Give the user a directory with all that is in it, unless it is that user's already. The directory itself comes
-    last, so an interrupted call can be repeated. Raises OSError."""
+    last, so an interrupted call can be repeated. The change is on disk on return. Raises OSError."""
 
     def fail(error: OSError) -> None:
         raise error
@@ -52,10 +52,12 @@ def give(directory: str, user: pwd.struct_passwd) -> None:
     with opened_directory(directory) as top:
         if os.fstat(top).st_uid == user.pw_uid:
             return
-        for _, _, names, fd in os.fwalk(".", topdown=False, onerror=fail, dir_fd=top):
+        for path, _, names, fd in os.fwalk(".", topdown=False, onerror=fail, dir_fd=top):
             for name in names:
                 os.chown(name, user.pw_uid, user.pw_gid, dir_fd=fd, follow_symlinks=False)
             os.fchown(fd, user.pw_uid, user.pw_gid)
+            if path == ".":
+                os.fsync(fd)
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.objects.ownership import VANISHED, Ownership, since_boot_s
 from shoalfs.chunkserver.objects.watched_bucket import WatchedBucket
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
-from shoalfs.chunkserver.store.disk import Disk
+from shoalfs.chunkserver.store.disk import Disk, RealDisk, replace_file
 from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.chunkserver.store.target_dir import FORMAT, MAGIC, TargetFile
 
@@ -159,6 +159,5 @@ def _make_holder(path: str) -> str:
     if holder := _holder(path):
         return holder
     os.makedirs(f"{path}/objects", mode=0o700, exist_ok=True)
-    with open(f"{path}/objects/holder", "w", encoding="ascii") as file:
-        file.write(os.urandom(16).hex())
+    replace_file(RealDisk(), f"{path}/objects/holder", os.urandom(16).hex().encode())
     return _holder(path)

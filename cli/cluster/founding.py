@@ -7,6 +7,7 @@ only starts what does not run.
 import os
 import secrets
 import time
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -21,6 +22,7 @@ from shoalfs.cli.commands.up import READY_S
 from shoalfs.host import joined, local_cluster
 from shoalfs.host.state_dir import ClusterRecord, StateDir
 from shoalfs.mds.client import renewal
+from shoalfs.process.new_file import sync_directory
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers import signing
 
@@ -63,6 +65,7 @@ def grow(local: Installation, options: MachineOptions, life_s: int) -> None:
         disks.merge_added(added, tables["chunkserver"]["added_targets"])
         _write(local, tables, options.name, host, life_s)
         os.unlink(state.at("cluster.json"))  # so that `shoal down --purge` cannot take it for its own
+        sync_directory(Path(state.path))
     _start(local)
     for record in records:
         if record.point:

@@ -23,7 +23,7 @@ from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages.roster import ENROL_PORT_OFFSET
 from shoalfs.process.config import Config, load, read_tables, render
 from shoalfs.process.machine_files import MachineFiles
-from shoalfs.process.new_file import new_file
+from shoalfs.process.new_file import new_file, sync_directory
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers.tcp import address_of, host_and_port
 
@@ -212,12 +212,17 @@ def _link_helpers() -> None:
 
 
 def _make_directories(directory: Path) -> None:
-    """Create a private directory. Missing parents are created so that the servers' user can traverse them."""
+    """Create a private directory. Missing parents are created so that the servers' user can traverse them.
+
+    It is on disk on return. The configuration that names it may be on another disk, and after a power cut the servers'
+    user could not create it."""
     for above in reversed(directory.parents):
         if not above.exists():
             above.mkdir()
             above.chmod(0o755)
+            sync_directory(above)
     directory.mkdir(mode=0o700, exist_ok=True)
+    sync_directory(directory)
 
 
 def _write(path: Path, content: bytes, mode: int) -> None:

@@ -19,7 +19,7 @@ from shoalfs.cli.cluster import shipped
 from shoalfs.host import joined, processes, shutdown_order
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import ownership
-from shoalfs.process.new_file import new_file
+from shoalfs.process.new_file import new_file, sync_directory
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers.tls import everybody_reads
 
@@ -138,6 +138,8 @@ class Systemd:
         _run("systemctl", "daemon-reload")
         if kinds:
             _run("systemctl", "enable", *map(self._unit, kinds))
+            for wants in {link.parent for kind in kinds for link in _UNITS.glob(f"*.wants/{self._unit(kind)}")}:
+                sync_directory(wants)  # or nothing would start them after a power cut
 
     def is_installed(self, kinds: Sequence[str]) -> bool:
         return all((_UNITS / unit).exists() for unit in (*map(self._unit, kinds), _MOUNT_UNIT))

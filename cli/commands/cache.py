@@ -67,6 +67,8 @@ def group(
     text = new_group(places)
     with open(file, "xb", opener=partial(os.open, mode=0o600)) as new:
         new.write(text)
+        new.flush()
+        os.fsync(new.fileno())
     say(f"copy {file} to each machine, and mount with cache_group={os.path.abspath(file)}")
 
 

@@ -36,7 +36,7 @@ from shoalfs.mds.raft.journal import create_journal, read_owner
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.snapshot import fetch
 from shoalfs.mds.snapshot.install import INSTALLING, LOG, STORE
-from shoalfs.process.new_file import sync_directory
+from shoalfs.process.new_file import new_file, sync_directory
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.session import Hello
@@ -103,11 +103,9 @@ def _log_id(directory: Path) -> bytes:
 
 
 def _write_synced(path: Path, content: bytes) -> None:
-    with path.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    sync_directory(path.parent)
+    with new_file(path.parent, path.name) as new:
+        new.file.write(content)
+        new.finish(path)
 
 
 def joined_number(directory: Path) -> NodeId | None:

@@ -38,14 +38,15 @@ REQUEST_BYTES_MAX = 128 * 1024
 
 class Commands:
     """The process that forks, seen from the one that asks. Calls of several threads may overlap. ``release``: the
-    directory with another release's package; empty: this one."""
+    directory with another release's package; empty: this one. ``program``: the arguments of Python for one that ends
+    as this module does."""
 
-    def __init__(self, release: str = "") -> None:
+    def __init__(self, release: str = "", program: Sequence[str] = (__file__,)) -> None:
         self.pid = os.getpid()
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, __file__, str(theirs.fileno())],
+                [sys.executable, *program, str(theirs.fileno())],
                 cwd="/",
                 env={**os.environ, "PYTHONPATH": release} if release else None,
                 stdin=subprocess.DEVNULL,
@@ -77,6 +78,10 @@ class Commands:
         finally:
             os.close(writing)
         return Server(arguments, reading)
+
+    def close(self) -> None:
+        self._socket.close()
+        self._process.wait()
 
     def _send(self, request: dict, descriptors: list[int]) -> None:
         mask = os.umask(0)

@@ -60,6 +60,13 @@ def test_a_damaged_record_is_a_line_with_a_remedy(state, tmp_path):
         _ = state.cluster
 
 
+@pytest.mark.parametrize("content", [b"", bytes(200)])
+def test_a_record_that_a_power_cut_left_blank_counts_as_none(state, tmp_path, content):
+    state.write_record(record("mds", "mds"))
+    (tmp_path / "state" / "run" / "chunkserver.json").write_bytes(content)
+    assert state.records() == [record("mds", "mds")]
+
+
 def test_only_one_command_changes_a_state_directory(state):
     with (
         state.locked(),
