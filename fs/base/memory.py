@@ -19,6 +19,7 @@ _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads
 # At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
 # tables of the native extension 108.
 _TABLES_BYTES: Final = 640 * MIB
+_ROOMY_BYTES: Final = 2_048 * MIB  # the default bounds fit
 _SCANS_BYTES: Final = 90 * MIB
 _LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all in one step
 # A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
@@ -54,6 +55,15 @@ class Budget:
             return min(2 * self.cache_bytes, int(_SCANS_BYTES * self.share))
         may_grow = self.cache_bytes >= READ_CACHE_BYTES_DEFAULT
         return max(2 * self.cache_bytes, min(room_bytes // 8, _LOADED_BYTES_MAX) if may_grow else 0)
+
+    def within(self, total_bytes: int, *, outside_bytes: int = 0) -> "Budget":
+        """For a mount without a ceiling, in a container or on a machine with so much memory. A cache of another size
+        than the default is the user's choice, and stays."""
+        if total_bytes >= _ROOMY_BYTES:
+            return self
+        lowered = self.under(total_bytes, outside_bytes=outside_bytes)
+        is_default = self.cache_bytes == READ_CACHE_BYTES_DEFAULT
+        return lowered if is_default else replace(lowered, cache_bytes=self.cache_bytes)
 
     def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> "Budget":
         """Lowered to fit the ceiling; nothing is raised. ``outside_bytes`` of it are used outside of this process."""

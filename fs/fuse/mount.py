@@ -24,7 +24,8 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.base.machine_memory import room_bytes
+from shoalfs.base.machine_memory import room_bytes, total_bytes
+from shoalfs.base.machine_processors import processors
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
@@ -65,7 +66,7 @@ from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
-from shoalfs.process.config import MountTable
+from shoalfs.process.config import MOUNT_MEMORY_BYTES_MIN, MountTable
 from shoalfs.transport.carriers.addresses import Carriers
 
 log = logging.getLogger("shoal.fs.mount")
@@ -83,9 +84,12 @@ _EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged 
 _DEFAULT_RECEIVERS_MAX = 8
 
 
+_total_bytes = cache(total_bytes)
+
+
 @cache
 def _usual_dirty_bytes() -> int:
-    return dirty_bytes_for(len(os.sched_getaffinity(0)), room_bytes())
+    return dirty_bytes_for(processors(), room_bytes())
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +115,7 @@ class MountOptions:
 
     @property
     def journal_bytes(self) -> int:
-        return journal_bytes_for(len(os.sched_getaffinity(0)), self.memory_bytes)
+        return journal_bytes_for(processors(), self.memory_bytes or _total_bytes())
 
     @property
     def budget(self) -> Budget:
@@ -120,11 +124,14 @@ class MountOptions:
             int(self.table.cache_bytes),
         )
         outside_bytes = HELD_BYTES + self.journal_bytes if self.is_held else 0
-        return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
+        if self.memory_bytes:
+            return budget.under(self.memory_bytes, outside_bytes=outside_bytes)
+        lowered = budget.within(max(_total_bytes(), MOUNT_MEMORY_BYTES_MIN), outside_bytes=outside_bytes)
+        return lowered if given is None else replace(lowered, dirty_bytes=budget.dirty_bytes)
 
     @property
     def receivers(self) -> int:
-        affordable = int(len(os.sched_getaffinity(0)) // 2 * self.budget.share)
+        affordable = int(processors() // 2 * self.budget.share)
         return self.table.receivers or max(1, min(affordable, _DEFAULT_RECEIVERS_MAX))
 
     @property
