@@ -9,15 +9,12 @@ need not know whether their commit has landed; and so does this process if that 
 
 import errno
 import stat
-from functools import partial
 
 import msgspec
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
-from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.handover import requests
@@ -63,13 +60,6 @@ class KeptFiles:
         assert isinstance(file, KeptFile)
         file.is_outdated = True
         return file
-
-    async def make_room(self, table: FileTable) -> None:
-        """Commit the files of the journal. Each records its own failure."""
-        files = [file for ino in self.journal.inodes if (file := table.find(ino)) and file.kept and not file.is_refused]
-        for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
-            batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
-            await settle_all([partial(file.flush, durable=False) for file in batch])
 
 
 class KeptFile(FileData):
@@ -139,7 +129,6 @@ class KeptFile(FileData):
         kept = self._kept
         if self.kept and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
             await self.flush(durable=False)
-            await kept.make_room(self._core.files)
         return count
 
     def append_in_memory(self, data: Buffer) -> bool:

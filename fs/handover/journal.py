@@ -10,7 +10,8 @@ While the native extension gathers writes, it has the rest of the memfd (`fs/nat
 describes each write in a **slot** behind the bytes. This process turns the slots into records when it takes the writes
 over; a successor does the same with those that are left.
 
-The memfd is used from its beginning again when no record is left. A write that finds no room commits all files.
+The memfd is used from its beginning again when no record is left, or behind those that :meth:`Journal.restart` has
+moved there (`fs/handover/journal_room.py`).
 """
 
 import errno
@@ -28,7 +29,8 @@ from shoalfs.fs.handover.records import Records, Table
 JOURNAL_BYTES_MIN: Final = 32 * MIB
 JOURNAL_BYTES_MAX: Final = 256 * MIB
 JOURNAL_SLOTS_AT: Final = 2 * JOURNAL_BYTES_MAX  # whatever the size is: that of a successor may differ
-JOURNAL_ENTRIES_MAX: Final = 8_192  # bounds the time of a takeover
+JOURNAL_ENTRIES_MAX: Final = 8_192  # between two restarts; bounds the time of a takeover
+_LIMIT_BYTES_MAX: Final = JOURNAL_SLOTS_AT - 32 * MIB  # the rest is for :meth:`Journal.add_accepted`
 # In the place of an offset, in an entry without bytes:
 TRUNCATED: Final = -1  # the file was truncated at its open
 DATED: Final = -2  # a program has set the mtime, to that of the entry
@@ -53,23 +55,41 @@ class Entry(NamedTuple):
     written_ns: int
 
 
+class _Placed(NamedTuple):
+    position: int
+    entry: Entry
+
+
+def _spacing_bytes(limit_bytes: int) -> int:
+    """The least that a write takes of a journal of this size, so that each has a slot."""
+    return max(4 * KIB, -(-limit_bytes // JOURNAL_ENTRIES_MAX))
+
+
 class Journal:
-    """``fd``: the memfd."""
+    """``fd``: the memfd. ``on_full`` is called when the room is used up, and for each write that finds none."""
 
     def __init__(self, records: Records, fd: int, size_bytes: int = JOURNAL_BYTES_MIN) -> None:
         self._table = Table[int, Entry](records, "write", int, Entry)
         self._fd = fd
         self._size_bytes = size_bytes
-        self._entry_bytes_min = max(4 * KIB, -(-size_bytes // JOURNAL_ENTRIES_MAX))
-        self._last_look = (-1, 0)  # the mark at the last :meth:`give_back`
-        self._entries: dict[InodeId, dict[int, Entry]] = {}  # Invariant: none is empty; each in the order of writing
-        self._end_bytes = 0
-        self._lap = 0  # how often the memfd was begun again
+        self.on_full: Callable[[], None] = lambda: None
+        self._last_look = -1  # the mark at the last :meth:`give_back`
+        # By serial number, which a move does not change. Invariant: none is empty; serials and positions rise together.
+        self._entries: dict[InodeId, dict[int, _Placed]] = {}
+        self._serial = 0
+        self._begin_at(0)
         self._memory: mmap.mmap | None = None
         self._reclaim: Callable[[], None] | None = None  # None: the extension does not have it
+        self._record_slots(0, JOURNAL_ENTRIES_MAX)
         for position, entry in sorted(self._table.read().items()):
             self._note(position, entry)
-        self._record_slots(0, JOURNAL_ENTRIES_MAX)
+
+    def _begin_at(self, position: int) -> None:
+        """Records before this position take only half of their size from the room for new ones. So there is room until
+        they have twice the journal's size."""
+        self._end_bytes = position
+        self._limit_bytes = min(self._size_bytes + position // 2, 2 * self._size_bytes, _LIMIT_BYTES_MAX)
+        self._entry_bytes_min = _spacing_bytes(self._limit_bytes)
 
     @property
     def inodes(self) -> list[InodeId]:
@@ -77,26 +97,34 @@ class Journal:
 
     @property
     def used_bytes(self) -> int:
-        return sum(entry.length_bytes for entries in self._entries.values() for entry in entries.values())
+        return sum(entry.length_bytes for entries in self._entries.values() for _, entry in entries.values())
 
     def is_written_since(self, ino: InodeId, mtime_ns: int, ctime_ns: int | None) -> bool:
         """Whether a write has followed the call that set or showed these times."""
-        last = next(reversed(self._entries.get(ino, {}).values()), None)
-        return last is not None and last.length_bytes > 0 and mtime_ns != last.written_ns > (ctime_ns or 0)
+        if ino not in self._entries:
+            return False
+        _, last = next(reversed(self._entries[ino].values()))
+        return last.length_bytes > 0 and mtime_ns != last.written_ns > (ctime_ns or 0)
 
     def read(self, ino: InodeId) -> Iterator[tuple[Entry, bytes]]:
-        for position, entry in self._entries.get(ino, {}).items():
+        for position, entry in self._entries.get(ino, {}).values():
             yield entry, os.pread(self._fd, entry.length_bytes, position)
 
     def add(self, ino: InodeId, offset_bytes: int, data: Buffer, written_ns: int) -> bool:
-        """False: there is no room, and will be none until all files are committed."""
+        """False: there is no room, and will be none until it is empty or restarted."""
         if has_room := self.copy(data):
             self.record(Entry(ino, offset_bytes, len(data), written_ns))
         return has_room
 
     @property
     def has_room(self) -> bool:
-        return not self._entries or self._end_bytes < self._size_bytes
+        return not self._entries or self._end_bytes < self._limit_bytes
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether its records are so few that moving them costs less than committing their files."""
+        lengths = (entry.length_bytes for entries in self._entries.values() for _, entry in entries.values())
+        return sum(max(one, self._entry_bytes_min) for one in lengths) <= self._size_bytes // 8
 
     def add_accepted(self, ino: InodeId, data: bytes, written_ns: int) -> None:
         """The first bytes of a file, which the native extension has accepted. They cannot be refused, so the memfd may
@@ -110,8 +138,9 @@ class Journal:
     def copy(self, data: Buffer) -> bool:
         """The first half of :meth:`add`, which has no effect yet."""
         position = self._next_position()
-        if position + len(data) > self._size_bytes or os.pwrite(self._fd, data, position) < len(data):
-            self._end_bytes = max(position, self._size_bytes)
+        if position + len(data) > self._limit_bytes or os.pwrite(self._fd, data, position) < len(data):
+            self._end_bytes = max(position, self._limit_bytes)
+            self.on_full()
             return False
         return True
 
@@ -128,8 +157,34 @@ class Journal:
         if self._reclaim is not None:
             self._reclaim()
         if not self._entries and self._end_bytes:
-            self._end_bytes, self._lap = 0, self._lap + 1
+            self._begin_at(0)
         return self._end_bytes
+
+    def restart(self) -> None:
+        """Move the records towards the beginning, in their order, and go on behind them.
+
+        The process may be killed at any point, so no bytes are overwritten while a committed record has them. A record
+        that would overlap itself stays where it is."""
+        self._next_position()
+        records = sorted((one, serial) for entries in self._entries.values() for serial, one in entries.items())
+        spacing_bytes, end = _spacing_bytes(self._size_bytes), 0
+        free_until = 0  # the first position that a committed record may have
+        for (position, entry), serial in records:
+            length_bytes = max(entry.length_bytes, spacing_bytes)
+            if end + length_bytes > position:
+                end = position + length_bytes
+                continue
+            if end + length_bytes > free_until:
+                self._table.commit()
+                free_until = position
+            if os.pwrite(self._fd, os.pread(self._fd, entry.length_bytes, position), end) < entry.length_bytes:
+                raise OSError(errno.ENOSPC, "no memory for the holder's copy of written bytes")
+            self._table.remove(position)
+            self._table.put(end, entry)
+            self._entries[entry.ino][serial] = _Placed(end, entry)
+            end += length_bytes
+        self._table.commit()
+        self._begin_at(end)
 
     def _mapped(self) -> mmap.mmap:
         if self._memory is None:
@@ -150,17 +205,19 @@ class Journal:
         position. ``reclaim`` must call :meth:`gathered` and :meth:`returned`."""
         memory, position = self._mapped(), self._next_position()
         self._reclaim = reclaim
-        return memory, self._size_bytes, self._entry_bytes_min, position
+        return memory, self._limit_bytes, self._entry_bytes_min, position
 
     def gathered(self, position: int) -> None:
         """The slots before this position are complete, and the caller gives their bytes to the files in this step."""
         if self._reclaim is not None and position > self._end_bytes:
-            self._record_slots(self._end_bytes // self._entry_bytes_min, position // self._entry_bytes_min)
+            first, end = self._end_bytes // self._entry_bytes_min, position // self._entry_bytes_min
+            for placed in self._record_slots(first, end).items():
+                self._note(*placed)
 
     def returned(self) -> None:
         self._reclaim = None
 
-    def _record_slots(self, first: int, end: int) -> None:
+    def _record_slots(self, first: int, end: int) -> dict[int, Entry]:
         """A process that is killed before it has cleared them leaves slots that repeat the last records."""
         slots = os.pread(self._fd, (end - first) * _SLOT.size, at := JOURNAL_SLOTS_AT + first * _SLOT.size)
         entries = {
@@ -168,27 +225,28 @@ class Journal:
             for ino, offset_bytes, written_ns, position, length_bytes in _SLOT.iter_unpack(slots)
             if length_bytes
         }
-        for position, entry in entries.items():
-            self._note(position, entry)
         self._table.put_now(entries)
         os.pwrite(self._fd, bytes(len(slots)), at)
+        return entries
 
     def _note(self, position: int, entry: Entry) -> None:
-        self._entries.setdefault(entry.ino, {})[position] = entry
+        self._entries.setdefault(entry.ino, {})[self._serial] = _Placed(position, entry)
+        self._serial += 1
         self._end_bytes = max(self._end_bytes, position + max(entry.length_bytes, self._entry_bytes_min))
+        if self._end_bytes >= self._limit_bytes:
+            self.on_full()
 
-    def mark(self) -> tuple[int, int]:
+    def mark(self) -> int:
         """Stands for all writes so far."""
-        return self._lap, self._end_bytes
+        return self._serial
 
-    def remove(self, ino: InodeId, before: tuple[int, int] | None = None) -> None:
+    def remove(self, ino: InodeId, before: int | None = None) -> None:
         """The writes to the file before this mark (None: all) are committed, or dropped."""
         entries = self._entries.get(ino)
         if entries is None:
             return
-        for position in [at for at in entries if before is None or (self._lap, at) < before]:
-            del entries[position]
-            self._table.remove(position)
+        for serial in [one for one in entries if before is None or one < before]:
+            self._table.remove(entries.pop(serial).position)
         if not entries:
             del self._entries[ino]
         self._table.commit()
@@ -196,8 +254,9 @@ class Journal:
     def cut(self, ino: InodeId, size_bytes: int) -> None:
         """The file was truncated."""
         entries = self._entries.get(ino, {})
-        for position, entry in entries.items():
+        for serial, (position, entry) in entries.items():
             if entry.offset_bytes + entry.length_bytes > size_bytes:
-                entries[position] = entry._replace(length_bytes=max(0, size_bytes - entry.offset_bytes))
-                self._table.put(position, entries[position])
+                shorter = entry._replace(length_bytes=max(0, size_bytes - entry.offset_bytes))
+                entries[serial] = _Placed(position, shorter)
+                self._table.put(position, shorter)
         self._table.commit()

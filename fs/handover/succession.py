@@ -30,6 +30,7 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
 from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal
+from shoalfs.fs.handover.journal_room import JournalRoom
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.made import KeptMade
 from shoalfs.fs.handover.records import Records, Table
@@ -189,6 +190,7 @@ class Succession(Handover):
         self._records.commit()
         self.requests.restored.set()
         nursery.start_soon(self._miss_holder)
+        nursery.start_soon(JournalRoom(journal, core.files.find).run)
         nursery.start_soon(self._give_memory_back)
         if self.mounted is not None:
             log.info("took over %d open files and %d written bytes", len(self._inherited), journal.used_bytes)

@@ -69,6 +69,8 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
             ino, began, mark = marks.pop(chance.randrange(len(marks)))
             process.journal.remove(ino, mark)
             model[ino] = [write for write in model.get(ino, ()) if write[0] > began]
+        elif choice < 0.83:
+            process.journal.restart()
         elif choice < 0.9:
             process.journal.remove(ino)
             model[ino] = []
@@ -82,7 +84,52 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
         model = {ino: writes for ino, writes in model.items() if writes}
         assert process.writes() == {ino: [write[1:] for write in writes] for ino, writes in model.items()}
     assert refused
-    assert os.fstat(process.memory.journal).st_size <= SIZE_BYTES
+    assert os.fstat(process.memory.journal).st_size <= 2 * SIZE_BYTES
+
+
+class Killed(Exception):
+    pass
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_kill_at_any_point_of_a_restart_loses_nothing(process, monkeypatch, seed):
+    chance, pwrite, left = random.Random(seed), os.pwrite, 0
+
+    def torn(fd, data, position):
+        nonlocal left
+        if not (left := left - 1):
+            pwrite(fd, b"?" * len(data), position)
+            raise Killed
+        return pwrite(fd, data, position)
+
+    monkeypatch.setattr(os, "pwrite", torn)
+    kills = 0
+    for last in range(1, 9):
+        left = 0
+        while process.journal.add(chance.randrange(1, 4), 0, chance.randbytes(chance.choice((9, 4_096, 9_000))), 0):
+            pass
+        process.journal.remove(2)
+        expected, left = process.writes(), last
+        try:
+            process.journal.restart()
+        except Killed:
+            kills += 1
+        left = 0
+        process.succeed()
+        assert process.writes() == expected
+        for ino in expected:
+            process.journal.remove(ino)
+    assert kills >= 3
+
+
+def test_records_that_fill_it_leave_room_after_a_restart(process):
+    journal, written = process.journal, []
+    for ino in range(1, 10):
+        written.append(0)
+        while journal.add(ino, 0, bytes(4_096), 0):
+            written[-1] += 1
+        journal.restart()
+    assert written == [16, 8, 4, 2, 1, 0, 0, 0, 0], "it grows to twice its size"
 
 
 def test_its_size_follows_the_processors_and_the_ceiling():

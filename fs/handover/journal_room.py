@@ -1,0 +1,67 @@
+"""JournalRoom: makes room in a full journal, whatever becomes of the commits of its files.
+
+While the journal is full, each write commits itself. So, unless few records are left, their files are committed in the
+background. Those that are refused, or take long, keep their records, which move to the beginning: no writer waits for
+the file of another. The time limit decides only which of the two happens; the bytes are safe either way.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Never
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.handover.journal import Journal
+
+COMMIT_TIMEOUT_S: Final = 1.0  # then the commit goes on, and its records are moved
+
+
+class JournalRoom:
+    """``find`` returns the file of an inode, if the mount has it."""
+
+    def __init__(self, journal: Journal, find: Callable[[InodeId], FileData | None]) -> None:
+        self._journal = journal
+        self._find = find
+        self._full = trio.Event()
+        self._committing: dict[FileData, trio.Event] = {}
+        journal.on_full = lambda: self._full.set()
+
+    async def run(self) -> Never:
+        journal = self._journal
+        async with trio.open_nursery() as nursery:
+            while True:
+                while journal.has_room:
+                    self._full = trio.Event()
+                    await self._full.wait()
+                if not journal.is_sparse:
+                    await self._commit_files(nursery)
+                if not journal.has_room:
+                    journal.restart()
+                if not journal.has_room:
+                    await trio.sleep(COMMIT_TIMEOUT_S)
+        raise AssertionError("the loop never ends")
+
+    async def _commit_files(self, nursery: trio.Nursery) -> None:
+        """Commits that an earlier call has begun are slow already, and are not waited for again."""
+        slots, begun = trio.CapacityLimiter(FLUSHES_IN_FLIGHT_MAX), []
+        for ino in self._journal.inodes:
+            file = self._find(ino)
+            if file is not None and file.kept and not file.is_refused and file not in self._committing:
+                begun.append(self._committing.setdefault(file, trio.Event()))
+                nursery.start_soon(self._commit, file, slots)
+        with trio.move_on_after(COMMIT_TIMEOUT_S):
+            for ended in begun:
+                await ended.wait()
+
+    async def _commit(self, file: FileData, slots: trio.CapacityLimiter) -> None:
+        try:
+            async with slots:
+                with suppress(ShoalError):  # the file has logged it, and reports it to its programs
+                    if file.kept:
+                        await file.flush(durable=False)
+        finally:
+            self._committing.pop(file).set()
