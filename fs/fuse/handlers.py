@@ -372,9 +372,9 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
-        if wire.is_of_a_page(_current()[3]):
+        if (flags := wire.write_flags(_current()[3])) is None:
             return await self._mapped.write(fh, off, buf)
-        count = await self._vfs.files.write(fh, off, buf)
+        count = await self._vfs.files.writes.write(fh, off, buf, flags)
         if len(buf) >= _LONG_WRITE_BYTES:
             await trio.lowlevel.cancel_shielded_checkpoint()  # or quick writers starve the tasks that send their bytes
         return count

@@ -213,15 +213,19 @@ class ChangingFiles:
         finally:
             self._dropping_range.pop(ino).set()
 
-    async def bypassed(self, ino: InodeId, before_bytes: int) -> None:
+    async def bypassed(self, ino: InodeId, before_bytes: int, *, is_misplaced: bool = False) -> None:
         """A WRITE has bypassed the page cache. Its reply raises the size, so the pages have to go first. Until the
-        writer's thread runs, the kernel still has the size from before."""
+        writer's thread runs, the kernel still has the size from before.
+
+        ``is_misplaced``: it is an append that has come through the page cache, and has landed elsewhere than there. It
+        may hold a page, so it cannot wait for them."""
         self.watch(ino)
         state = self._files[ino]
         state.size_bytes_min = min(state.size_bytes_min, before_bytes)
-        if state.has_pages:
+        if state.has_pages or is_misplaced:
             self._drop_pages(ino)
-        await self._wait_for_pages(ino, _PAGES_S)
+        if not is_misplaced:
+            await self._wait_for_pages(ino, _PAGES_S)
 
     def unleased(self) -> list[InodeId]:
         """The files of which the kernel has pages that no recall may end."""

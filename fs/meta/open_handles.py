@@ -30,17 +30,18 @@ OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native 
 
 @dataclass(slots=True)
 class FileHandle:
-    """One open(2)."""
+    """One open(2). ``append`` and ``sync`` are as at the open: a WRITE brings its own flags."""
 
     file: FileData
     read: bool
     write: bool
-    append: bool
-    sync: bool  # O_SYNC or O_DSYNC: each write is followed by an fsync
+    append: bool  # O_APPEND: its writes pass the page cache, also after fcntl(2) has cleared the flag
+    sync: bool  # O_SYNC, O_DSYNC or `-o sync`: each write is durable
     lost: bool = False  # a lock on the file was lost while this was open: its reads and writes are not protected
     losses_seen: int = 0  # see `fs/pending/lost_steps.py`
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
+    appending: trio.Lock | None = None  # made by the first append
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":

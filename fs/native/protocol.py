@@ -91,7 +91,7 @@ _SETATTR_VALID = struct.Struct("=I")
 _SETXATTR = struct.Struct("=II")
 _INTERRUPT = struct.Struct("=Q")
 _IOCTL = struct.Struct("=QIIQII")
-_WRITE = struct.Struct("=QQII")
+_WRITE_TAIL = struct.Struct("=20xI8xI")  # write_flags, and flags
 _WRITE_CACHE = 1
 _FLUSH = struct.Struct("=QIIQ")
 _RELEASE = struct.Struct("=QIIQ")
@@ -204,9 +204,11 @@ def interrupted(body: bytes) -> int:
     return _unpack(_INTERRUPT, body)[0]
 
 
-def is_of_a_page(body: bytes) -> bool:
-    """Whether the kernel writes one of its pages, and not what a program has just given to write(2)."""
-    return bool(_unpack(_WRITE, body)[3] & _WRITE_CACHE)
+def write_flags(body: bytes) -> int | None:
+    """The present flags of the descriptor, with O_DSYNC if this call is to be durable (fuse_write_flags() in Linux's
+    fs/fuse/file.c). None: the kernel writes one of its pages, and not what a program has just given to write(2)."""
+    kind, flags = _unpack(_WRITE_TAIL, body)
+    return None if kind & _WRITE_CACHE else flags
 
 
 def fills_pages(body: bytes) -> bool:

@@ -1,7 +1,12 @@
 """FileWrites: the writes to open files: their leases, and what they mean for the kernel's pages."""
 
 import errno
+import os
 import stat
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
@@ -15,6 +20,21 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
+
+
+@asynccontextmanager
+async def _in_turn(handle: FileHandle) -> AsyncIterator[None]:
+    """The kernel sends the parts of a large asynchronous or O_DIRECT write without waiting for replies. Appended parts
+    have to land in the order of their arrival."""
+    lock = handle.appending = handle.appending or trio.Lock()
+    try:
+        lock.acquire_nowait()  # without a task switch
+    except trio.WouldBlock:
+        await lock.acquire()
+    try:
+        yield
+    finally:
+        lock.release()
 
 
 class FileWrites:
@@ -31,29 +51,63 @@ class FileWrites:
         self._fresh = fresh
         self._stores = PageStores(core, pending, attributes)
 
-    async def write(self, number: int, offset_bytes: int, data: Buffer) -> int:
+    async def write(self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None) -> int:
         """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
-        gives."""
+        gives. ``flags``: of this call, since fcntl(2) and pwritev2(2) change them; None: those of the open."""
         handle = self._handles.file(number)
-        ino = handle.file.ino
-        if not (handle.append or handle.is_direct):
-            with self._changing.writing(ino, offset_bytes, data):
+        appends = handle.append if flags is None else bool(flags & os.O_APPEND)
+        is_sync = handle.sync or bool((flags or 0) & os.O_DSYNC)  # O_SYNC includes it
+        is_cached = not (handle.append or handle.is_direct)
+        if appends:
+            async with _in_turn(handle):
+                append = self._append_cached if is_cached else self._append_direct
+                await append(handle, offset_bytes, data, is_sync=is_sync)
+        elif is_cached:
+            with self._changing.writing(handle.file.ino, offset_bytes, data):
                 await self._before_write(handle, is_cached=True)
-                return await self._write_at(handle, offset_bytes, data)
+                await self._write_at(handle, offset_bytes, data, is_sync=is_sync, is_cached=True)
+        else:
+            await self._before_write(handle, is_cached=False)
+            before_bytes = handle.file.size_bytes
+            await self._write_at(handle, offset_bytes, data, is_sync=is_sync, is_cached=False)
+            if not await self._bypassed(handle, before_bytes, offset_bytes, offset_bytes, len(data)):
+                self._kernel.forget_pages(handle.file.ino)  # handles that are closed by now may have read some
+        return len(data)
+
+    async def _append_direct(self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool) -> None:
         await self._before_write(handle, is_cached=False)
         before_bytes = handle.file.size_bytes
-        if handle.append:
-            count, landed = len(data), await self._append(handle, data)
-        else:
-            count, landed = await self._write_at(handle, offset_bytes, data), offset_bytes
+        landed = await self._append(handle, data, is_sync=is_sync)
+        if not await self._bypassed(handle, before_bytes, offset_bytes, landed, len(data)) and handle.is_direct:
+            self._kernel.forget_pages(handle.file.ino)
+
+    async def _bypassed(
+        self, handle: FileHandle, before_bytes: int, offset_bytes: int, landed: int, length_bytes: int
+    ) -> bool:
+        """A WRITE has passed the page cache. Returns whether the file's pages were dropped for it."""
+        ino = handle.file.ino
         if (given := self._given.get(ino)) is not None:
-            given.outdate(min(landed, before_bytes), landed + count)
+            given.outdate(min(landed, before_bytes), landed + length_bytes)
         closed = self._pending.closing(ino)  # its released handles still count as holders
-        if landed != offset_bytes or self._handles.holders(ino) - (closed.handles if closed else 0) > 1:
-            await self._changing.bypassed(ino, before_bytes)
-        elif handle.is_direct:
-            self._kernel.forget_pages(ino)  # handles that are closed by now may have read some
-        return count
+        if landed == offset_bytes and self._handles.holders(ino) - (closed.handles if closed else 0) <= 1:
+            return False
+        await self._changing.bypassed(ino, before_bytes)
+        return True
+
+    async def _append_cached(self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool) -> None:
+        """O_APPEND was set after the open. The kernel has put the bytes into its pages, at the size that it knows."""
+        ino, end_bytes = handle.file.ino, offset_bytes + len(data)
+        await self._before_write(handle, is_cached=True)
+        with self._handles.waiting_write(ino):
+            landed = await self._append(handle, data, is_sync=is_sync)
+        if (given := self._given.get(ino)) is not None:
+            given.note_bytes(offset_bytes, data)  # also at a wrong place they are no stores of a mapping
+            if landed != offset_bytes:
+                given.outdate(min(landed, offset_bytes), max(landed + len(data), end_bytes))
+        if landed == offset_bytes:
+            await self._changing.written(ino, offset_bytes, end_bytes)
+        else:
+            await self._changing.bypassed(ino, offset_bytes, is_misplaced=True)
 
     async def write_pages(self, number: int, offset_bytes: int, pages: Buffer) -> int:
         """The kernel writes mapped pages back. They keep their offset, even if the handle has O_APPEND."""
@@ -81,10 +135,10 @@ class FileWrites:
             await self._drop_set_id(handle.file.committed_inode)
         await self._pending.before_write(ino)
 
-    async def _append(self, handle: FileHandle, data: Buffer) -> int:
+    async def _append(self, handle: FileHandle, data: Buffer, *, is_sync: bool) -> int:
         """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
         file, ino = handle.file, handle.file.ino
-        if data and not handle.sync:
+        if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
                 await self._metadata.request_write_lease(ino)
             if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
@@ -98,8 +152,10 @@ class FileWrites:
         handle.check_locks()
         return await file.append(data)
 
-    async def _write_at(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
-        """Request a write lease if it is missing. Commit the write without one, or with O_SYNC."""
+    async def _write_at(
+        self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool, is_cached: bool
+    ) -> None:
+        """Request a write lease if it is missing. Commit the write without one, or if ``is_sync``."""
         file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
         end_bytes = offset_bytes + len(data)
 
@@ -108,29 +164,28 @@ class FileWrites:
             handle.check_locks()
             await file.write(offset_bytes, data, is_kept=is_kept)
             self._pending.written(ino)  # while this waited, a program may have got older times
-            if not handle.is_direct:
+            if is_cached:
                 if (given := self._given.get(ino)) is not None:
                     given.note_bytes(offset_bytes, data)
                 await self._changing.written(ino, offset_bytes, end_bytes)
 
-        if not leases.note_write(ino, offset_bytes, end_bytes) and data and not handle.sync:
+        if not leases.note_write(ino, offset_bytes, end_bytes) and data and not is_sync:
             with self._handles.waiting_write(ino):
                 await leases.request(file, offset_bytes, end_bytes)
-        if not handle.sync and leases.keeps(file, offset_bytes, end_bytes):
+        if not is_sync and leases.keeps(file, offset_bytes, end_bytes):
             await file.wait_room()
             if leases.keeps(file, offset_bytes, end_bytes):  # the lease may have been recalled meanwhile
                 await accept(is_kept=True)
-                return len(data)
+                return
         with self._handles.waiting_write(ino), file.kept.paused():
             if not leases.covers(ino, offset_bytes, end_bytes):
                 await leases.give_up(ino)
             await file.wait_room()
             dropped = file.dropped
             await accept(is_kept=False)
-            await file.flush(durable=handle.sync)
+            await file.flush(durable=is_sync)
         if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
             raise PosixError(file.dropped.errno, str(file.dropped))
-        return len(data)
 
     async def _drop_set_id(self, inode: m.Inode) -> None:
         """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the

@@ -4,6 +4,7 @@
  */
 #pragma once
 
+#include <fcntl.h>
 #include <linux/fuse.h>
 #include <stdbool.h>
 #include <string.h>
@@ -93,6 +94,13 @@ static inline bool request_argument(const struct request *request, void *argumen
         return false;
     memcpy(argument, request->body, size);
     return true;
+}
+
+/* Whether a WRITE only has to be copied to its offset: it is not of a mapped page, does not append, and need not be
+ * durable. Its flags are those of this call, which may differ from those of the open. O_SYNC includes O_DSYNC. */
+static inline bool write_is_plain(const struct fuse_write_in *asked)
+{
+    return !(asked->write_flags & FUSE_WRITE_CACHE) && !(asked->flags & (O_APPEND | O_DSYNC));
 }
 
 /* Both return true, as a handler does that has answered. */

@@ -40,7 +40,7 @@ bool write_made(struct session *session, struct request *request)
 
     if (!file || !request_argument(request, &asked, sizeof asked))
         return false;
-    if (asked.fh != file->handle || asked.write_flags & FUSE_WRITE_CACHE || asked.offset != file->size ||
+    if (asked.fh != file->handle || !write_is_plain(&asked) || asked.offset != file->size ||
         asked.size != request->size - sizeof asked || (file->flags & O_ACCMODE) == O_RDONLY)
         return false;
     if (!keep_bytes(&session->makes.kept, file, request->body + sizeof asked, asked.size) ||

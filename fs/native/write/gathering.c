@@ -14,12 +14,12 @@ void gathering_init(struct gathering *gathering)
     gathering->wake = -1;
 }
 
-/* False: it is no WRITE that a program waits for. */
+/* False: it is no plain WRITE. */
 static bool parse_write(const struct request *request, struct fuse_write_in *asked)
 {
     if (request->header.opcode != FUSE_WRITE || !request_argument(request, asked, sizeof *asked))
         return false;
-    return asked->size && asked->size == request->size - sizeof *asked && !(asked->write_flags & FUSE_WRITE_CACHE);
+    return asked->size && asked->size == request->size - sizeof *asked && write_is_plain(asked);
 }
 
 static struct write_permit *permit_of(struct gathering *gathering, uint64_t handle)

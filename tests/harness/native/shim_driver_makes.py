@@ -32,8 +32,8 @@ def create_body(name: bytes, mode: int = 0o100664, flags: int = os.O_RDWR, umask
     return struct.pack("=IIII", flags | os.O_CREAT, mode, umask, 0) + name + b"\0"
 
 
-def write_body(handle: int, offset: int, data: bytes, flags: int = 0) -> bytes:
-    return struct.pack("=QQIIQII", handle, offset, len(data), flags, 0, 0, 0) + data
+def write_body(handle: int, offset: int, data: bytes, flags: int = 0, of_call: int = 0) -> bytes:
+    return struct.pack("=QQIIQII", handle, offset, len(data), flags, 0, os.O_WRONLY | of_call, 0) + data
 
 
 def close_body(handle: int) -> bytes:
@@ -271,6 +271,8 @@ def _check_what_is_not_made(maker: Maker) -> None:
             (WRITE, lambda handle: write_body(handle, 3, b"a hole before it")),
             (WRITE, lambda handle: write_body(handle, 0, b"over what is there")),
             (WRITE, lambda handle: write_body(handle, 2, b"a page", flags=1)),
+            (WRITE, lambda handle: write_body(handle, 2, b"RWF_DSYNC", of_call=os.O_DSYNC)),
+            (WRITE, lambda handle: write_body(handle, 2, b"after fcntl", of_call=os.O_APPEND)),
             (WRITE, lambda handle: write_body(handle + 1, 2, b"another handle")),
             (WRITE, lambda handle: write_body(handle, 2, b"cut")[:-1]),
             (WRITE, lambda handle: write_body(handle, 2, bytes((1 << 20) - 1))),

@@ -62,9 +62,9 @@ class Writer:
         runs, self.runs, self.asked = self.runs, [], []
         return runs
 
-    def write(self, handle, offset, data, flags=0):
+    def write(self, handle, offset, data, *flags):
         """Whether it was accepted. libfuse has no handler here."""
-        self.session.ask(WRITE, next(self._uniques), write_body(handle, offset, data, flags), handle // 2)
+        self.session.ask(WRITE, next(self._uniques), write_body(handle, offset, data, *flags), handle // 2)
         _, error, answer = self.session.answer()
         assert (error, answer) in ((errno.ENOSYS, b""), (0, struct.pack("=II", len(data), 0)))
         return not error
@@ -84,8 +84,9 @@ def _check_permits(writer: Writer) -> None:
     writer.ranges[2] = 10, 20
     assert [writer.write(2, offset, b"12345") for offset in (10, 15)] == [True, True]
     assert (len(writer.asked), writer.runs) == (2, [])
-    for offset, data, flags in ((9, b"ab", 0), (19, b"ab", 0), ((1 << 64) - 1, b"ab", 0), (10, b"page", 1)):
-        assert not writer.write(2, offset, data, flags)
+    of_calls = [(10, b"call", 0, flag) for flag in (os.O_DSYNC, os.O_SYNC, os.O_APPEND)]
+    for declined in ((9, b"ab"), (19, b"ab"), ((1 << 64) - 1, b"ab"), (10, b"page", 1), *of_calls):
+        assert not writer.write(2, *declined)
         assert writer.taken() == [(2, 10, b"1234512345", 2)], "before Python's handler"
         assert writer.write(2, 10, b"12345")
         assert writer.write(2, 15, b"12345")

@@ -3,6 +3,8 @@
 Finding a page, checking the size and copying are one step here: see "Limits" in docs/internals/leases.md.
 """
 
+import os
+import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import takewhile
@@ -20,6 +22,7 @@ class File:
         self._device, self._machine = device, device.inodes.machine
         self._page_bytes = self._machine.page_bytes
         self.inode, self.number, self.is_direct = inode, number, is_direct
+        self.appends = False  # O_APPEND, at the present write
         self.in_use = Lock(device.scheduler)  # shared by readahead, which delays the RELEASE
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
@@ -134,5 +137,6 @@ class File:
         return count
 
     async def _request_write(self, offset_bytes: int, data: bytes) -> None:
-        count = await self._device.request(self._device.operations.write, self.number, offset_bytes, data)
+        body = struct.pack("=32xI4x", os.O_APPEND * self.appends)  # struct fuse_write_in
+        count = await self._device.request(self._device.operations.write, self.number, offset_bytes, data, body=body)
         assert count == len(data)

@@ -278,9 +278,10 @@ class Kernel:
 
     @_system_call
     async def write(self, number: int, offset_bytes: int | None, data: bytes) -> None:
-        """``offset_bytes`` None: the handle has O_APPEND."""
+        """``offset_bytes`` None: the handle has O_APPEND, from its open or by fcntl(2)."""
         file = self._files[number]
         async with file.inode.lock.exclusive():
+            file.appends = offset_bytes is None
             write = file.write_direct if file.is_direct else file.write_cached
             await write(file.inode.size_bytes if offset_bytes is None else offset_bytes, data)
 

@@ -343,7 +343,7 @@ class RaceWorld(FileWorld):
 
     async def _append(self, kernel: Kernel) -> None:
         flags = self.chance.choice((0, os.O_APPEND))
-        await self._write_some(kernel, flags, lambda: None if flags else self._records)
+        await self._write_some(kernel, flags, lambda: None if flags or self._records % 2 else self._records)
 
     async def _read(self, kernel: Kernel, times: int = 0) -> None:
         """The last records. One behind the end of the file is None."""

@@ -234,26 +234,26 @@ def _remembered(real: Any) -> Any:
 
 @mistake()
 def an_append_goes_where_this_mount_believes_the_end_to_be(patch: Patch) -> None:
-    real = OpenFiles.write
+    real = FileWrites.write
 
-    async def write(self: Any, number: int, offset: int, data: Any) -> int:
+    async def write(self: Any, number: int, offset: int, data: Any, flags: int | None = None) -> int:
         handle = self._handles.file(number)
         if not handle.append:
-            return await real(self, number, offset, data)
+            return await real(self, number, offset, data, flags)
         await handle.file.write(handle.file.size_bytes, data)
         await handle.file.flush(durable=False)
         return len(data)
 
-    patch.setattr(OpenFiles, "write", write)
+    patch.setattr(FileWrites, "write", write)
 
 
 @mistake()
 def appends_are_kept_without_the_lease(patch: Patch) -> None:
     real = FileWrites._append
 
-    async def append(self: Any, handle: Any, data: Any) -> int:
+    async def append(self: Any, handle: Any, data: Any, **how: Any) -> int:
         end_bytes = handle.file.size_bytes
-        return end_bytes if handle.file.append_in_memory(data) else await real(self, handle, data)
+        return end_bytes if handle.file.append_in_memory(data) else await real(self, handle, data, **how)
 
     patch.setattr(FileWrites, "_append", append)
 

@@ -20,6 +20,8 @@ def test_requests_are_read_from_their_offsets():
     assert wire.tmpfile(struct.pack("=IIII", 8, 0o100666, 0o027, 0) + b"name\0") == (8, 0o666, 0o027)
     assert wire.lock(struct.pack("=4Q4I", 1, 2, 3, 4, 5, 6, 1, 0)) == (1, 2, 3, 4, 5, 6, True)
     assert wire.interrupted(struct.pack("=Q", 9)) == 9
+    assert wire.write_flags(struct.pack("=QQIIQII", 1, 2, 3, 6, 5, 7, 0)) == 7
+    assert wire.write_flags(struct.pack("=QQIIQII", 1, 2, 3, 1, 5, 7, 0)) is None
     assert wire.flush_owner(struct.pack("=QIIQ", 1, 0, 0, 5)) == 5
     assert wire.flock_owner_released(struct.pack("=QIIQ", 1, 0, 2, 5)) == 5
     assert wire.flock_owner_released(struct.pack("=QIIQ", 1, 0, 1, 5)) is None
