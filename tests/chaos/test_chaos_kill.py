@@ -15,6 +15,7 @@ import pytest
 
 from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
+from harness.waits import sync
 from harness.workloads.load import Workload
 from harness.workloads.workload import stored_bytes
 
@@ -178,6 +179,7 @@ def test_unlinked_open_file_is_gone_after_its_mount_was_killed(cluster: Cluster)
     os.write(fd, b"x" * 3_000_000)
     os.fsync(fd)
     (cluster.point / "f").unlink()
+    sync(cluster.point)
     cluster.kill("mount")
     close_dead(fd)
     cluster.up()

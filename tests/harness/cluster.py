@@ -35,6 +35,9 @@ COMMAND_S = 90.0  # longer than any command is allowed to wait for a process to 
 HUNG_S = 450.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel
 # A mount that is killed leaves chunks of no file. They wait for the next inventory, however long a run has lasted.
 UNKNOWN_CHUNK_GRACE_S = 86_400
+NEW_CLUSTER = {"names": "ordered", "close": "ordered"}
+"""The [mount] table that `shoal up` and `shoal init` give to a new cluster, for tests that write their own."""
+PATIENT = Path(__file__).parent / "daemons/patient_mount.py"
 _LOG_LINES = 40
 _LOG_LINE_CHARS = 500
 
@@ -73,8 +76,8 @@ def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0
 
 
 class Cluster:
-    """One metadata node, two chunkservers and a mount, unless ``options`` of `shoal up` say otherwise. Its mounts have
-    `close=commit`, so that a test can look into the servers, or kill them, as soon as it has closed a file."""
+    """One metadata node, two chunkservers and a mount, unless ``options`` of `shoal up` say otherwise. A close returns
+    before its commit: a test that looks into the servers, or kills the mount, syncs first (tests/harness/waits.py)."""
 
     def __init__(self, *options: str) -> None:
         # Short, because the paths of Unix sockets are limited; open for others to pass, because tests change user.
@@ -108,8 +111,7 @@ class Cluster:
 
     def up(self) -> None:
         """Start whatever does not run, the mount included; returns when it answers."""
-        close = ("--close", "commit") if StateDir(str(self.state)).cluster is None else ()
-        self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *close, *self._options)
+        self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *self._options)
 
     def mount(
         self, name: str, options: str = "", program: Sequence[object] = ("-m", "shoalfs"), *, own_pids: bool = False
@@ -142,9 +144,9 @@ class Cluster:
             process.kill()
             process.wait()
 
-    def hide(self, name: str) -> subprocess.Popen[bytes]:
+    def hide(self, name: str, *options: object) -> subprocess.Popen[bytes]:
         """Take such a mount out of sight; returns its process, which ends when nobody uses it any more."""
-        self.run("umount", "-l", self.root / name)
+        self.run("umount", "-l", self.root / name, *options)
         return self._mounts.pop(name)
 
     def down(self) -> None:

@@ -55,23 +55,10 @@ def fresh() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture(scope="module")
-def default_root(session_cluster: Cluster) -> Iterator[Path]:
-    """The root of a mount with the settings of a new cluster."""
-    yield session_cluster.mount("default", "close=ordered")
-    session_cluster.umount("default")
-
-
 @pytest.fixture
 def mnt(session_cluster: Cluster | None, request: pytest.FixtureRequest) -> Iterator[Path]:
-    """An empty directory of the test's own: on the cluster's mount, or for a test that only calls the filesystem, on
-    one with the settings of a new cluster."""
-    if session_cluster is None:
-        parent = os.environ[LOCAL]
-    else:
-        looks_inside = not {"cluster", "fresh"}.isdisjoint(request.fixturenames)
-        parent = request.getfixturevalue("cluster").point
-        parent = parent if looks_inside else request.getfixturevalue("default_root")
+    """An empty directory of the test's own, on the cluster's mount."""
+    parent = os.environ[LOCAL] if session_cluster is None else request.getfixturevalue("cluster").point
     mask = os.umask(0o022)
     directory = Path(tempfile.mkdtemp(prefix="test-", dir=parent))
     directory.chmod(0o755)

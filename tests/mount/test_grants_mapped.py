@@ -5,16 +5,16 @@ import fcntl
 import hashlib
 import os
 import signal
+import sys
 import time
 from functools import partial
 
 import pytest
 
-from harness.cluster import COMMAND_S, require_fuse, wait_until
+from harness.cluster import COMMAND_S, PATIENT, require_fuse, wait_until
 from harness.daemons.certified import Certified
 from harness.faults.held import needs_resend
 from harness.users import NOBODY, run_as
-from shoalfs.base.limits import CLOSE_MS
 from shoalfs.fs.holder import status
 from shoalfs.host.state_dir import StateDir
 
@@ -42,7 +42,7 @@ def site():
             (site.whole / kind).mkdir()
             (site.whole / kind).chmod(0o777)
             site.allow(site.name, "/" if kind == "squash" else f"/{kind}", *options)
-        site.here, site.there = (site.mount(site.name, "names=ordered,close=ordered") for _ in range(2))
+        site.here, site.there = (site.mount(site.name) for _ in range(2))
         yield site
         for point in (site.here, site.there, site.whole):
             site.umount(point)
@@ -63,6 +63,7 @@ def code(function, *arguments):
 
 
 def sync(directory):
+    """Without O_NOATIME, which only its owner may use."""
     fd = os.open(directory, os.O_RDONLY)
     os.fsync(fd)
     os.close(fd)
@@ -98,13 +99,13 @@ ROWS = {
     "set an extended attribute": (lambda a, b, n: os.setxattr(a / n, "user.tag", b"x"), True, 0, 0),
     "remove": (lambda a, b, n: (a / n).unlink(), True, 0, 0),
     "create here, read there": (lambda a, b, n: (put(a / n), (b / n).read_bytes()), False, 10, 1),
-    "create on two mounts in turn": (lambda a, b, n: (put(a / n), put(b / n[1:])), False, 14, 2),
+    "create on two mounts in turn": (lambda a, b, n: (put(a / n), put(b / n[1:])), False, 20, 3),
     "append on two mounts": (lambda a, b, n: [put(at / "log", b"line", os.O_APPEND) for at in (a, b)], False, 10, 2),
 }
 
 
 def cost(site, here, there, uid, row):
-    """Reads and log entries for each call, and how many of either may have been sent because their time was over."""
+    """Reads and log entries for each call."""
     call, exists, *_ = ROWS[row]
 
     def prepare():
@@ -119,20 +120,28 @@ def cost(site, here, there, uid, row):
         sync(here)
 
     as_user(uid, prepare)
-    before, began_s = site.counters(), time.monotonic()
+    before = site.counters()
     as_user(uid, work)
-    after, took_s = site.counters(), time.monotonic() - began_s
-    reads, entries = (after[what] - before[what] for what in ("reads", "entries"))
-    return [count / CALLS for count in (reads, entries, took_s * 1000 / CLOSE_MS)]
+    after = site.counters()
+    return [(after[what] - before[what]) / CALLS for what in ("reads", "entries")]
+
+
+@pytest.fixture(scope="module")
+def patient(site):
+    """Two more mounts of that machine."""
+    points = [site.mount(site.name, program=(sys.executable, PATIENT)) for _ in range(2)]
+    yield points
+    for point in points:
+        site.umount(point)
 
 
 @pytest.mark.parametrize(("kind", "uid"), [("squash", 0), ("ranges", 1000)])
-def test_ordinary_calls_in_a_private_directory_need_few_requests(site, kind, uid):
+def test_ordinary_calls_in_a_private_directory_need_few_requests(site, patient, kind, uid):
     costly = {}
     for row, (_, _, reads_max, entries_max) in ROWS.items():
-        reads, entries, timed = cost(site, site.here / kind / row, site.there / kind / row, uid, row)
-        if reads > reads_max + BATCHED + timed or entries > entries_max + BATCHED + timed:
-            costly[row] = reads, entries, timed
+        reads, entries = cost(site, *(point / kind / row for point in patient), uid, row)
+        if reads > reads_max + BATCHED or entries > entries_max + BATCHED:
+            costly[row] = reads, entries
     assert not costly
 
 
@@ -238,7 +247,7 @@ def test_grants_that_are_added_hold_for_a_running_mount(site):
     put(site.whole / "read-only/file").chmod(0o666)
     site.allow(name, "/first")
     site.allow(name, "/read-only", "--read-only")
-    point = site.mount(name, "names=ordered,close=ordered")
+    point = site.mount(name)
     for _ in range(3):
         assert (point / "read-only/file").read_bytes() == SMALL
         assert code(os.open, point / "read-only/file", os.O_WRONLY) == code(put, point / "read-only/new") == errno.EROFS
@@ -257,7 +266,7 @@ def test_successor_under_a_holder_commits_files_for_their_mapped_creator(site):
     stored.mkdir()
     os.chown(stored, 7, GRANTS["ranges"][3])
     stored.chmod(0o775)
-    point = site.mount(site.name, "subdir=/ranges/held,holder,names=ordered,close=ordered")
+    point = site.mount(site.name, "subdir=/ranges/held,holder")
     state = status.path_of(StateDir(str(site.root / f"{site.name}-state")).session_file(str(point)))
     wait_until(lambda: getattr(status.read(state), "serving", False), "the holder has a server", COMMAND_S)
     server = status.read(state).server

@@ -3,20 +3,19 @@
 import fcntl
 import os
 import random
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import PATIENT, Cluster
 from harness.faults.held import needs_resend
-from shoalfs.base.limits import CLOSE_MS
-from shoalfs.fs.pending.step_list import STEPS_MS
+from harness.waits import sync
 
 CALLS = 40
 BEFORE = 24  # calls that are not counted: they get the leases, or make the inode contended
+MORE = 10  # of each kind for all calls together: leases end, and the last batch leaves
 
 
 class Place:
@@ -44,12 +43,6 @@ def write(path: Path, mode: str, size: int = 100, *, syncs: bool = False) -> Pat
         if syncs:
             os.fsync(file.fileno())
     return path
-
-
-def sync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY)
-    os.fsync(fd)
-    os.close(fd)
 
 
 def lock_and_remove(path: Path) -> None:
@@ -85,7 +78,7 @@ def older(at: Place) -> list[Path]:
 
 
 class Row(NamedTuple):
-    """``call`` is made on each path of ``paths``. The bounds are for one call, besides what timers send.
+    """``call`` is made on each path of ``paths``. The bounds are for one call.
     ``reads``: lookups, stats, opens and listings."""
 
     paths: Callable[[Place], list[Path]]
@@ -114,11 +107,11 @@ ROWS = {
 }
 
 
-@pytest.fixture(params=["close=ordered", pytest.param("close=ordered,holder", marks=needs_resend)])
+@pytest.fixture(params=["", pytest.param("holder", marks=needs_resend)])
 def points(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[list[Path]]:
     names = ("counted-here", "counted-there")
     try:
-        yield [cluster.mount(name, request.param) for name in names]
+        yield [cluster.mount(name, request.param, (PATIENT,)) for name in names]
     finally:
         for name in names:
             cluster.umount(name)
@@ -132,13 +125,12 @@ def test_requests_recalls_and_log_entries_of_each_call(cluster: Cluster, mnt: Pa
         for path in paths[:BEFORE]:
             row.call(at, path)
         sync(at.here)
-        before, began_s = cluster.counters(), time.monotonic()
+        before = cluster.counters()
         for path in paths[BEFORE:]:
             row.call(at, path)
         sync(at.here)
-        took_ms, after = (time.monotonic() - began_s) * 1000, cluster.counters()
+        after = cluster.counters()
         counts = [after[what] - before[what] for what in ("questions", "recalls_sent", "entries")]
-        timed = [10 + took_ms / period_ms for period_ms in (STEPS_MS, STEPS_MS, CLOSE_MS)]  # leases end, batches leave
-        if any(count > bound * CALLS + more for count, bound, more in zip(counts, row[2:], timed, strict=True)):
+        if any(count > bound * CALLS + MORE for count, bound in zip(counts, row[2:], strict=True)):
             too_many[title] = counts
     assert not too_many, f"reads, recalls and log entries for {CALLS} calls"

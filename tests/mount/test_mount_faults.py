@@ -11,6 +11,7 @@ import pytest
 from harness.cluster import Cluster, wait_until
 from harness.faults import faulty_mount
 from harness.refusals import failing
+from harness.waits import sync
 
 LARGE = os.urandom(300_000)
 
@@ -57,6 +58,7 @@ def faults(cluster: Cluster, mnt: Path, faulty_root: tuple[Path, Path]) -> Fault
 def test_in_a_handler(faults: Faults, mnt: Path):
     (mnt / "d").mkdir()
     (mnt / "d" / "f").write_bytes(b"data")
+    sync(mnt)
     calls: dict[str, Callable[[], object]] = {
         "lookup": lambda: os.stat(faults.root / "d"),
         "packing": lambda: os.mkdir(faults.root / "new"),

@@ -39,7 +39,7 @@ def switch(tmp_path: Path) -> Path:
 @pytest.fixture
 def held(cluster: Cluster, mnt: Path, switch: Path, request: pytest.FixtureRequest) -> Iterator[Held]:
     """Its root is ``mnt``, which another mount shows. A parameter is its setting of `close`."""
-    close = getattr(request, "param", "commit")
+    close = getattr(request, "param", "ordered")
     with Held(cluster, options=f"subdir=/{mnt.name},close={close}", program=(DYING, switch)) as mount:
         yield mount
 
@@ -85,12 +85,11 @@ def opens_of(held: Held) -> int:
 
 
 def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path):
-    with Held(cluster, options="close=ordered") as held:
+    with Held(cluster) as held:
         kill_during_work(held, held.point / mnt.name, tmp_path, kills=50)
         assert held.status.takeovers == 50
 
 
-@pytest.mark.parametrize("held", ["ordered"], indirect=True)
 def test_kills_between_records_change_no_result_of_several_programs(held: Held, mnt: Path, switch: Path):
     def work(seed: int) -> None:
         for is_round in mirrored(held.point / str(seed), mnt / str(seed), Path(local, str(seed)), seed):
@@ -134,6 +133,23 @@ def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switc
     wait_until(lambda: opens_of(held) == 0, "handles that the kernel never got are released")
 
 
+@pytest.mark.parametrize("moment", ["reply", "command"])
+def test_a_write_that_comes_again_has_its_own_flags(held: Held, mnt: Path, switch: Path, opened, moment: str):
+    flags = os.RWF_DSYNC * (moment == "command")  # or the writes would send none
+    later, cleared = opened(held.point / "f"), opened(held.point / "f", os.O_WRONLY | os.O_APPEND)
+    fcntl.fcntl(later, fcntl.F_SETFL, os.O_APPEND)
+    fcntl.fcntl(cleared, fcntl.F_SETFL, 0)
+    with open(mnt / "f", "ab", buffering=0) as other:
+        other.write(b"....other")
+    switch.write_text(moment)
+    os.pwritev(later, [b" one"], 0, flags)
+    os.pwritev(cleared, [b"HEAD"], 0, flags)
+    os.pwritev(later, [b" two"], 0, flags)
+    switch.write_text("")
+    held.wait_serving(takeovers=2)  # at least after each append
+    assert os.pread(later, 99, 0) == (mnt / "f").read_bytes() == b"HEADother one two"
+
+
 @pytest.mark.essential
 def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Path, opened):
     small, large, data = opened(held.point / "small"), opened(held.point / "large"), os.urandom(40 * MIB)
@@ -148,7 +164,6 @@ def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Pa
     assert ((mnt / "small").read_bytes(), (mnt / "large").read_bytes() == data) == (b"new old", True)
 
 
-@pytest.mark.parametrize("held", ["ordered"], indirect=True)
 def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, opened):
     contents = {"closed": b"small", "large": os.urandom(200_000), "open": b"first"}
     for number in range(20):  # until the extension has the directory, and inode numbers
@@ -177,7 +192,6 @@ def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, open
     assert is_locked(mnt / "locked", fcntl.flock)
 
 
-@pytest.mark.parametrize("held", ["ordered"], indirect=True)
 def test_write_that_only_the_extension_has_seen_ends_the_mtime_of_a_new_file(held: Held, mnt: Path, opened):
     server, fds = held.status.server, [opened(held.point / name) for name in ("set", "shown", "kept")]
     for fd in fds:
@@ -193,7 +207,6 @@ def test_write_that_only_the_extension_has_seen_ends_the_mtime_of_a_new_file(hel
     assert (mnt / "set").read_bytes() == bytes(2 * MIB) + b"later"
 
 
-@pytest.mark.parametrize("held", ["ordered"], indirect=True)
 def test_claimed_files_survive(held: Held, mnt: Path):
     names = []
     for number in range(120):
@@ -309,6 +322,7 @@ def test_a_fault_of_the_server_is_logged_and_only_a_pause(held: Held, switch: Pa
 
 def test_a_loss_is_reported_also_by_the_next_successor(held: Held, mnt: Path, opened):
     fd = opened(held.point / "f")
+    os.fsync(fd)
     os.write(fd, b"bytes")
     held.kill(meanwhile=held.end_session)
     for _ in range(2):

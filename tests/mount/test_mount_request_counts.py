@@ -3,16 +3,16 @@
 import hashlib
 import os
 import subprocess
-import time
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import PATIENT, Cluster, wait_until
 from harness.users import run_as
-from shoalfs.fs.pending.step_list import STEPS_MS
+from harness.waits import sync
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 
@@ -40,21 +40,34 @@ def hashed(number: int) -> str:
 
 
 class Cost(NamedTuple):
-    """For each file: requests that read, and log entries. ``timed``: so many of either may be sent because their time
-    is over, however few files they have. So a slow machine has more."""
+    """For each file: requests that read, and log entries."""
 
     reads: float
     entries: float
-    timed: float
 
 
 def cost(cluster: Cluster, directories: list[Path], **how) -> Cost:
-    before, began_s = cluster.counters(), time.monotonic()
+    before = cluster.counters()
     create(directories, range(2 * FILES), **how)
-    after, took_s = cluster.counters(), time.monotonic() - began_s
+    for directory in directories:
+        sync(directory)
+    after = cluster.counters()
     assert (directories[0] / how.get("name", str)(FILES)).read_bytes() == b"%d" % FILES * 500
-    reads, entries = (after[what] - before[what] for what in ("reads", "entries"))
-    return Cost(*(count / (2 * FILES) for count in (reads, entries, len(directories) * took_s * 1000 / STEPS_MS)))
+    return Cost(*((after[what] - before[what]) / (2 * FILES) for what in ("reads", "entries")))
+
+
+@pytest.fixture(scope="module")
+def patient_roots(session_cluster: Cluster | None) -> Iterator[list[Path]]:
+    names = ("patient-here", "patient-there") if session_cluster else ()
+    yield [session_cluster.mount(name, program=(PATIENT,)) for name in names]
+    for name in names:
+        session_cluster.umount(name)
+
+
+@pytest.fixture
+def patient(cluster: Cluster, mnt: Path, patient_roots: list[Path]) -> list[Path]:
+    """The directory ``mnt`` on two mounts whose timers send nothing."""
+    return [root / mnt.name for root in patient_roots]
 
 
 def for_the_team(mnt: Path) -> Path:
@@ -66,8 +79,8 @@ def for_the_team(mnt: Path) -> Path:
 
 
 @pytest.mark.parametrize("condition", ["plain", "set-group-id", "default ACL", "quota", "scratch", "cache"])
-def test_one_mount_creates_in_batches(cluster: Cluster, mnt: Path, condition: str):
-    directory = for_the_team(mnt)
+def test_one_mount_creates_in_batches(cluster: Cluster, patient: list[Path], condition: str):
+    sync(directory := for_the_team(patient[0]))
     with ExitStack() as stack:
         if condition == "set-group-id":
             directory.chmod(0o2775)
@@ -78,28 +91,28 @@ def test_one_mount_creates_in_batches(cluster: Cluster, mnt: Path, condition: st
             stack.callback(cluster.run, "quota", "remove", directory, "--state", cluster.state)
         elif condition != "plain":
             cluster.run("scratch", "set", directory, *["--evict-above", "1TiB"] * (condition == "cache"))
-        reads, entries, timed = cost(cluster, [directory])
-    assert max(reads, entries) < BATCHED + timed
+        assert max(cost(cluster, [directory])) < BATCHED
 
 
-@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder", 2), ("holder,close=ordered", 0)])
+@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder,close=commit", 2), ("holder", 0)])
 def test_mounts_that_promise_more(cluster: Cluster, mnt: Path, options: str, entries_max: int):
     for_the_team(mnt)
     try:
-        reads, entries, timed = cost(cluster, [cluster.mount("counted", options) / mnt.name / "team"])
+        reads, entries = cost(cluster, [cluster.mount("counted", options, (PATIENT,)) / mnt.name / "team"])
     finally:
         cluster.umount("counted")
-    assert reads < (3 if entries_max else BATCHED) + timed, "as many as a create needs with nothing cached"
-    assert min(entries_max, 1) <= entries < entries_max + BATCHED + timed
+    assert reads < (3 if entries_max else BATCHED), "as many as a create needs with nothing cached"
+    assert min(entries_max, 1) <= entries < entries_max + BATCHED
 
 
 @pytest.mark.parametrize(("renames", "claims"), [(False, 1), (True, 2)])
-def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, mnt: Path, there: Path, renames: bool, claims: int):
+def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, patient: list[Path], renames: bool, claims: int):
     """Before it, Linux sends three requests for a create, and up to six for a rename."""
+    mnt, there = patient
     for_the_team(mnt).chmod(0o2775)
-    reads, entries, timed = cost(cluster, [mnt / "team", there / "team"], renames=renames, name=hashed)
-    assert reads < (11.5 if renames else 4.5) + timed
-    assert entries < 2 * BATCHED * claims + timed
+    reads, entries = cost(cluster, [mnt / "team", there / "team"], renames=renames, name=hashed)
+    assert reads < (11.5 if renames else 4.5)
+    assert entries < 2 * BATCHED * claims
     assert (there / "team").stat().st_size == len(os.listdir(mnt / "team")) == 2 * FILES
     assert {path.stat().st_gid for path in (there / "team").iterdir()} == {TEAM}
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from harness.cluster import NEW_CLUSTER
 from shoalfs.__main__ import main
 from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, KIB, MIB
 from shoalfs.cli.commands import fsck, status
@@ -63,7 +64,7 @@ class Cluster:
         if name == "mds":
             tables["mds"] = {"listen": self.address("mds"), "data_dir": str(self.root / "metadata"), "replicas": 2}
         elif name == "mount":  # without a cache, so that what is read is fetched
-            tables["mount"] = {"mds": metadata, "cache_bytes": 0}
+            tables["mount"] = {"mds": metadata, "cache_bytes": 0, **NEW_CLUSTER}
         else:
             targets = [{"path": str(self.root / name), "size": 256 * MIB}]
             tables["chunkserver"] = {

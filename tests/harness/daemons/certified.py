@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 import shoalfs
-from harness.cluster import COMMAND_S, shoal, wait_until
+from harness.cluster import COMMAND_S, NEW_CLUSTER, shoal, wait_until
 from harness.commands import start_server
 from harness.daemons.scraping import own_host
 from harness.kept_logs import keep_logs
@@ -121,8 +121,9 @@ class Certified:
         (self.root / f"{name}.key").touch(0o600)
         (self.root / f"{name}.key").write_bytes(key)
         tls = f'[tls]\nca = "{self.root}/ca.pem"\ncert = "{self.root}/{name}.pem"\nkey = "{self.root}/{name}.key"\n'
+        mount = f'mds = ["{self.node}"]\n' + "".join(f'{key} = "{value}"\n' for key, value in NEW_CLUSTER.items())
         Path(self.config(name)).write_text(
-            f'[cluster]\nid = "{_CLUSTER.hex()}"\n{tls if self._tls else ""}[mount]\nmds = ["{self.node}"]\n{tables}\n'
+            f'[cluster]\nid = "{_CLUSTER.hex()}"\n{tls if self._tls else ""}[mount]\n{mount}{tables}\n'
         )
 
     def config(self, name):

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import NEW_CLUSTER, shoal, wait_until
 from harness.commands import start_server
 from harness.daemons import server_counters
 from harness.machine.hosts import Host, Hosts, run
@@ -40,7 +40,7 @@ class DataCluster:
         self.mount: subprocess.Popen[bytes] | None = None
         self.others: dict[Path, subprocess.Popen[bytes]] = {}
         self._mds = {"listen": self.address, "data_dir": str(self.root / "mds"), **mds}
-        self._mount = {"mds": [self.address], **mount}
+        self._mount = {"mds": [self.address], **NEW_CLUSTER, **mount}
         self.write_configurations()
 
     def write_configurations(self, **mount: object) -> None:

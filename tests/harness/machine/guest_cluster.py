@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
+from harness.cluster import NEW_CLUSTER
 from shoalfs.base.limits import MIB
 from shoalfs.process.config import render
 
@@ -29,7 +30,7 @@ for call in (client_pool.Network.call, server.Connection.call):
 _CLUSTER = f"""{PATIENT}
 import shoalfs.fs.fuse.mount, shoalfs.mds.server, shoalfs.chunkserver.server, shoalfs.cli.commands.mount
 config, socket, direct, gateway = sys.argv[1:]
-mounts = [["mount", "--wait", "240", "-o", *one] for one in (("names=ordered", direct), ("{GATEWAY_OPTIONS}", gateway))]
+mounts = [["mount", "--wait", "240", *one] for one in ((direct,), ("-o", "{GATEWAY_OPTIONS}", gateway))]
 gc.freeze()
 for command in (["mds", "run"], ["chunkserver", "run"], *mounts):
     if not os.fork():
@@ -65,7 +66,7 @@ def running(place: Path) -> Iterator[GuestCluster]:
         "cluster": {"id": "5d" * 16},
         "mds": {"listen": mds, "data_dir": str(place / "metadata"), "replicas": 1},
         "chunkserver": {"name": "one", "listen": f"unix:{place}/one.sock", "targets": targets, "mds": [mds]},
-        "mount": {"mds": [mds]},
+        "mount": {"mds": [mds], **NEW_CLUSTER},
     }
     config.write_text(render(tables))
     with ExitStack() as stack:

@@ -1,0 +1,155 @@
+"""The flags of each write count, not those of the open: RWF_DSYNC, and O_APPEND that fcntl(2) sets or clears."""
+
+import ctypes
+import fcntl
+import mmap
+import os
+import platform
+import random
+import signal
+import struct
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster
+from harness.faults.held import needs_resend
+from shoalfs.host import processes
+
+_AIO_CALLS = {"x86_64": (206, 209, 208, 207), "aarch64": (0, 2, 4, 1)}  # setup, submit, getevents, destroy
+
+
+@pytest.fixture
+def opened():
+    """os.open until the end of the test, and then fcntl(2) if ``later`` is given."""
+    with ExitStack() as stack:
+
+        def close(fd: int) -> None:
+            with suppress(OSError):  # its mount may have been killed
+                os.close(fd)
+
+        def open_(path: Path, flags: int, later: int | None = None) -> int:
+            stack.callback(close, fd := os.open(path, flags | os.O_CREAT))
+            if later is not None:
+                fcntl.fcntl(fd, fcntl.F_SETFL, later)
+            return fd
+
+        yield open_
+
+
+def aligned(data: bytes) -> mmap.mmap:
+    memory = mmap.mmap(-1, len(data))
+    memory[:] = data
+    return memory
+
+
+def aio_write(fd: int, data: bytes, flags: int = 0) -> None:
+    """One write at offset 0 by io_submit(2), to its end."""
+    setup, submit, get_events, destroy = _AIO_CALLS[platform.machine()]
+    call, long = ctypes.CDLL(None, use_errno=True).syscall, ctypes.c_long
+    context, memory, event = long(), aligned(data), (ctypes.c_int64 * 4)()
+    address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    request = ctypes.create_string_buffer(struct.pack("=QIIHhIQQq16x", 0, 0, flags, 1, 0, fd, address, len(data), 0))
+    assert call(long(setup), long(1), ctypes.byref(context)) == 0
+    try:
+        assert call(long(submit), context, long(1), ctypes.byref(ctypes.c_void_p(ctypes.addressof(request)))) == 1
+        assert call(long(get_events), context, long(1), long(1), event, None) == 1
+    finally:
+        call(long(destroy), context)
+    assert event[2] == len(data)
+
+
+def appended(at: Path, opened, data: bytes) -> None:
+    os.pwritev(opened(at / "f", os.O_WRONLY | os.O_APPEND), [data], 0, os.RWF_DSYNC)
+
+
+def in_a_burst(at: Path, opened, data: bytes) -> None:
+    """The native extension creates the file, and lets its writes pass the page cache."""
+    for number in range(100):
+        (at / str(number)).write_bytes(b"small")
+        time.sleep(0.005 * (number < 20))  # until it has the directory, and inode numbers
+    os.pwritev(opened(at / "f", os.O_WRONLY), [data], 0, os.RWF_SYNC)
+
+
+def asynchronous(at: Path, opened, data: bytes) -> None:
+    """As QEMU writes with FUA. The write before it has the handle's writes gathered."""
+    fd = opened(at / "f", os.O_RDWR | os.O_DIRECT)
+    os.write(fd, aligned(bytes(len(data))))
+    os.fsync(fd)
+    os.pwrite(fd, aligned(bytes(len(data))), 0)
+    aio_write(fd, data, os.RWF_DSYNC)
+
+
+@pytest.mark.parametrize("write", [pytest.param(appended, marks=pytest.mark.essential), in_a_burst, asynchronous])
+def test_write_that_asks_to_be_durable_outlives_its_mount(cluster: Cluster, mnt: Path, opened, write):
+    """Linux sends no FSYNC after these."""
+    point, data = cluster.mount("killed"), random.Random(1).randbytes(32 << 10)
+    process = cluster.process_at(point)
+    write(point / mnt.name, opened, data)
+    os.kill(process.pid, signal.SIGKILL)
+    assert processes.wait_end(process, 10.0)
+    cluster.hide("killed", "--state", cluster.state).wait()  # which ends its session
+    assert (mnt / "f").read_bytes() == data
+
+
+@pytest.fixture(params=["", pytest.param("holder", marks=needs_resend)])
+def here(cluster: Cluster, mnt: Path, request: pytest.FixtureRequest):
+    """The directory ``mnt`` on another mount."""
+    yield cluster.mount("flags", request.param) / mnt.name
+    cluster.umount("flags")
+
+
+def test_append_that_is_set_later_loses_no_line_of_two_mounts(here: Path, mnt: Path, opened):
+    fds, lines = [opened(top / "log", os.O_RDWR, os.O_APPEND) for top in (here, mnt)], b""
+    for number in range(120):
+        fd = fds[number // 3 % 2]
+        lines += (line := b"line %d" % number * 20 + b"\n")
+        assert os.write(fd, line) == len(line)
+        if number % 5 == 0:  # the kernel has put the line into its own last page
+            assert os.pread(fd, 1 << 20, 0) == lines, number
+    assert [(top / "log").read_bytes() for top in (here, mnt)] == [lines] * 2
+
+    def append(fd: int) -> None:
+        for number in range(100):
+            os.write(fd, b"%07d %07d\n" % (fd, number))  # within one page, so Linux does not split it
+
+    os.ftruncate(fds[0], 0)
+    os.fstat(fds[1])
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(append, fds))
+    found = [tuple(map(int, line.split())) for line in (here / "log").read_bytes().splitlines()]
+    assert sorted(found, key=lambda line: line[0]) == [(fd, number) for fd in sorted(fds) for number in range(100)]
+
+
+def test_append_that_is_set_later_is_no_store_of_a_mapping(mnt: Path, there: Path, opened):
+    (mnt / "f").write_bytes(b"0123")
+    fd, other = opened(mnt / "f", os.O_RDWR, os.O_APPEND), opened(there / "f", os.O_WRONLY | os.O_APPEND)
+    with mmap.mmap(fd, 4) as mapped:
+        for _ in range(5):
+            os.write(other, b"there")
+            mapped[0:1] = b"M"
+            os.write(fd, b"here")
+        mapped.flush()
+    assert (there / "f").read_bytes() == (mnt / "f").read_bytes() == b"M123" + b"therehere" * 5
+
+
+def test_write_goes_to_its_offset_once_append_is_cleared(mnt: Path, opened):
+    fd, reader = opened(mnt / "f", os.O_WRONLY | os.O_APPEND), opened(mnt / "f", os.O_RDONLY)
+    os.write(fd, b"....body")
+    assert os.pread(reader, 99, 0) == b"....body"
+    fcntl.fcntl(fd, fcntl.F_SETFL, 0)
+    os.pwrite(fd, b"HEAD", 0)
+    assert os.pread(reader, 99, 0) == b"HEADbody"
+    fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+    os.pwrite(fd, b"tail", 0)
+    assert os.pread(reader, 99, 0) == b"HEADbodytail"
+
+
+@pytest.mark.parametrize("is_set_later", [False, True])
+def test_parts_of_a_large_asynchronous_append_keep_their_order(mnt: Path, opened, is_set_later: bool):
+    flags, data = os.O_WRONLY | os.O_DIRECT | os.O_APPEND, random.Random(1).randbytes(8 << 20)
+    aio_write(opened(mnt / "f", *((os.O_WRONLY, flags) if is_set_later else (flags,))), data)
+    assert (mnt / "f").read_bytes() == data
