@@ -33,7 +33,7 @@ _LOSS_BYTES_MAX: Final = 1_000
 def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
     """``state``: the state directory that the mount was started with. Raises ShoalError if it stays mounted, and if
     writes were lost."""
-    point, paths = mounted.point, _session_files(mounted, state)
+    point, paths = mounted.point, session_files(mounted, state)
     filesystem = _filesystem(mounted)
     sessions = {path: fd for path in paths if (fd := _open_if_locked(path)) is not None}
     try:
@@ -101,7 +101,7 @@ def take_loss(session_file: str) -> str:
     """What the mount's process could not commit, once it has ended; empty: nothing. The note is removed."""
     path = _loss_file(session_file)
     try:
-        with open(path, "rb", opener=_without_following) as file:
+        with open(path, "rb", opener=without_following) as file:
             loss = file.read(_LOSS_BYTES_MAX).decode(errors="replace")
     except FileNotFoundError:
         return ""
@@ -109,7 +109,7 @@ def take_loss(session_file: str) -> str:
     return loss
 
 
-def _session_files(mounted: mountinfo.Mount, state: StateDir) -> list[str]:
+def session_files(mounted: mountinfo.Mount, state: StateDir) -> list[str]:
     """The places where the mount may have it. The sockets of a cluster of `shoal up` show its state directory."""
     sockets = [Path(address.removeprefix("unix:")) for address in mounted.mds if address.startswith("unix:")]
     states = [state, StateDir(), *(StateDir(str(path.parent.parent)) for path in sockets if path.parent.name == "sock")]
@@ -119,7 +119,7 @@ def _session_files(mounted: mountinfo.Mount, state: StateDir) -> list[str]:
 def _open_if_locked(path: str) -> int | None:
     """A descriptor of the session file, if a mount's process holds it."""
     try:
-        fd = _without_following(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = without_following(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:  # it is not there, or another user's
         return None
     if system.lock(fd):
@@ -128,7 +128,7 @@ def _open_if_locked(path: str) -> int | None:
     return fd
 
 
-def _without_following(path: str | Path, flags: int) -> int:
+def without_following(path: str | Path, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 

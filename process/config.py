@@ -238,6 +238,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
     """How long the kernel may cache directory entries. Before Linux 6.16 it is at most 250. Up to 250, filesystems
     that are mounted inside this mount stay in place (docs/reference/posix.md)."""
+    outage_limit_ms: Annotated[int, Meta(ge=0)] = 0
+    """A call that has waited this long for servers that are away fails with EIO, and may still be applied when they are
+    back. Data that write(2) has accepted is kept. 0: calls wait without a limit, as on a hard NFS mount."""
     dirty_bytes: ByteSize | None = None
     """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link.
     Not set: 256 MiB, or 32 MiB for each processor, up to 1 GiB and a sixteenth of the free memory."""

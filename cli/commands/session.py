@@ -70,6 +70,8 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
             "opens": s.opens,
             "renewed_ms_ago": s.renewed_ms_ago,
             "leases": s.leases,
+            "silent": s.is_silent,
+            "waits_for": list(s.waits),
         }
         for s in found.sessions
     ]

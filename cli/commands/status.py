@@ -29,11 +29,14 @@ from shoalfs.cli.reports.diagnosis import (
     targets_away,
 )
 from shoalfs.cli.reports.risks import risks
+from shoalfs.host import mount_waits
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.operator_calls import ask_status, machines_of
+from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetState, TargetUsage
 from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.process.progress import say
 from shoalfs.transport.wire.link_status import Links
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
@@ -72,7 +75,12 @@ def status(
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
     "healthy" with a list of `risks`."""
     reach = locate(mds, config, state)
-    found, members, links, nodes = call(reach, partial(_ask_all, reach))
+    try:
+        found, members, links, nodes = call(reach, partial(_ask_all, reach))
+    except (ShoalError, ExceptionGroup):
+        for line in mount_waits.of_this_machine(StateDir(state)):
+            say(line)
+        raise
     exact = report(found, members, links, nodes, certificates.check_all(reach, found))
     if output is Format.JSON:
         print_json(exact)

@@ -109,7 +109,31 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
+    lines += waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
+
+
+def waiting_clients(found: MdsStatus) -> list[str]:
+    """Mounts whose calls are paused, by what they are waiting for."""
+    waiting = defaultdict[str, list[str]](list)
+    for session in found.sessions:
+        for wait in () if session.is_silent else session.waits:
+            waiting[wait.rpartition(" (")[0] or wait].append(session.client)
+    return [
+        f"{len(clients)} clients are waiting for {what}"
+        if clients[1:]
+        else f"client {clients[0]} is waiting for {what}"
+        for what, clients in sorted(waiting.items(), key=lambda item: -len(item[1]))[:_SATURATED_NAMED_MAX]
+    ]
+
+
+def silent_clients(found: MdsStatus) -> list[str]:
+    silent = [session for session in found.sessions if session.is_silent]
+    if not silent:
+        return []
+    more = f", and {len(silent) - 1} more" if silent[1:] else ""
+    remedy = "if its client is gone for good, `shoal session evict` frees the removed files that it had open"
+    return [f"session {silent[0].session} of {silent[0].client} is silent{more}: {remedy}"]
 
 
 def saturated(found: MdsStatus) -> list[str]:

@@ -1,32 +1,59 @@
-"""Pauses between retries when chunkservers do not respond: they grow, and their sum is bounded.
+"""Pauses between retries when chunkservers do not respond.
 
 A restarted chunkserver responds again within a second or two. The metadata service declares a target down if it gets no
-heartbeat for TARGET_DOWN_MS. Until then a program waits instead of getting EIO.
+heartbeat for TARGET_DOWN_MS. Until then every client waits instead of failing. A mount also waits for a target that is
+down, until that is given up (:class:`~shoalfs.mds.client.outages.Outages`).
 """
 
-from typing import Final
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Final
 
 import trio
+
+from shoalfs.fs.base.interfaces import Metadata
+
+if TYPE_CHECKING:
+    from shoalfs.mds.client.outages import Wait
 
 TARGET_TIMEOUT_MS: Final = 20_000  # the sum of a request's pauses for targets that count as up and do not answer
 
 _FIRST_S: Final = 0.02
 _LONGEST_S: Final = 1.0
+_OUTAGE_PAUSE_S: Final = 10.0  # each attempt asks the leader for the map, and a hundred mounts may be waiting
+_LOOK_S: Final = 0.25
 
 
-class Backoff:
-    """The pauses of one request, at most TARGET_TIMEOUT_MS in sum."""
+class Backoff(ExitStack):
+    """The growing pauses of one request, which the ``with`` block encloses."""
 
-    def __init__(self) -> None:
+    def __init__(self, metadata: Metadata) -> None:
+        super().__init__()
+        self._metadata = metadata
         self._next_s = _FIRST_S
         self._left_s = TARGET_TIMEOUT_MS / 1000
+        self._wait: Wait | None = None
 
     async def next(self) -> bool:
-        """Wait before the next attempt. Returns False at once if the bound is reached."""
+        """Wait before the next attempt. Returns False at once if the pauses add up to TARGET_TIMEOUT_MS."""
         if self._left_s <= 0:
             return False
         pause_s = min(self._next_s, self._left_s)
         self._left_s -= pause_s
         self._next_s = min(2 * self._next_s, _LONGEST_S)
         await trio.sleep(pause_s)
+        return True
+
+    async def outlast(self, away: str) -> bool:
+        """As :meth:`next` without the bound, for a request that can succeed once ``away`` is back. Returns False at
+        once if ``away`` is empty, or if this client does not wait out an outage."""
+        outages = self._metadata.outages
+        if not (away and outages.is_hard):
+            return False
+        self._wait = self._wait or self.enter_context(outages.waiting(away))
+        self._wait.what = away
+        if not await self.next():
+            epoch = self._metadata.map.epoch  # a target that returns changes it
+            with trio.move_on_after(_OUTAGE_PAUSE_S):
+                while self._metadata.map.epoch == epoch:  # noqa: ASYNC110 - renewals bring the map
+                    await trio.sleep(_LOOK_S)
         return True

@@ -17,6 +17,7 @@ from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
+from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Target
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
@@ -73,6 +74,9 @@ class Metadata(Protocol):
     def voters(self) -> int:
         """How many metadata nodes would store an inline extent. 0: the cluster takes none."""
 
+    @property
+    def outages(self) -> Outages: ...
+
     async def refresh_map(self) -> ClusterMap:
         """Fetch the current cluster map."""
 
@@ -83,7 +87,8 @@ class Metadata(Protocol):
         """Apply a change at most once, even if the leader changes meanwhile. ``session``: under this one, or never.
 
         Raises the error of the change; SessionGone if the session has ended; PeerUnreachable or DeadlineExceeded if no
-        leader answered in time. After these two, or when cancelled, the change may have been applied.
+        leader answered in time, which never happens on a mount. After these two, or when cancelled, the change may have
+        been applied.
         """
 
     async def chunk_sequence(self) -> int:

@@ -19,7 +19,15 @@ from typing import Final, TypeAlias
 
 import trio
 
-from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, from_wire, wire_code
+from shoalfs.base.errors import (
+    ChunkCorrupt,
+    ChunkMissing,
+    PeerUnreachable,
+    ShoalError,
+    TargetDown,
+    from_wire,
+    wire_code,
+)
 from shoalfs.base.fragments import cut
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import (
@@ -310,24 +318,45 @@ class ChunkReader:
         return flight.run
 
     async def _get(self, piece: Piece, blocks: range) -> memoryview:
-        """Fetch blocks from the first replica that has them intact. If none has, but a target that counts as up did not
-        respond, ask again: it may be restarting."""
+        """Fetch blocks from the first replica that has them intact. If none has, but a target did not respond, ask
+        again as :class:`Backoff` says."""
         cold = self._current().cold_target(piece.chunk)
         if cold is not None and piece.place is None:
-            attempt = partial(self._try_replicas, piece, blocks)
-            return await self.cold.get(piece.chunk, cold, attempt, self._metadata.refresh_map)
-        pauses = Backoff()
-        while True:
-            data, failures = await self._try_replicas(piece, blocks)
-            if data is not None:
-                return data
-            silent = [target for target, error in failures.items() if not isinstance(error, ANSWERS)]
-            if silent:
-                await self._metadata.refresh_map()
-            is_whole = piece.place is None  # a fragment is rebuilt instead of waited for
-            if not is_whole or not self._current().may_come_back(silent) or not await pauses.next():
-                break
+            return await self._get_cold(cold, piece, blocks)
+        with Backoff(self._metadata) as pauses:
+            while True:
+                data, failures = await self._try_replicas(piece, blocks)
+                if data is not None:
+                    return data
+                silent = [target for target, error in failures.items() if not isinstance(error, ANSWERS)]
+                if silent:
+                    await self._metadata.refresh_map()
+                if piece.place is not None:  # a fragment is rebuilt instead of waited for
+                    break
+                placement = self._current()
+                if await pauses.outlast(placement.awaited(silent)):
+                    continue
+                if not placement.may_come_back(silent) or not await pauses.next():
+                    break
         raise next(iter(failures.values()), ChunkMissing(f"no target may hold chunk {piece.chunk:#x}"))
+
+    async def _get_cold(self, target: TargetId, piece: Piece, blocks: range) -> memoryview:
+        """A mount waits for the chunkserver and for the network, but not for an object store that fails."""
+        last: list[ShoalError] = []
+
+        async def attempt() -> tuple[memoryview | None, dict[TargetId, ShoalError]]:
+            data, failures = await self._try_replicas(piece, blocks)
+            last[:] = failures.values()
+            return data, failures
+
+        with Backoff(self._metadata) as pauses:
+            while True:
+                try:
+                    return await self.cold.get(piece.chunk, target, attempt, self._metadata.refresh_map)
+                except TargetDown:
+                    is_away = self._metadata.outages.is_leader_away or any(isinstance(e, PeerUnreachable) for e in last)
+                    if not (is_away and await pauses.outlast(self._current().awaited([target]))):
+                        raise
 
     async def _try_replicas(self, piece: Piece, blocks: range) -> tuple[memoryview | None, dict[TargetId, ShoalError]]:
         """Ask each target that may have the piece once, until one returns the blocks. Also returns the errors of the

@@ -20,7 +20,18 @@ from typing import Final, NamedTuple
 
 import trio
 
-from shoalfs.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
+from shoalfs.base.errors import (
+    ChunkMissing,
+    DeadlineExceeded,
+    Overloaded,
+    PeerUnreachable,
+    PosixError,
+    Retry,
+    SessionGone,
+    ShoalError,
+    TargetDown,
+    TargetFull,
+)
 from shoalfs.base.ids import ChunkId, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import (
     CHUNK_BYTES_DEFAULT,
@@ -55,6 +66,7 @@ SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
 _LOOK_S_MAX: Final = 1.0  # between two looks of a chunk that has waited long for room
+_AWAY: Final = (PeerUnreachable, DeadlineExceeded, TargetDown, Overloaded)
 _NO_CHUNK: Final = ChunkId(0)
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
@@ -161,7 +173,8 @@ class ChunkWriter:
         """Store ``payload`` as one chunk of this file, on at least ``min_ack`` targets.
 
         Raises PosixError(ENOSPC) when every group has a full target, and an error of the last attempt when no group
-        stores it for other reasons. Cancelled: some targets may have the chunk; no file will use it.
+        stores it for other reasons. A mount waits instead while targets are away that could store it, and raises
+        SessionGone if its session ends meanwhile. Cancelled: some targets may have the chunk; no file will use it.
         """
         async with self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots:
             return await self._store(Write(inode, offset_bytes, payload), None, begun, durable=durable)
@@ -171,33 +184,35 @@ class ChunkWriter:
     ) -> Stored:
         """The caller has a slot. ``pieces``: of the payload, if they are known. ``begun``: by an earlier attempt."""
         inode, offset_bytes, payload, _ = write
-        index = offset_bytes // inode.chunk_bytes
-        pauses = Backoff()
+        index, session, attempts = offset_bytes // inode.chunk_bytes, self._metadata.session, 0
         errors: list[ShoalError] = []
-        for attempt in range(STORE_ATTEMPTS_MAX):
-            if attempt >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
-                break
-            try:
-                if pieces is None:
-                    await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
-                    pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
-                size_bytes = sum(map(len, pieces.at(0)[0]))
-                begun, members, owed = await self._begin(inode, index, size_bytes, begun)
-            except TargetDown as error:  # all chunkservers may just be starting
-                errors = [error]
-                await self._recover(errors, pauses)
-                continue
-            with owed:
-                chunk, need = begun.chunk, self._current().min_ack(inode.pool)
-                copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, need - len(begun.receipts), owed)
-                receipts, errors = await self._put(members, copies)
-            receipts = begun.receipts + receipts
-            begun = begun._replace(receipts=receipts, errors=errors)
-            if _is_stored(receipts, errors, need):
-                self._outages.pop(inode.pool, None)
-                self._keep(chunk, offset_bytes, pieces)
-                return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
-            await self._recover(errors, pauses)
+        with Backoff(self._metadata) as pauses:
+            while attempts < STORE_ATTEMPTS_MAX:
+                try:
+                    if pieces is None:
+                        await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
+                        pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
+                    size_bytes = sum(map(len, pieces.at(0)[0]))
+                    begun, members, owed = await self._begin(inode, index, size_bytes, begun)
+                except TargetDown as error:  # all chunkservers may just be starting
+                    errors = [error]
+                else:
+                    with owed:
+                        chunk, need = begun.chunk, self._current().min_ack(inode.pool)
+                        lacking = need - len(begun.receipts)
+                        copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, lacking, owed)
+                        receipts, errors = await self._put(members, copies)
+                    receipts = begun.receipts + receipts
+                    begun = begun._replace(receipts=receipts, errors=errors)
+                    if _is_stored(receipts, errors, need):
+                        self._outages.pop(inode.pool, None)
+                        self._keep(chunk, offset_bytes, pieces)
+                        return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
+                attempts = 0 if await self._recover(inode.pool, errors, pauses) else attempts + 1
+                if not attempts and self._metadata.session != session:
+                    raise SessionGone
+                if attempts >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
+                    break
         if not any(isinstance(error, TargetFull) for error in errors):
             self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
@@ -393,7 +408,7 @@ class ChunkWriter:
         than it ``need``s if targets have lost it, or do not respond for as long as they count as up. Raises no error of
         a target."""
         receipts: dict[ChunkId, tuple[Receipt, ...]] = dict.fromkeys(held, ())
-        pauses = Backoff()
+        pauses = Backoff(self._metadata)
         lacking = held
         while lacking:
             unanswered = await self._sync_once(lacking, receipts)
@@ -430,7 +445,18 @@ class ChunkWriter:
         if short:  # this client's map may be behind
             await self._metadata.refresh_map()
             receipts |= await self.sync({chunk: self.holders(chunk) for chunk in short}, short)
+        if short and self._metadata.outages.is_hard:
+            await self._sync_when_back(short, receipts)
         return hot - {chunk for chunk, pool in pools.items() if len(receipts[chunk]) >= pool.data}
+
+    async def _sync_when_back(self, need: Mapping[ChunkId, int], receipts: dict[ChunkId, tuple[Receipt, ...]]) -> None:
+        """Repeat :meth:`_sync_once` while a chunk lacks receipts and one of its targets is away."""
+        silent: Collection[TargetId] | None = None
+        with Backoff(self._metadata) as pauses:
+            while short := {chunk: self.holders(chunk) for chunk in need if len(receipts[chunk]) < need[chunk]}:
+                if silent is not None and not await pauses.outlast(self._current().awaited(silent)):
+                    return
+                silent = await self._sync_once(short, receipts)
 
     async def _sync_once(
         self, held: Mapping[ChunkId, Collection[TargetId]], receipts: dict[ChunkId, tuple[Receipt, ...]]
@@ -546,8 +572,9 @@ class ChunkWriter:
         self._counters["puts_failed"] += len(errors)
         return errors
 
-    async def _recover(self, errors: list[ShoalError], pauses: "Backoff") -> None:
-        """Prepare for an attempt with another group. Raises an error that no other group can fix.
+    async def _recover(self, pool: PoolId, errors: list[ShoalError], pauses: Backoff) -> bool:
+        """Prepare for an attempt with another group. Returns whether this client waits for the targets that are away,
+        so that the last attempt does not count. Raises an error that no other group can fix.
 
         A target that does not respond may be restarting: while the metadata service counts it as up, this pauses.
         """
@@ -556,8 +583,13 @@ class ChunkWriter:
                 raise error
         if any(error.retry is Retry.REFRESH for error in errors):
             await self._metadata.refresh_map()
+        if self._metadata.outages.is_hard and all(isinstance(error, _AWAY) for error in errors):
+            placement = self._current()
+            if await pauses.outlast(placement.awaited_by_pool(pool, self._failed.now(placement.target))):
+                return True
         if all(error.retry is not Retry.REFRESH or isinstance(error, TargetDown) for error in errors):
             await pauses.next()
+        return False
 
     async def _sync_batch(self, target: TargetId, chunks: Sequence[ChunkId]) -> list[Receipt]:
         """Sync chunks on one target. A chunk that it lacks gets no receipt."""

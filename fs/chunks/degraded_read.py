@@ -21,7 +21,7 @@ from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.block_cache import Cache, PieceId, Run
-from shoalfs.fs.chunks.failed_targets import FailedTargets
+from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import Extent, Pool, Target
 
@@ -50,7 +50,6 @@ Ask: TypeAlias = Callable[[Target, Piece, int, int], Awaitable[memoryview]]
 """Fetches a range of a piece from a target, verified. Raises ShoalError, which is already recorded and reported."""
 
 _Found: TypeAlias = dict[int, bytes | memoryview]
-_SPEAKS_OF_THE_COPY: Final = (ChunkMissing, ChunkCorrupt)
 
 
 def fragment(extent: Extent, place: int, data: int) -> Piece:
@@ -84,25 +83,35 @@ class DegradedReads:
             return found
         self._busy[extent.chunk] = done = trio.Event()
         try:
-            async with self._slots:
-                return await self._rebuild(extent, pool, wanted)
+            with Backoff(self._metadata) as pauses:
+                return await self._rebuild(extent, pool, wanted, pauses)
         finally:
             del self._busy[extent.chunk]
             done.set()
 
-    async def _rebuild(self, extent: Extent, pool: Pool, wanted: Collection[int]) -> _Found:
-        found = self._cached(extent, pool, range(pool.replicas))
-        pauses = Backoff()
+    async def _rebuild(self, extent: Extent, pool: Pool, wanted: Collection[int], pauses: Backoff) -> _Found:
+        """It pauses without a slot and without the fragments, so that other chunks can be read meanwhile."""
         while True:
-            failures = await self._fetch(extent, pool, found, wanted)
-            if len(found) >= pool.data:
-                break
-            silent = [t for t, error in failures.items() if not isinstance(error, _SPEAKS_OF_THE_COPY)]
+            async with self._slots:
+                found = self._cached(extent, pool, range(pool.replicas))
+                failures = await self._fetch(extent, pool, found, wanted)
+                if len(found) >= pool.data:
+                    return await self._decode(extent, pool, found, wanted)
+            places = set(found)
+            found.clear()
+            silent = [target for target, error in failures.items() if not isinstance(error, ANSWERS)]
             if silent:
                 await self._metadata.refresh_map()
-            if not self._placement().may_come_back(silent) or not await pauses.next():
-                text = f"chunk {extent.chunk:#x}: only {len(found)} good fragments of the {pool.data} required"
+            placement = self._placement()
+            group, awaited = placement.group_of(extent.chunk), placement.not_given_up(silent)
+            possible = places.union(group.place(one) for one in awaited if one in group.holders) if group else places
+            if len(possible) >= pool.data and await pauses.outlast(placement.awaited(silent)):
+                continue
+            if not placement.may_come_back(silent) or not await pauses.next():
+                text = f"chunk {extent.chunk:#x}: only {len(places)} good fragments of the {pool.data} required"
                 raise next(iter(failures.values()), ChunkMissing(text))
+
+    async def _decode(self, extent: Extent, pool: Pool, found: _Found, wanted: Collection[int]) -> _Found:
         lost = [place for place in wanted if place not in found]
         rebuilt = await trio.to_thread.run_sync(_decoded, found, lost, pool, extent.fragments)
         found |= rebuilt

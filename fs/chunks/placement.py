@@ -5,7 +5,7 @@ file is written to and read from as many disks as there are. A file begins at th
 that are created one after the other spread in the same way.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
 from typing import Final
@@ -18,6 +18,7 @@ from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, PlacementGroup, Pool,
 _UP: Final = frozenset({TargetState.UP, TargetState.SYNCING})
 _LAST_ASKED: Final = {TargetState.SYNCING: 1, TargetState.DOWN: 2, TargetState.OUT: 3}
 _ALTERNATIVES: Final = 8
+_NAMED_MAX: Final = 4
 _SEARCHED_MAX: Final = 128  # turns
 _GOLDEN: Final = 0x9E3779B97F4A7C15  # 2^64 over the golden ratio: Fibonacci hashing spreads consecutive numbers
 
@@ -190,6 +191,27 @@ class Placement:
     def may_come_back(self, targets: Collection[TargetId]) -> bool:
         """Whether one of these targets, which do not respond, counts as up and is worth waiting for."""
         return any(self._is_up(target) for target in targets)
+
+    def not_given_up(self, targets: Iterable[TargetId]) -> list[TargetId]:
+        """Without those that are out, and those that an operator drains although they are down."""
+        known = [self._targets[target] for target in targets if self._state(target) is not TargetState.OUT]
+        return [target.id for target in known if not (target.state is TargetState.DOWN and target.leaves)]
+
+    def awaited(self, targets: Iterable[TargetId]) -> str:
+        """For operators: the servers of these silent targets. Empty if all the targets are given up."""
+        nodes = sorted({self._targets[target].node for target in self.not_given_up(targets)})
+        more = f" and {len(nodes) - _NAMED_MAX} more" if len(nodes) > _NAMED_MAX else ""
+        return f"chunkserver{'s' if nodes[1:] else ''} {', '.join(nodes[:_NAMED_MAX])}{more}" if nodes else ""
+
+    def awaited_by_pool(self, pool: PoolId, failed: Collection[TargetId]) -> str:
+        """As :meth:`awaited`, for a chunk that no group has stored. Empty if none could, even if all targets returned
+        that are down or have ``failed``."""
+        away: set[TargetId] = set()
+        for group in self._order.get(pool, ()):
+            members = [t for t in self.not_given_up(group.targets) if self._state(t) is not TargetState.DRAINING]
+            if len(members) >= self.min_ack(pool):
+                away.update(target for target in members if target in failed or not self._is_up(target))
+        return self.awaited(away)
 
     def _is_up(self, target: TargetId) -> bool:
         return self._state(target) in _UP

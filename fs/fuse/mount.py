@@ -30,7 +30,8 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.chunks.read_engine import ReadEngine
-from shoalfs.fs.fuse import abort_helper, metrics, profile_socket, request_loop, takeover
+from shoalfs.fs.fuse import abort_helper, metrics, outage_log, profile_socket, request_loop, takeover
+from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
@@ -222,6 +223,7 @@ async def run(
                     _start_reporter(report, options.start_ms),
                     (previous or NoPreviousSession()) if inheritance is None else inheritance.previous,
                     NoLedger() if held is None else held.requests,
+                    is_hard=True,
                 ),
             ) as connection:
                 with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
@@ -302,6 +304,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(parts.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
+        nursery.start_soon(outage_log.run, core.session.outages, options.mountpoint, options.session_file_path)
         nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
         if known is not None:
             nursery.start_soon(kernel.prune_again, vfs.attributes.may_be_removed)
@@ -319,7 +322,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     locks = held.restore(parts, nursery)
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
-                operations, native = _handlers(mount, parts, root, locks, known, written)
+                operations, native = _handlers(mount, parts, root, locks, known, written, nursery)
                 kept = None if held is None else held.files
                 nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files, kept).run)
                 profiler = Profiler(operations, native.handlers, root, core)
@@ -361,9 +364,15 @@ def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContext
 
 
 def _handlers(
-    mount: _Mount, parts: Parts, root: Root, locks: FileLocks, known: KnownFiles | None, written: WrittenPages
+    mount: _Mount,
+    parts: Parts,
+    root: Root,
+    locks: FileLocks,
+    known: KnownFiles | None,
+    written: WrittenPages,
+    nursery: trio.Nursery,
 ) -> tuple[Operations, NativeOps]:
-    """The handlers for pyfuse3, and for the native extension."""
+    """The handlers for pyfuse3, and for the native extension. ``nursery`` watches the requests that wait."""
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
@@ -379,6 +388,10 @@ def _handlers(
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
     )
+    limit_s, core = options.table.outage_limit_ms / 1000, parts.core
+    abandoned = AbandonedCalls(loader.shim, core.session.outages, limit_s, core.metadata.drop_everything)
+    abandoned.watch(operations, native.handlers)
+    nursery.start_soon(abandoned.run)
     if mount.held is not None:
         takeover.record_requests(mount.held, operations, native, vfs.listings)
     elif known is None:

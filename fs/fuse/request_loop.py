@@ -27,7 +27,7 @@ import trio
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
 
-_WORKERS_MAX: Final = 1024  # requests in progress; hundreds may wait for an object store, and others must pass them
+_WORKERS_MAX: Final = 4096  # requests in progress; in an outage all wait, and others must pass them
 _FAIRNESS: Final = 64  # requests after which other tasks get a turn even if more requests wait
 _UNABLE: Final = -1  # results of the native extension's serve(), besides 0 and 1
 _WAITING: Final = 1

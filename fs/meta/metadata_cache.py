@@ -104,6 +104,7 @@ class MetadataCache:
         applied_before: Callable[[int], bytes | None],
         clock: Callable[[], float],
     ) -> None:
+        self.outages = session.outages
         self._views = SnapshotViews()
         self.hits = 0  # requests answered from the cache
         self.replies = changing.replies

@@ -369,6 +369,12 @@ class Shim(Tables, Active, MadeCopies, Reads, Gathering, Protocol):
         """The request that libfuse is processing, with at most 64 bytes of its body. Valid in a handler until its first
         await."""
 
+    def save(self) -> bytes:
+        """The same request as it came: its header, and that part of its body."""
+
+    def resume(self, saved: bytes) -> None:
+        """Make a saved request the current one again, for a handler that begins late."""
+
     def granted(self) -> int | None:
         """The flags that were added to the reply to INIT. None if the extension has seen no INIT: then pyfuse3's calls
         bypass it."""

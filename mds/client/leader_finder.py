@@ -35,7 +35,7 @@ from shoalfs.transport.rpc.server import Reply
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
-RETRY_MS = 120_000  # a call fails after this time without a leader
+RETRY_MS = 120_000  # a call fails after this time without a leader, except on a mount
 _ATTEMPT_MS = 10_000
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 1.0
 _PAUSE_SHARE = 1 / 8
@@ -72,7 +72,7 @@ class LeaderFinder:
         self,
         network: Members,
         addresses: Sequence[str],
-        retry_ms: int = RETRY_MS,
+        retry_ms: float = RETRY_MS,
         on_failure: Callable[[ShoalError], None] = lambda error: None,
     ) -> None:
         """``on_failure`` is called for each attempt that failed and is repeated."""
@@ -119,8 +119,8 @@ class LeaderFinder:
         hints, tried = 0, set[str]()
         while True:
             asked, asked_at = self.address, trio.current_time()
-            left_ms = int((give_up - asked_at) * 1000) if asked in tried else self._retry_ms
-            timeout_ms = attempt_ms or max(1, min(_ATTEMPT_MS, left_ms))
+            left_ms = (give_up - asked_at) * 1000 if asked in tried else self._retry_ms
+            timeout_ms = attempt_ms or max(1, int(min(_ATTEMPT_MS, left_ms)))
             try:
                 return await self.network.call(asked, method, request, timeout_ms=timeout_ms)
             except NotLeader as error:

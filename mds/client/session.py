@@ -1,12 +1,13 @@
 """A client's session with the metadata service: retries that apply once, renewals, and a lease clock.
 
 To its users the service is sometimes slow but never ambiguous. A call is repeated, with the same (slot, sequence), at
-the present leader, until it is answered or no leader has renewed the session for ``retry_ms``. The state machine
-applies it once. A command that got no reply is fenced before the next one is sent, so it never lands on newer ones.
+the present leader, until it is answered or no leader has renewed the session for ``retry_ms``; a mount has no such
+limit (`mds/client/outages.py`). The state machine applies it once. A command that got no reply is fenced before the
+next one is sent, so it never lands on newer ones.
 
-The session is renewed in the background. If the service has ended it (this client was cut off or paused for longer than
-the TTL), uncommitted changes are lost by contract: ``on_lost`` is called, so that its owner lets dirty files fail, and
-a new session is opened for later calls. A commit names the session under which its bytes were written, and is never
+The session is renewed in the background. If the service has ended it (another client needed what this one held while it
+was silent), uncommitted changes are lost by contract: ``on_lost`` is called, so that its owner lets dirty files fail,
+and a new session is opened for later calls. A commit names the session under which its bytes were written, and is never
 sent under another.
 
 **The lease clock**: the client may rely on its leases until :attr:`MdsClient.leased_until`. That is LEASE_TTLS of the
@@ -15,6 +16,7 @@ the whole TTL from the renewal's arrival, so no lease expires at the leader befo
 """
 
 import logging
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -41,6 +43,7 @@ from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
+from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.relays import Relays
 from shoalfs.mds.client.request_batcher import Carried, RequestBatcher, would_wait
@@ -147,6 +150,7 @@ class SessionStart:
     on_failure: Callable[[ShoalError], None] = lambda error: None  # called for each failed attempt
     previous: PreviousSession = field(default_factory=NoPreviousSession)
     ledger: Ledger = field(default_factory=NoLedger)
+    is_hard: bool = False  # once it is open: see :class:`Outages`
 
 
 _RANGE = 1024  # chunk numbers reserved at a time
@@ -172,6 +176,7 @@ class MdsClient:
         self._reopening = trio.Lock()
         self._until_close = trio.CancelScope()
         self._reserving = trio.Lock()
+        self.outages = Outages(trio.current_time, is_hard=start.is_hard)
         self.permits = Permits()
         self.relays = Relays(leader.network, lambda: self._map)
         self.ids = IdMapping()
@@ -435,9 +440,11 @@ class MdsClient:
                 read_bytes=self._owner.read_bytes(),
                 slow=self._owner.slow(),
                 grants=self.ids.serials,
+                waits=self.outages.described(),
             )
             try:
-                reply = (await self._leader.call(RENEW, renew, min(2 * period_ms, REQUEST_TIMEOUT_MS_MAX))).body
+                with self.outages.waiting("the metadata service", is_for_leader=True):
+                    reply = (await self._leader.call(RENEW, renew, min(2 * period_ms, REQUEST_TIMEOUT_MS_MAX))).body
                 self._leader.note_contact()
                 term = reply.term
                 await self.locks.leader_is(term)
@@ -565,11 +572,13 @@ async def open_session(
 ) -> AsyncIterator[MdsClient]:
     """Open a session, renew it while the block runs, and end it afterwards. ``client`` names this client to operators.
 
-    Raises ShoalError if no leader answers within the timeout of ``start``. Later calls are repeated for ``retry_ms``.
+    Raises ShoalError if no leader answers within the timeout of ``start``. Later calls are repeated for ``retry_ms``,
+    or without a limit if it ``is_hard``.
     """
     start = start or SessionStart()
     opened = await _begin(LeaderFinder(network, addresses, start.timeout_ms, start.on_failure), client, start)
-    stub = MdsClient(LeaderFinder(network, addresses, retry_ms), client, opened, owner or SessionOwner(), start)
+    leader = LeaderFinder(network, addresses, math.inf if start.is_hard else retry_ms)
+    stub = MdsClient(leader, client, opened, owner or SessionOwner(), start)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stub.run)
         for slot, outcome in (await stub.settle_doubtful()).items():

@@ -408,7 +408,7 @@ class MdsService:
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
         want_opens = self._state.sessions.renew(request.session, opens, self._now_ms(), request.read_bytes)
-        self._state.sessions.note_slow(request.session, request.slow)
+        self._state.sessions.note_troubles(request.session, request.slow, request.waits)
         if reports:
             self._writes.restore(txn, request)
         if not self._coherence.recalls.catch_up(request.session):
@@ -621,7 +621,7 @@ class MdsService:
                     *row,
                     self._coherence.table.held_by(row[0]),
                     self._state.sessions.read_rate(row[0]),
-                    self._state.sessions.slow(row[0]),
+                    *self._state.sessions.troubles(row[0]),
                 )
                 for row in self._state.sessions.describe(now_ms)
             ),

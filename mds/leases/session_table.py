@@ -22,7 +22,7 @@ from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 from shoalfs.mds.leases.needs import Needs
-from shoalfs.mds.messages import SLOW_REPORTED_MAX, SlowTarget
+from shoalfs.mds.messages import SLOW_REPORTED_MAX, WAIT_CHARS_MAX, WAITS_REPORTED_MAX, SlowTarget
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
 _READ_BYTES_MAX: Final = 1 << 48  # between two renewals: whatever a client reports, its rate fits the status
@@ -42,6 +42,7 @@ class _Live:
     read_bytes: int | None = None  # as its last renewal reported
     read_bytes_per_s: int = 0  # between its last two renewals
     slow: tuple[SlowTarget, ...] = ()  # as its last renewal reported
+    waits: tuple[str, ...] = ()  # likewise
 
 
 class SessionTable:
@@ -243,11 +244,15 @@ class SessionTable:
     def read_rate(self, session: SessionId) -> int:
         return self._live[session].read_bytes_per_s
 
-    def note_slow(self, session: SessionId, slow: tuple[SlowTarget, ...]) -> None:
-        self._live[session].slow = slow[:SLOW_REPORTED_MAX]
+    def note_troubles(self, session: SessionId, slow: tuple[SlowTarget, ...], waits: tuple[str, ...]) -> None:
+        live = self._live[session]
+        live.slow = slow[:SLOW_REPORTED_MAX]
+        live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in waits[:WAITS_REPORTED_MAX])
 
-    def slow(self, session: SessionId) -> tuple[SlowTarget, ...]:
-        return self._live[session].slow
+    def troubles(self, session: SessionId) -> tuple[tuple[SlowTarget, ...], tuple[str, ...], bool]:
+        """As in :class:`SessionInfo`: slow targets, waits, and whether it is silent."""
+        live = self._live[session]
+        return live.slow, live.waits, session in self.silent
 
     def _drop(self, ino: InodeId) -> None:
         self._holders[ino] -= 1

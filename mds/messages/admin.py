@@ -45,6 +45,8 @@ class SessionInfo(Message, frozen=True):
     leases: int = 0
     read_bytes_per_s: int = 0  # see Renew
     slow: tuple[SlowTarget, ...] = ()  # likewise
+    waits: tuple[str, ...] = ()  # likewise
+    is_silent: bool = False  # its TTL is over, and no other client has needed what it holds
 
 
 class RepairStatus(Message, frozen=True):

@@ -28,6 +28,8 @@ class LeasedRange(Message, frozen=True):
 
 
 SLOW_REPORTED_MAX: Final = 16
+WAITS_REPORTED_MAX: Final = 4
+WAIT_CHARS_MAX: Final = 200
 
 
 class SlowTarget(Message, frozen=True):
@@ -55,6 +57,7 @@ class Renew(Message, frozen=True):
     claims: tuple[ClaimedName, ...] = ()  # reported like ``writes``
     ranges: tuple[LeasedRange, ...] = ()  # likewise
     grants: tuple[int, ...] | None = None  # the serials of those that the client applies; None: it applies none
+    waits: tuple[str, ...] = ()  # the servers that it is waiting for, as text for operators
 
 
 class Renewed(Message, frozen=True):

@@ -240,6 +240,30 @@ static PyObject *current(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
                          (unsigned long long)shim.last.nodeid, (const char *)shim.body, (Py_ssize_t)shim.body_size);
 }
 
+static PyObject *save(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
+{
+    char saved[sizeof shim.last + BODY_KEPT];
+
+    memcpy(saved, &shim.last, sizeof shim.last);
+    memcpy(saved + sizeof shim.last, shim.body, shim.body_size);
+    return PyBytes_FromStringAndSize(saved, (Py_ssize_t)(sizeof shim.last + shim.body_size));
+}
+
+static PyObject *resume(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    const char *saved;
+    Py_ssize_t size;
+
+    if (!PyArg_ParseTuple(args, "y#", &saved, &size))
+        return NULL;
+    if ((size_t)size < sizeof shim.last || (size_t)size > sizeof shim.last + BODY_KEPT)
+        return PyErr_Format(PyExc_ValueError, "no saved request has %zd bytes", size);
+    memcpy(&shim.last, saved, sizeof shim.last);
+    shim.body_size = (size_t)size - sizeof shim.last;
+    memcpy(shim.body, saved + sizeof shim.last, shim.body_size);
+    Py_RETURN_NONE;
+}
+
 static PyObject *granted(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct session *session = session_of(module);
@@ -339,6 +363,8 @@ static PyMethodDef methods[] = {
     {"reply", reply, METH_VARARGS, NULL},
     {"reply_and_peek", reply_and_peek, METH_VARARGS, NULL},
     {"current", current, METH_NOARGS, NULL},
+    {"save", save, METH_NOARGS, NULL},
+    {"resume", resume, METH_VARARGS, NULL},
     {"granted", granted, METH_NOARGS, NULL},
     {"serve", serve, METH_VARARGS, NULL},
     {"idle", idle, METH_VARARGS, NULL},

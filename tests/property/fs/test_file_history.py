@@ -30,6 +30,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.data.merging import compaction_policy
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.cluster.map_store import load_map
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.data import merge_extents
@@ -128,6 +129,7 @@ class Session:
     """The Metadata port over the state machine."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
+        self.outages = Outages(trio.current_time)
         self._cluster = cluster
         opened = cluster.apply(SessionId(0), 0, 0, m.Op.OPEN_SESSION, m.OpenSession(bytes([number]) * 16, "test"))
         self.session: SessionId = opened.session

@@ -27,6 +27,7 @@ from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_mover import Control, ExtentMover
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
 from shoalfs.transport.rpc.server import Reply
@@ -52,6 +53,7 @@ class Mover:
     node_cache = None
 
     def __init__(self, history: "MoveHistory") -> None:
+        self.outages = Outages(trio.current_time)
         self.history, self.world = history, history.world
         nonce = b"mover %10d" % self.world.md.machine.applied_index
         self.session = self.world.md.do(m.OpenSession(nonce, "tests"), session=0).session

@@ -38,6 +38,7 @@ from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.outages import Outages
 
 KIB = 1024
 CHUNK = 64 * KIB
@@ -389,6 +390,7 @@ class Client:
     """One session at the service: the Metadata port."""
 
     def __init__(self, service: Service, session: int) -> None:
+        self.outages = Outages(trio.current_time)
         self._service = service
         self.session = SessionId(session)
         self.map = service.map

@@ -1,0 +1,224 @@
+"""AbandonedCalls: ends a program's wait for a request, without ending the request.
+
+Once a FUSE request has been read, only its reply wakes the caller, even after SIGKILL. So a program could not be killed
+while the mount waits for a server. Here a request that waits is **abandoned**: answered with EINTR if its caller is
+being killed, or with EIO once it has waited out the user's limit during an outage.
+
+Its handler goes on, and the kernel ignores the second reply. Cancelling it instead would leave the outcome of a commit
+unknown, and that commit may have the writes of other programs. So an abandoned call is applied once, later. Then:
+
+* a later change of the same inode waits for it, as the kernel's locks would have made it, and so does the last close;
+* a handle that it has opened is closed, because the kernel does not know it;
+* after a change the kernel's caches are dropped, because the kernel took it for failed.
+
+Callers are found by looking at /proc. FUSE_INTERRUPT would not do: it comes for any signal, only for the first one, and
+not for the FLUSH with which a killed process closes its files.
+"""
+
+import errno
+import logging
+import os
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final, NamedTuple, Never
+
+import trio
+
+from shoalfs.base.errors import PosixError
+from shoalfs.fs.base.thread_state import Fate, fate_of
+from shoalfs.fs.fuse.binding import pyfuse3
+from shoalfs.fs.fuse.raw_handlers import Handler
+from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.native.interface import Shim
+from shoalfs.fs.native.protocol import Opcode
+from shoalfs.mds.client.outages import Outages
+from shoalfs.process.shared_timer import next_period
+
+log = logging.getLogger("shoal.fs.abandoned_calls")
+
+ABANDONED_MAX: Final = 1_024  # each keeps a worker; with a limit, further calls fail at once until the outage ends
+
+_LOOK_S: Final = 0.5
+_HURRIED_LOOK_S: Final = 0.005  # a killed process closes its files one after the other
+_HURRY_S: Final = 1.0
+
+_HEADER: Final = struct.Struct("=IIQQIII4x")  # struct fuse_in_header
+_RELEASE_BODY: Final = bytes(24)  # struct fuse_release_in, without a flock to release
+_CREATED: Final = struct.Struct("=Q120xQ")  # the node in struct fuse_entry_out, and the handle behind that
+_SECOND_NODE_AT: Final = {"rename": 0, "link": 0, "copy_file_range": 16, "copy_file_range_64": 16}  # in the body
+
+_CHANGES: Final = frozenset(
+    {
+        "setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "create", "write", "setxattr",
+        "removexattr", "fallocate", "copy_file_range", "copy_file_range_64",
+    }
+)  # fmt: skip
+_LOCKING: Final = frozenset({"flush", "setlk", "setlkw"})  # a FLUSH releases the locks of its owner
+_IN_TURN: Final = _CHANGES | _LOCKING | {"open", "fsync", "fsyncdir"}
+_LAST_CLOSES: Final = frozenset({"release", "releasedir"})  # no program waits for these
+_LOOKS: Final = frozenset({"lookup", "getattr", "readlink", "read", "access", "getxattr", "listxattr"})
+_OF_NATIVE_OPS: Final = frozenset({"setxattr", "fallocate", "copy_file_range", "copy_file_range_64", "setlk", "setlkw"})
+
+_Key = bytes | wire.Request  # the former from :meth:`Shim.save`
+
+
+class _Abandoned(NamedTuple):
+    nodes: frozenset[int]
+    is_change: bool
+    is_ordered: bool  # later requests of _IN_TURN wait for it
+    ended: trio.Event
+
+
+def _request(key: _Key) -> wire.Request:
+    if not isinstance(key, bytes):
+        return key
+    _, opcode, unique, node, uid, gid, thread = _HEADER.unpack_from(key)
+    return wire.Request(opcode, unique, node, uid, gid, thread, key[_HEADER.size :])
+
+
+def _nodes(name: str, request: wire.Request) -> frozenset[int]:
+    if (at := _SECOND_NODE_AT.get(name)) is None:
+        return frozenset({request.ino})
+    return frozenset({request.ino, *struct.unpack_from("=Q", request.body, at)})
+
+
+def _is_change(name: str, request: wire.Request) -> bool:
+    return name in _CHANGES or (name == "open" and bool(struct.unpack_from("=I", request.body)[0] & os.O_TRUNC))
+
+
+def _is_no_second_reply(record: logging.LogRecord) -> bool:
+    """pyfuse3 logs an error when the kernel no longer knows the request that it answers."""
+    return not record.getMessage().endswith(f"failed with {os.strerror(errno.ENOENT)}")
+
+
+class AbandonedCalls:
+    """:meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel."""
+
+    def __init__(
+        self,
+        shim: Shim,
+        outages: Outages,
+        limit_s: float,
+        drop_caches: Callable[[], object],
+        fate: Callable[[int], Fate] = fate_of,
+    ) -> None:
+        self._shim = shim
+        self._outages = outages
+        self._limit_s = limit_s or inf
+        self._drop_caches = drop_caches
+        self._fate = fate
+        self._calls: dict[_Key, str] = {}  # all that are in a handler, with its name
+        self._seen: dict[_Key, tuple[float, float]] = {}  # of those that wait: since when, and the last look at /proc
+        self._abandoned: dict[_Key, _Abandoned] = {}
+        self._orphans: list[bytes] = []  # a RELEASE for each handle that the kernel has not got
+        self._release: Callable[[int], Awaitable[None]]
+
+    def watch(self, operations: pyfuse3.Operations, native: dict[int, Handler]) -> None:
+        """Wrap all handlers that may wait. Other wrappers must come later: only these can hold a request back."""
+        for name in (_IN_TURN | _LAST_CLOSES | _LOOKS) - _OF_NATIVE_OPS:
+            setattr(operations, name, self._watched(name, getattr(operations, name), is_native=False))
+        for opcode, handler in native.items():
+            native[opcode] = self._watched(Opcode(opcode).name.lower(), handler, is_native=True)
+        self._release = lambda handle: operations.release(pyfuse3.FileHandleT(handle))
+        logging.getLogger("pyfuse3").addFilter(_is_no_second_reply)
+
+    def _watched(
+        self, name: str, handler: Callable[..., Awaitable[Any]], *, is_native: bool
+    ) -> Callable[..., Awaitable[Any]]:
+        calls, abandoned, save = self._calls, self._abandoned, self._shim.save
+
+        async def handle(*arguments: Any) -> Any:
+            key, result = arguments[0] if is_native else save(), None
+            calls[key] = name
+            try:
+                if abandoned:
+                    await self._wait_for_turn(name, key)
+                result = await handler(*arguments)
+            finally:
+                del calls[key]
+                if abandoned and key in abandoned:
+                    self._end(name, key, result)
+            return result
+
+        return handle
+
+    async def _wait_for_turn(self, name: str, key: _Key) -> None:
+        is_last_close = name in _LAST_CLOSES
+        is_refusable = self._limit_s < inf and not is_last_close and name != "flush"
+        if is_refusable and len(self._abandoned) >= ABANDONED_MAX and self._outages.lasting():
+            raise pyfuse3.FUSEError(errno.EIO) if isinstance(key, bytes) else PosixError(errno.EIO)
+        if not (is_last_close or name in _IN_TURN):
+            return
+        nodes = _nodes(name, _request(key))
+        earlier = [one for one in self._abandoned.values() if (one.is_ordered or is_last_close) and one.nodes & nodes]
+        for one in earlier:
+            await one.ended.wait()
+        if earlier and isinstance(key, bytes):
+            self._shim.resume(key)
+
+    def _end(self, name: str, key: _Key, result: Any) -> None:
+        """The handler of an abandoned request has ended. ``result`` None: it has failed, or returns nothing."""
+        ended, request = self._abandoned.pop(key), _request(key)
+        ended.ended.set()
+        if ended.is_change:
+            self._drop_caches()
+        if result is None or name not in ("open", "create", "tmpfile"):
+            return
+        if name == "tmpfile":
+            node, handle = _CREATED.unpack_from(result)
+        else:
+            node, handle = (request.ino, result.fh) if name == "open" else (result[1].st_ino, result[0].fh)
+        header = _HEADER.pack(_HEADER.size + len(_RELEASE_BODY), Opcode.RELEASE, request.unique, node, 0, 0, 0)
+        self._orphans.append(header + struct.pack("=Q", handle) + _RELEASE_BODY[8:])
+
+    async def run(self) -> Never:
+        """Look at the requests that wait, until cancelled."""
+        hurry_until_s = -inf
+        async with trio.open_nursery() as nursery:
+            while True:
+                if trio.current_time() < hurry_until_s:
+                    await trio.sleep(_HURRIED_LOOK_S)
+                else:
+                    await next_period(_LOOK_S)
+                while self._orphans:
+                    nursery.start_soon(self._close, self._orphans.pop())
+                if self._look():
+                    hurry_until_s = trio.current_time() + _HURRY_S
+        raise AssertionError
+
+    async def _close(self, release: bytes) -> None:
+        self._shim.resume(release)
+        with suppress(pyfuse3.FUSEError):  # the handler has logged it
+            await self._release(struct.unpack_from("=Q", release, _HEADER.size)[0])
+
+    def _look(self) -> bool:
+        """Abandon requests that were there at the last look, too. Returns whether a caller was ending."""
+        now_s, before, self._seen = trio.current_time(), self._seen, {}
+        is_outage, is_any_ending = bool(self._outages.lasting()), False
+        for key, name in self._calls.items():
+            if key in self._abandoned or name in _LAST_CLOSES:
+                continue
+            since_s, looked_s = self._seen[key] = before.get(key, (now_s, -inf))
+            if key not in before or now_s - looked_s < _LOOK_S / 2:
+                continue
+            self._seen[key], request = (since_s, now_s), _request(key)
+            fate = self._fate(request.pid) if request.pid else Fate.RUNS
+            # A process that exits by itself ignores signals from then on, and the results of its closes.
+            if fate is Fate.KILLED or (fate is Fate.EXITS and is_outage):
+                self._abandon(name, key, errno.EINTR)
+                is_any_ending = True
+            elif now_s - since_s >= self._limit_s and (self._outages.is_leader_away if name == "setlkw" else is_outage):
+                log.warning("%s fails with EIO after mount.outage_limit_ms, and may still be applied", name)
+                self._abandon(name, key, errno.EIO)
+        return is_any_ending
+
+    def _abandon(self, name: str, key: _Key, failure: int) -> None:
+        request = _request(key)
+        is_change = _is_change(name, request)
+        self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_change or name in _LOCKING, trio.Event())
+        try:
+            self._shim.reply(request.unique, failure, b"")
+        except OSError as error:
+            log.warning("cannot reply to FUSE request %d: %s", request.unique, error.strerror)

@@ -1,0 +1,108 @@
+"""A mount waits for servers that are away: it says so, its programs can be killed, and a limit ends their calls."""
+
+import errno
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+from harness.cluster import shoal, wait_until
+from harness.refusals import failing
+
+DATA = bytes(range(256)) * 400
+
+PROGRAM = """
+import os, signal, sys
+os.chdir(sys.argv[1])
+signal.signal(signal.SIGUSR1, lambda *_: None)
+log = os.open("log", os.O_WRONLY | os.O_APPEND)
+print(flush=True)
+sys.stdin.readline()
+"""
+
+
+@contextmanager
+def frozen(cluster, prefix):
+    pids = [record.process.pid for record in cluster.records() if record.name.startswith(prefix)]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+def prepared(directory, code):
+    """A program that runs the code once it gets a line."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    program = subprocess.Popen([sys.executable, "-c", PROGRAM + code, directory], bufsize=0, **pipes)
+    assert program.stdout.readline() == b"\n"
+    return program
+
+
+def waits_in_fuse(program):
+    with open(f"/proc/{program.pid}/wchan") as wchan:
+        return wchan.read() == "request_wait_answer"
+
+
+def test_programs_that_wait_for_the_leader_can_be_killed_and_cost_others_nothing(fresh):
+    fresh.up()
+    point = fresh.point
+    (point / "log").touch()
+    for name in "abc":
+        (point / name).mkdir()
+    (point / "a/old").touch()
+    calls = ("os.write(log, b'killed\\n'); os.fsync(log)", "os.rename('a/old', 'a/new')", "open('b/made', 'x')")
+    *killed, survivor = programs = [prepared(point, code) for code in (*calls, "os.mkdir('c/late')")]
+    with fresh.unhung(), open(point / "log", "ab", buffering=0) as log:
+        log.write(b"accepted\n")
+        with frozen(fresh, "mds"):
+            for program in programs:
+                program.stdin.write(b"\n")
+                wait_until(lambda program=program: waits_in_fuse(program), "it waits for the mount")
+            survivor.send_signal(signal.SIGUSR1)
+            for program, number in zip(killed, (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP), strict=True):
+                program.send_signal(number)
+            assert [program.wait(30) for program in killed] == [-signal.SIGKILL, -signal.SIGTERM, -signal.SIGHUP]
+            assert survivor.poll() is None
+            said = f"the mount at {point} is waiting for the metadata service"
+            wait_until(lambda: said in shoal("status", "--state", fresh.state).stderr, "the status says so")
+        assert survivor.wait(30) == 0
+        log.write(b"later\n")
+        os.fsync(log.fileno())
+    for program in programs:
+        program.communicate()
+    other = fresh.mount("other")
+    assert (other / "log").read_bytes().replace(b"killed\n", b"", 1) == b"accepted\nlater\n"
+    for directory in "abc":
+        assert os.listdir(point / directory) == os.listdir(other / directory)
+    assert len(os.listdir(other / "a")) == 1
+    fresh.umount("other")
+    wait_until(lambda: fresh.status()["sessions"][0]["opens"] <= 4, "only directories are left open")
+    logged = (fresh.state / "log/mount.log").read_text()
+    assert "has been waiting for the metadata service" in logged
+    assert "ERROR" not in logged, logged
+
+
+def test_calls_wait_for_chunkservers_or_end_at_the_limit_and_keep_their_bytes(fresh):
+    fresh.up()
+    (fresh.point / "old").write_bytes(DATA)
+    hard, soft = fresh.mount("hard"), fresh.mount("soft", "outage_limit_ms=1000")
+    with fresh.unhung(), ThreadPoolExecutor() as threads, open(soft / "new", "wb", buffering=0) as file:
+        servers = [record.name for record in fresh.records() if record.name.startswith("chunkserver")]
+        for name in servers:
+            fresh.kill(name)
+        reading = threads.submit((hard / "old").read_bytes)
+        file.write(DATA)
+        assert failing(os.fsync, file.fileno()) == errno.EIO
+        wait_until(lambda: "clients are waiting for chunkserver" in str(fresh.status()["notes"]), "the status says so")
+        assert not reading.done()
+        fresh.up()
+        assert reading.result(60) == DATA
+        wait_until(lambda: "is waiting" not in str(fresh.status()["notes"]), "no mount waits")
+    assert (hard / "new").read_bytes() == DATA
+    fresh.umount("hard")
+    fresh.umount("soft")

@@ -1,0 +1,93 @@
+"""A mount waits for chunkservers that are away, and not for those that are given up or have lost the data."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from shoalfs.base.errors import ChunkMissing, PeerUnreachable, SessionGone, ShoalError
+from shoalfs.mds.client.outages import Outages
+from shoalfs.mds.messages import TargetState
+from unit.fs.world import CHUNK, World, new_file, noise
+
+OUTAGE_S = 600
+DATA = noise(CHUNK)
+POOLS = pytest.mark.parametrize(
+    "pool", [{"targets": 2}, {"targets": 3, "replicas": 3, "min_ack": 3, "data": 2}], ids=["copies", "2+1"]
+)
+
+
+class Cluster(World):
+    def hard_mount(self):
+        mount = self.mount()
+        self.clients[-1].outages = Outages(trio.current_time, is_hard=True)
+        return mount
+
+    def set_all(self, state, error):
+        """``error``: what each target answers from now on."""
+        service, servers = self.service, self.servers
+        targets = tuple(replace(target, state=state) for target in service.map.targets)
+        service.map = replace(service.map, epoch=service.map.epoch + 1, targets=targets)
+        servers.on_put = servers.on_get = lambda target, chunk: error
+        servers.on_sync = lambda target: error
+
+    async def write(self):
+        file = await new_file(self, self.hard_mount())
+        await file.write(0, DATA)
+        await file.flush(durable=True)
+        return file.ino
+
+    async def read(self, ino):
+        return bytes(await self.hard_mount().file(self.service.inode(ino)).read(0, CHUNK))
+
+
+@POOLS
+@pytest.mark.parametrize("state", [TargetState.UP, TargetState.DOWN])
+async def test_reads_and_writes_go_on_when_the_servers_are_back(pool, state, autojump_clock):
+    cluster, done = Cluster(**pool), []
+    ino = await cluster.write()
+    cluster.set_all(state, PeerUnreachable())
+
+    async def note(call, *arguments):
+        done.append(await call(*arguments))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(note, cluster.read, ino)
+        nursery.start_soon(note, cluster.write)
+        await trio.sleep(OUTAGE_S)
+        assert not done
+        for client in cluster.clients[1:]:
+            ((what, waited_s),) = client.outages.lasting().items()
+            assert what.startswith("chunkservers ")
+            assert waited_s == pytest.approx(OUTAGE_S, abs=1)
+        cluster.set_all(TargetState.UP, None)
+    done.remove(DATA)
+    assert await cluster.read(done[0]) == DATA
+    assert not any(client.outages.lasting() for client in cluster.clients)
+
+
+@POOLS
+@pytest.mark.parametrize(("state", "error"), [(TargetState.OUT, PeerUnreachable()), (TargetState.UP, ChunkMissing())])
+async def test_read_of_lost_data_fails_at_once(pool, state, error, autojump_clock):
+    cluster = Cluster(**pool)
+    ino = await cluster.write()
+    cluster.set_all(state, error)
+    with trio.fail_after(1), pytest.raises(ShoalError):
+        await cluster.read(ino)
+
+
+@pytest.mark.parametrize("is_session_lost", [False, True])
+async def test_write_waits_until_its_targets_are_given_up_or_its_session_ends(is_session_lost, nursery, autojump_clock):
+    cluster = Cluster(targets=2)
+    cluster.set_all(TargetState.DOWN, PeerUnreachable())
+
+    async def give_up():
+        await trio.sleep(OUTAGE_S)
+        if is_session_lost:
+            cluster.clients[0].session += 100
+        else:
+            cluster.set_all(TargetState.OUT, PeerUnreachable())
+
+    nursery.start_soon(give_up)
+    with trio.fail_after(OUTAGE_S + 60), pytest.raises(SessionGone if is_session_lost else ShoalError):
+        await cluster.write()
+    assert trio.current_time() >= OUTAGE_S

@@ -1,0 +1,101 @@
+"""A request whose caller has been answered early goes on, in its place among the changes of its inode."""
+
+import errno
+import struct
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from shoalfs.fs.base.thread_state import Fate
+from shoalfs.fs.fuse import abandoned_calls
+from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
+from shoalfs.fs.fuse.binding import pyfuse3
+from shoalfs.mds.client.outages import Outages
+
+FILE, OTHER = 5, 6
+KILLED, EXITING, LIVING = 1, 2, 3  # threads
+FATES = {KILLED: Fate.KILLED, EXITING: Fate.EXITS, LIVING: Fate.RUNS}
+
+
+class Mount:
+    """Its own shim and operations. Handlers with the argument ``True`` wait for the servers."""
+
+    def __init__(self, nursery, limit_s=0):
+        self.outages, self.back = Outages(trio.current_time, is_hard=True), trio.Event()
+        self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
+        calls = AbandonedCalls(self, self.outages, limit_s, lambda: self.drops.append(1), FATES.get)
+        calls.watch(self, {})
+        nursery.start_soon(calls.run)
+
+    def __getattr__(self, name):
+        async def handle(waits):
+            node = struct.unpack_from("=Q", self._current, 16)[0]
+            if waits is True:
+                await self.back.wait()
+                await trio.sleep(1)
+            self.ended.append((name, node))
+            return SimpleNamespace(fh=77)
+
+        return handle
+
+    def save(self):
+        return self._current
+
+    def resume(self, saved):
+        self._current = saved
+
+    def reply(self, unique, failure, body):
+        self.replies.append(failure)
+
+    async def ask(self, name, node, thread, waits=False):
+        self._unique += 2
+        self._current = struct.pack("=IIQQIII4x", 64, 0, self._unique, node, 0, 0, thread) + bytes(24)
+        await getattr(self, name)(waits)
+
+    async def begin(self, *request):
+        self._nursery.start_soon(self.ask, *request)
+        await trio.sleep(10)
+
+
+async def test_later_changes_and_the_last_close_wait_for_the_write_of_a_killed_program(nursery, autojump_clock):
+    mount = Mount(nursery)
+    await mount.begin("write", FILE, KILLED, True)
+    assert mount.replies == [errno.EINTR]
+    for request in (("setattr", FILE), ("release", FILE), ("getattr", FILE), ("setattr", OTHER)):
+        await mount.begin(*request, LIVING)
+    assert (mount.ended, mount.drops) == ([("getattr", FILE), ("setattr", OTHER)], [])
+    mount.back.set()
+    await trio.sleep(10)
+    assert mount.ended[2] == ("write", FILE)
+    assert (set(mount.ended[3:]), mount.drops) == ({("setattr", FILE), ("release", FILE)}, [1])
+
+
+async def test_file_that_a_killed_program_was_opening_is_closed(nursery, autojump_clock):
+    mount = Mount(nursery)
+    await mount.begin("open", FILE, KILLED, True)
+    mount.back.set()
+    await trio.sleep(10)
+    assert mount.ended == [("open", FILE), ("release", FILE)]
+
+
+@pytest.mark.parametrize(
+    ("thread", "limit_s", "replies"), [(EXITING, 0, [errno.EINTR]), (LIVING, 0, []), (LIVING, 5, [errno.EIO])]
+)
+async def test_other_programs_are_answered_early_only_in_an_outage(nursery, autojump_clock, thread, limit_s, replies):
+    mount = Mount(nursery, limit_s)
+    await mount.begin("flush", FILE, thread, True)
+    assert not mount.replies
+    with mount.outages.waiting("a server"):
+        await trio.sleep(100)
+    assert mount.replies == replies
+
+
+async def test_program_that_retries_after_the_limit_cannot_take_all_workers(nursery, autojump_clock, monkeypatch):
+    monkeypatch.setattr(abandoned_calls, "ABANDONED_MAX", 2)
+    mount = Mount(nursery, 1)
+    with mount.outages.waiting("a server"):
+        for _ in range(2):
+            await mount.begin("read", FILE, LIVING, True)
+        with pytest.raises(pyfuse3.FUSEError):
+            await mount.ask("read", FILE, LIVING, True)
