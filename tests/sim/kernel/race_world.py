@@ -93,7 +93,8 @@ async def _read_out_of_order(read: Any, kernel: Kernel, method: Any, request: An
 class RaceWorld(FileWorld):
     mount_count = 2
 
-    def __init__(self, seed: int, *, names_expire: bool = False) -> None:
+    def __init__(self, seed: int, *, names_expire: bool = False, is_ordered: bool = True) -> None:
+        self.ordered_names = self.ordered_close = is_ordered
         super().__init__(seed, math.inf)
         self._machine = Machine(seed % 2 == 0, seed % 5 != 4, 4 * RECORD_BYTES, self.chance.choice((0.15, 0.4)))
         if names_expire:
@@ -428,12 +429,12 @@ RACES = (
 )
 
 
-def simulate_race(race: str, seed: int) -> RaceWorld:
-    """Run one history. Raises Broken."""
+def simulate_race(race: str, seed: int, *, is_ordered: bool = True) -> RaceWorld:
+    """Run one history. ``is_ordered``: with the settings of a new cluster. Raises Broken."""
     made: list[RaceWorld] = []
 
     async def main() -> None:
-        made.append(RaceWorld(seed, names_expire=race.startswith("expiring")))
+        made.append(RaceWorld(seed, names_expire=race.startswith("expiring"), is_ordered=is_ordered))
         await made[0].play(getattr(RaceWorld, race))
 
     run_history(seed, main)

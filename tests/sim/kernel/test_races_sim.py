@@ -16,7 +16,7 @@ PLANTED_SEEDS = 300
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
 @pytest.mark.parametrize("race", RACES)
 def test_racing_calls_are_linearizable(race: str, seed: int):
-    counts = simulate_race(race, seed).counts
+    counts = simulate_race(race, seed, is_ordered=seed % 3 != 2).counts
     assert race == "new_files" or counts["checked"] > 20, counts
 
 
@@ -24,13 +24,14 @@ def test_racing_calls_are_linearizable(race: str, seed: int):
 @pytest.mark.release
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_race_is_found(name: str):
+    """Their first seeds are those of histories in which each close and change of names waits for the leader."""
     plant, race, symptom, first_seed = MISTAKES[name]
     tried = []
 
     def history(seed: int) -> None:
         tried.append(seed)
         try:
-            simulate_race(race, seed)
+            simulate_race(race, seed, is_ordered=False)
         except Broken as error:
             if re.search(symptom, str(error)):
                 raise
@@ -38,7 +39,7 @@ def test_a_planted_race_is_found(name: str):
     with pytest.MonkeyPatch.context() as patch:
         plant(patch)
         hunt(name, history, PLANTED_SEEDS, first_seed)
-    simulate_race(race, tried[-1])  # it passes without the mistake
+    simulate_race(race, tried[-1], is_ordered=False)  # it passes without the mistake
 
 
 def test_only_the_writing_mount_may_lag_and_only_during_the_call():
