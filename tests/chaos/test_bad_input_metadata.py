@@ -279,7 +279,7 @@ def content(number: int) -> bytes:
 def test_a_full_metadata_disk_refuses_files_and_loses_none():
     """What a node does that cannot even write its log: test_chaos_full_metadata.py."""
     require_fuse()
-    with small_disk(64) as disk, Cluster("--nodes", "1") as cluster:
+    with small_disk(64) as disk, Cluster("--nodes", "1", "--close", "commit") as cluster:
         data = cluster.state / "data"
         data.mkdir(parents=True, mode=0o700)
         (data / "mds-1").symlink_to(disk)
