@@ -127,14 +127,16 @@ class Operations(pyfuse3.Operations):
         if self._known is not None:
             self._known.add_reference(inode)
 
-    def _packed(self, inode: Inode, entry_s: float, attr_s: float) -> pyfuse3.EntryAttributes:
+    def _packed(
+        self, ctx: pyfuse3.RequestContext, inode: Inode, entry_s: float, attr_s: float, *, is_new: bool = False
+    ) -> pyfuse3.EntryAttributes:
         attributes = pyfuse3.EntryAttributes()
         attributes.st_ino = inode.ino
         attributes.entry_timeout = entry_s
         attributes.attr_timeout = min(attr_s, self._timeouts.attr_s)
         attributes.st_mode = inode.mode
         attributes.st_nlink = inode.nlink
-        attributes.st_uid = inode.uid
+        attributes.st_uid = self._vfs.outsiders.shown(inode, ctx.uid, is_new=is_new).uid
         attributes.st_gid = inode.gid
         attributes.st_rdev = inode.rdev
         attributes.st_size = inode.size_bytes
@@ -147,18 +149,21 @@ class Operations(pyfuse3.Operations):
         return attributes
 
     def _pack_entry(
-        self, thread: int, parent: int, name: bytes, inode: Inode, *, is_unconditional: bool = False
+        self, ctx: pyfuse3.RequestContext, parent: int, name: bytes, inode: Inode, *, is_new: bool = False
     ) -> pyfuse3.EntryAttributes:
         """The attributes, with the name that leads to the inode."""
         seen, left_s = self._vfs.attributes.for_kernel(inode)
-        if not self._vfs.replies.sent(thread, (inode.ino,), is_unconditional=is_unconditional):
+        if not self._vfs.replies.sent(ctx.pid, (inode.ino,), is_unconditional=is_new):
             self._vfs.repeats.attributes(seen)  # for the GETATTR that follows
             left_s = 0.0
-        return self._packed(seen, self._entry_timeout(parent, name, seen), left_s)
+        is_created = is_new and (seen.is_dir or seen.nlink == 1)  # not linked
+        return self._packed(ctx, seen, self._entry_timeout(parent, name, seen), left_s, is_new=is_created)
 
-    def _pack_new_entry(self, thread: int, parent: int, name: bytes, inode: Inode) -> pyfuse3.EntryAttributes:
+    def _pack_new_entry(
+        self, ctx: pyfuse3.RequestContext, parent: int, name: bytes, inode: Inode
+    ) -> pyfuse3.EntryAttributes:
         self._vfs.changed(self._ino(parent))
-        return self._pack_entry(thread, parent, name, inode, is_unconditional=True)
+        return self._pack_entry(ctx, parent, name, inode, is_new=True)
 
     def _entry_timeout(self, parent: int, name: bytes, seen: Inode | None) -> float:
         """How long the kernel may cache that the name leads to this inode (None: that it does not exist)."""
@@ -181,18 +186,18 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         if name in _DOTS:
-            return await self._by_handle(self._ino(parent), name)
+            return await self._by_handle(ctx, self._ino(parent), name)
         inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name)
         if inode is None:
             return self._absent(parent, name)
         self._add_reference(inode)
-        attributes = self._pack_entry(ctx.pid, parent, name, inode)
+        attributes = self._pack_entry(ctx, parent, name, inode)
         if (expiring := self._vfs.replies.names).timeout_s:
             left_s = self._vfs.attributes.name_left_s(self._ino(parent), name, inode.ino)
             attributes.entry_timeout = expiring.grant(ctx.pid, self._ino(parent), [name], left_s)
         return attributes
 
-    async def _by_handle(self, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
+    async def _by_handle(self, ctx: pyfuse3.RequestContext, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
         """The kernel looks up "." and ".." for a handle of name_to_handle_at(2), as NFS servers use, if the handle is
         of another mount or the kernel has forgotten the file; programs never do. It follows ".." up to the root, which
         must have the kernel's number of the root."""
@@ -200,7 +205,7 @@ class Operations(pyfuse3.Operations):
         if not inode.nlink:
             raise PosixError(errno.ESTALE)
         self._add_reference(inode)
-        attributes = self._packed(self._vfs.attributes.for_kernel(inode)[0], 0.0, 0.0)
+        attributes = self._packed(ctx, self._vfs.attributes.for_kernel(inode)[0], 0.0, 0.0)
         attributes.st_ino = self._node(inode.ino)  # not cacheable: programs may see another number
         return attributes
 
@@ -225,7 +230,7 @@ class Operations(pyfuse3.Operations):
         seen, left_s = self._vfs.attributes.for_kernel(found, ctx.pid)
         if not self._kernel.keeps_names:
             self._vfs.repeats.attributes(seen)
-        return self._packed(seen, 0.0, left_s)
+        return self._packed(ctx, seen, 0.0, left_s)
 
     @_handler
     async def setattr(
@@ -237,7 +242,7 @@ class Operations(pyfuse3.Operations):
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
         if fields.update_atime and attr.st_atime_ns == TOUCH_ATIME_NS:
-            return self._packed(self._written.answer(self._ino(inode)), 0.0, 0.0)
+            return self._packed(ctx, self._written.answer(self._ino(inode)), 0.0, 0.0)
         atime_now, mtime_now = wire.present_times(_current()[3])
         request = SetAttr(
             who=self._who(ctx),
@@ -255,7 +260,7 @@ class Operations(pyfuse3.Operations):
             await self._vfs.attributes.before_unconditional_reply(changed.ino)
         seen, left_s = self._vfs.attributes.for_kernel(changed)
         is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True)
-        return self._packed(seen, 0.0, left_s if is_tracked else 0.0)
+        return self._packed(ctx, seen, 0.0, left_s if is_tracked else 0.0)
 
     @_handler
     async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
@@ -266,19 +271,19 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mknod(self._who(ctx), self._ino(parent), name, mode, rdev, umask=ctx.umask)
-        return self._pack_new_entry(ctx.pid, parent, name, inode)
+        return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mkdir(self._who(ctx), self._ino(parent), name, mode & 0o7777, umask=ctx.umask)
-        return self._pack_new_entry(ctx.pid, parent, name, inode)
+        return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def symlink(
         self, parent: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.symlink(self._who(ctx), self._ino(parent), name, target)
-        return self._pack_new_entry(ctx.pid, parent, name, inode)
+        return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def link(
@@ -286,7 +291,7 @@ class Operations(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         linked = await self._vfs.link(self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
         await self._vfs.attributes.before_unconditional_reply(linked.ino)
-        attributes = self._pack_new_entry(ctx.pid, new_parent, new_name, linked)
+        attributes = self._pack_new_entry(ctx, new_parent, new_name, linked)
         attributes.attr_timeout = 0.0  # the kernel would cache them even after a later change on this mount
         return attributes
 
@@ -329,7 +334,7 @@ class Operations(pyfuse3.Operations):
         inode, number, caching = await self._vfs.create(
             self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
         )
-        return _file_info(number, caching), self._pack_new_entry(ctx.pid, parent, name, inode)
+        return _file_info(number, caching), self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:

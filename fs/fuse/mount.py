@@ -380,6 +380,7 @@ def _handlers(
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     operations = Operations(vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always)
+    vfs.outsiders.on_seen = loader.shim.show_outsiders
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks

@@ -132,7 +132,7 @@ class PromptOps:
         if self._vfs.replies.names.timeout_s:
             last = None  # expiring names are granted for one reply
         if last is None or len(last.reply) > size_bytes or not listing.rewind_like(last.listing):
-            if (part := self._pages.first_from_memory(listing, size_bytes, thread)) is None:
+            if (part := self._pages.first_from_memory(listing, size_bytes, thread, request[3])) is None:
                 return None
             last = self._listed = _Listed(listing, part, self._shim.pack_entries(*part))
         self._pages.sending(handle, listing.ino, last.part, thread)

@@ -208,7 +208,7 @@ class NativeOps:
         if self._known is not None:
             await self._known.before_open(inode)
         seen, left_s = self._vfs.attributes.for_kernel(inode)
-        return wire.statx(seen, min(self._timeouts.attr_s, left_s))
+        return wire.statx(self._vfs.outsiders.shown(seen, request.uid), min(self._timeouts.attr_s, left_s))
 
     async def _statfs(self, request: wire.Request) -> bytes:
         """pyfuse3 does not say for which inode, and that decides which quotas apply."""
@@ -223,7 +223,7 @@ class NativeOps:
         asked = wire.readdirplus(request.body)
         if not asked.cookie:
             self._vfs.listings.get(asked.handle).rewind_names()
-        part = await self._pages.after(asked.handle, asked.cookie, asked.size_bytes, request.pid)
+        part = await self._pages.after(asked.handle, asked.cookie, asked.size_bytes, request.pid, request.uid)
         if self._known is not None:
             for entry in part.entries:
                 self._pages.add_reference(entry)
@@ -266,7 +266,7 @@ class NativeOps:
             self._who(request), self._ino(request.ino), asked.mode, asked.flags | self._always, asked.umask
         )
         return wire.created(
-            inode,
+            self._vfs.outsiders.shown(inode, request.uid, is_new=True),
             handle,
             entry_timeout_s=0.0,  # there is no name to cache
             attr_timeout_s=min(self._timeouts.attr_s, self._vfs.attributes.attributes_left_s(inode.ino)),

@@ -60,10 +60,10 @@ class DirectoryPages:
         self._known = known
         self._timeouts = timeouts
 
-    async def after(self, handle: int, cookie: int, size_bytes: int, thread: int = 0) -> Part:
+    async def after(self, handle: int, cookie: int, size_bytes: int, thread: int = 0, uid: int = 0) -> Part:
         """The entries after ``cookie`` (0: from the start) that fit into a reply of this size; none at the end. What
         the kernel may cache is decided last, in the step in which this returns, and in which the reply has to be sent.
-        ``thread``: the one that requested them, if known. Raises ShoalError."""
+        ``thread``: the one that requested them, if known, and ``uid`` its user. Raises ShoalError."""
         listing = self._vfs.listings.get(handle)
         directory, listing.wants_attributes = listing.ino, cookie > 0
         self._vfs.replies.listing_continued(handle)
@@ -74,18 +74,18 @@ class DirectoryPages:
             if room_bytes < 0:
                 return Part(dots[:count], 0.0, 0.0)
         entries = await self._fitting(handle, cookie if cookie > _DOTDOT else 0, room_bytes)
-        part = self._part(directory, dots, entries, thread)
+        part = self._part(directory, dots, entries, thread, uid)
         self.sending(handle, directory, part, thread)
         return part
 
-    def first_from_memory(self, listing: OpenListing, size_bytes: int, thread: int) -> Part | None:
+    def first_from_memory(self, listing: OpenListing, size_bytes: int, thread: int, uid: int) -> Part | None:
         """As :meth:`after` from the start, without ``known``; :meth:`sending` must follow. None: that has to wait."""
         room_bytes = size_bytes - _DOTS_BYTES
         if room_bytes < 0 or (found := listing.rewind_from_memory()) is None:
             return None
         directory, entries = found
         self._vfs.listed(listing.ino, entries)
-        return self._part(listing.ino, self._dots(directory), _fitting(entries, room_bytes), thread)
+        return self._part(listing.ino, self._dots(directory), _fitting(entries, room_bytes), thread, uid)
 
     def sending(self, handle: int, directory: InodeId, part: Part, thread: int) -> None:
         """The kernel gets the part now. Attributes that it may not cache may be older than those that it has, so it is
@@ -99,18 +99,19 @@ class DirectoryPages:
         has_names = part.entry_s and self._keeps_names() and any(map(_keeps_name, part.entries))
         self._vfs.replies.sent_listing(thread, handle, cacheable, directory if has_names else None)
 
-    def _part(self, directory: InodeId, dots: list[Shown], entries: Sequence[DirEntry], thread: int) -> Part:
+    def _part(self, directory: InodeId, dots: list[Shown], entries: Sequence[DirEntry], thread: int, uid: int) -> Part:
         shown = self._vfs.shown(directory, entries)
         if self._vfs.attributes.access_times is not None:
             shown = self._vfs.attributes.access_times.listed(shown)
         left_s = self._vfs.left_s() if self._vfs.replies.can_track(thread) else 0.0
         attr_s = min(self._timeouts.attr_s, left_s)
+        owned = dots + self._vfs.outsiders.listed(shown, uid)
         if not (left_s and self._keeps_names()):
             self._vfs.repeats.listed(directory, shown)
             expiring = self._vfs.replies.names
             names = [one[0] for one in shown if _keeps_name(one)] if expiring.timeout_s else []
-            return Part(dots + shown, expiring.grant(thread, directory, names, left_s), attr_s)
-        return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
+            return Part(owned, expiring.grant(thread, directory, names, left_s), attr_s)
+        return Part(owned, min(self._timeouts.entry_s, left_s), attr_s)
 
     async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
         """The reply to a READDIR, of which the kernel caches nothing. Raises ShoalError."""

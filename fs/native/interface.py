@@ -34,6 +34,7 @@ the name, its node or 0, and whether that is loaded with it."""
 
 NOT_INHERITED: Final = -1
 NO_USER: Final = -1
+OUTSIDERS_MAX: Final = 16
 
 _NOTHING_SET = (None,) * 6
 
@@ -399,6 +400,11 @@ class Shim(Tables, Active, MadeCopies, Reads, Gathering, Protocol):
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None:
         """Set how long the kernel may cache the extension's replies, within the leases. 0: not at all."""
+
+    def show_outsiders(self, uids: tuple[int, ...], /) -> None:
+        """Python shows some inodes of NOBODY as an outsider's (`fs/vfs/outsiders.py`). So until the next check_opens(),
+        the attributes of NOBODY's inodes are left to Python, except for those of loaded files: with a mark they are
+        shown as they are, and without one as the caller's, if that is one of these at most OUTSIDERS_MAX users."""
 
     def refuse_opens(self) -> None:
         """Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle

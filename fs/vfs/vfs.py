@@ -24,6 +24,7 @@ from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.link_targets import LinkTargets
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
+from shoalfs.fs.vfs.outsiders import Outsiders
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
@@ -50,6 +51,7 @@ class Vfs:
         derived = DerivedAttributes(core, pending, files, attributes)
         self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen)
         self.repeats = RepeatedAnswers(core.handles, attributes)
+        self.outsiders = Outsiders(core.session.ids)
         self.begin_unlinks = pending.begin_unlinks
         self.fetch_named = scans.fetch_named
         self.replies = core.metadata.replies

@@ -31,6 +31,7 @@ _GROUPS_MAX: Final = 4  # in a step: mapped ids may be longer, and its command m
 _NO_USER: Final = -1
 
 _shown_caller: Final = lru_cache(maxsize=1_024)(ids.shown_caller)
+_is_outsider: Final = lru_cache(maxsize=1_024)(ids.is_outsider)
 _stored_caller: Final = lru_cache(maxsize=1_024)(ids.caller)
 
 
@@ -134,6 +135,15 @@ class IdMapping:
         """One of these covers the inode. Only the leader knows what lies around a realm of another machine."""
         return self._by_root.get(inode.realm or ROOT_INODE, self._distinct)
 
+    def may_own_as_outsider(self, uid: int, inode: m.Inode) -> bool:
+        """Whether the user is outside the ranges, and the inode, whose owner is shown as NOBODY, looks like its own."""
+        grants = self._grants(inode)
+        return bool(grants) and all(_is_outsider(grant, uid, is_marked=inode.is_marked) for grant in grants)
+
+    def is_outsider_everywhere(self, uid: int) -> bool:
+        """Whether under each grant the user owns all that is shown as NOBODY's without a mark."""
+        return all(_is_outsider(grant, uid, is_marked=False) for grant in self._distinct)
+
     def may_all_read(self, file: m.Inode) -> bool:
         """Whether any caller may read it that the kernel lets."""
         return not self.maps_ids or file.mode & ids.ALL_READ == ids.ALL_READ
@@ -148,7 +158,10 @@ class IdMapping:
         return True
 
     def creator(self, who: m.Credentials, directory: m.Inode) -> m.Credentials | None:
-        """The credentials with which the caller's files in the directory are committed; None: it may create none."""
+        """The credentials with which the caller's files in the directory are committed. None: it may create none, or
+        is an outsider, whose files the native extension would not show as its own."""
+        if any(_is_outsider(grant, who.uid, is_marked=False) for grant in self._grants(directory)):
+            return None
         request = m.Create(who, directory.ino, b"", 0, exclusive=True)
         allowed = self.allowed(request, lambda ino: directory, lambda name: None)
         return None if allowed is None else allowed.who

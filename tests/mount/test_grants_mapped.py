@@ -223,6 +223,60 @@ def test_call_that_the_leader_would_refuse_fails_under_leases_too(site, kind):
     assert described(top) == described(site.there / kind / "refusals")
 
 
+@pytest.mark.parametrize("kind", ["ranges", "all"])
+def test_user_outside_the_ranges_changes_own_files_and_no_others(site, kind):
+    stored, here = (point / kind / "outsiders" for point in (site.whole, site.here))
+    outsider, foreign = 70_000, here / "foreign"
+    stored.mkdir()
+    stored.chmod(0o1777)
+    os.chown(put(stored / "foreign"), 7, GRANTS[kind][3])  # shown as NOBODY's, too
+    (stored / "closed").mkdir(0o700)
+    assert not as_user(1000, code, put, here / "mapped")
+
+    def create():
+        (here / "own").mkdir(0o700)
+        return [put(here / name).stat().st_uid for name in ("sticky", *(f"own/{name}" for name in NAMES))]
+
+    def change():
+        (here / "sticky").unlink()
+        for name in NAMES:
+            os.utime(here / "own" / name, (1, 2))
+            put(here / "own" / name, b"more", os.O_APPEND).chmod(0o400)
+        sync(here / "own")
+        refused = [code(call, one) for one in (foreign, here / "mapped") for call in (put, os.unlink)]
+        return [*refused, code(os.listdir, here / "closed"), code(foreign.read_bytes), foreign.stat().st_uid]
+
+    assert as_user(outsider, create) == [outsider] * (CALLS + 1)
+    assert len(described(stored)) == CALLS + 5  # recalls all leases
+    assert {one.stat().st_uid for one in here.iterdir()} == {NOBODY, 1000, outsider}  # as root
+    assert as_user(outsider, change) == [errno.EACCES, errno.EPERM] * 2 + [errno.EACCES, errno.EACCES, NOBODY]
+    assert as_user(1000, code, os.listdir, here / "own") == errno.EACCES
+    assert {(one.stat().st_uid, one.stat().st_mode) for one in (stored / "own").iterdir()} == {(NOBODY, 0o100400)}
+
+
+@pytest.mark.parametrize("grants", ["differ", "one"])
+def test_outsider_changes_own_files_that_were_loaded_in_bulk(site, grants):
+    point = site.there
+    if grants == "one":
+        site.allow(name := site.machine(), "/", *GRANTS["ranges"][0])
+        point = site.mount(name)
+    stored, there = (one / "ranges" / grants for one in (site.whole, point))
+    names = [str(number) for number in range(4 * CALLS)]
+    stored.mkdir(0o777)
+    for number, name in enumerate(names):
+        os.chown(put(stored / name), 7 if number % 2 else NOBODY, 7)
+        (stored / name).chmod(0o644)
+    os.chown(stored, NOBODY, NOBODY)
+
+    def work():
+        assert all((there / name).read_bytes() == SMALL for name in names[CALLS:])
+        return [code(os.chmod, there / name, 0o600) for name in names]
+
+    assert as_user(3000, work) == [0, errno.EPERM] * 2 * CALLS
+    if point != site.there:
+        site.umount(point)
+
+
 def test_private_files_are_loaded_in_bulk_for_a_user_and_not_for_root(site):
     stored, here = (point / "squash/loaded" for point in (site.whole, site.here))
     names = [str(number) for number in range(4 * CALLS)]

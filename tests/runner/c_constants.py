@@ -37,7 +37,7 @@ SHARED = {
     "fs.base.memory": "FETCHES_MAX",
     "fs.engine.interface": "COUNTER=COUNTERS",
     "fs.meta.open_handles": "OPENED_NATIVELY",
-    "fs.native.interface": "PART=Part",
+    "fs.native.interface": "PART=Part OUTSIDERS_MAX",
     "fs.native.protocol": "SECTOR_BYTES BLOCK_SIZE_BYTES",
     "fs.pending.native_creates": "GRANTS_MAX=_GRANTS_MAX",
     "mds.messages.grants": "UNMAPPED_ID=NOBODY",

@@ -97,6 +97,7 @@
 #define PART_EXTENTS 8
 #define PART_GRANTED 16
 #define PART_LOADED 32
+#define OUTSIDERS_MAX 16
 
 /* fs/native/protocol.py */
 #define SECTOR_BYTES 512

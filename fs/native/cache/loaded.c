@@ -28,6 +28,7 @@ static void publish(struct session *session, struct inode_record *file, struct n
     file->parts = PART_LOADED | PART_OPENS | PART_ATTRIBUTES | PART_EXTENTS | (fetched->is_bare ? PART_XATTRS : 0);
     name->node = file->node;
     name->in_cache = fetched->in_cache;
+    name->is_marked = fetched->is_marked;
     mutex_unlock(&records->lock);
     records->loaded_bytes += loaded_record_bytes(file);
     if (old_data)
@@ -133,7 +134,7 @@ static PyObject *load(PyObject *module, PyObject *args)
 {
     struct fetched file = {0};
     int keep, is_bare, in_cache;
-    PyObject *inode, *extents;
+    PyObject *inode, *extents, *mark;
 
     if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &file.parent, &file.name, &file.length, &inode, &file.data_version,
                           &keep, &is_bare, &in_cache, &file.data, &file.data_bytes, &extents) ||
@@ -143,6 +144,12 @@ static PyObject *load(PyObject *module, PyObject *args)
     file.extents_count = (size_t)PyBytes_GET_SIZE(extents) / sizeof(struct extent);
     if (file.length > NAME_BYTES_MAX || !extents_are_valid(file.extents, (size_t)PyBytes_GET_SIZE(extents)))
         return PyErr_Format(PyExc_ValueError, "a name, and extents in order");
+    if (file.attr.uid == UNMAPPED_ID) {
+        if (!(mark = PyObject_GetAttrString(inode, "is_marked")))
+            return NULL;
+        file.is_marked = mark != Py_False;
+        Py_DECREF(mark);
+    }
     file.keep = keep;
     file.is_bare = is_bare;
     file.in_cache = in_cache;

@@ -17,7 +17,7 @@ struct fetched {
     const struct extent *extents;
     size_t length, data_bytes, extents_count;
     struct fuse_attr attr;
-    bool keep, is_bare, in_cache;
+    bool keep, is_bare, in_cache, is_marked;
 };
 
 /* For Python's thread. */

@@ -41,19 +41,28 @@ static size_t copy_bytes(struct unpacker *from, void *to, size_t size_max)
     return size;
 }
 
-/* A stored inode may end before ``in_cache``. */
+/* Takes the fields up to the flag at ``index``, if there are so many. ``*at``: the next of the ``count`` fields. */
+static bool take_flag(struct unpacker *from, size_t *at, size_t count, size_t index)
+{
+    if (index >= count)
+        return false;
+    unpack_skip(from, index - *at);
+    *at = index + 1;
+    return unpack_is_true(from);
+}
+
+/* A stored inode may end before its flags. */
 static void parse_inode(struct unpacker *from, struct fetched *file)
 {
-    size_t further = begin(from, INODE_FIELD_ACL + 1);
-    size_t between = Py_MIN(further, (size_t)(INODE_FIELD_IN_CACHE - INODE_FIELD_ACL - 1));
+    size_t at = INODE_FIELD_ACL + 1, count = at + begin(from, at);
     uint64_t of[INODE_FIELD_XATTR_BYTES + 1];
 
     for (int i = 0; i <= INODE_FIELD_XATTR_BYTES; i++)
         of[i] = unpack_uint(from);
     file->is_bare = !(of[INODE_FIELD_XATTR_BYTES] | copy_bytes(from, NULL, SIZE_MAX)); /* a file has no default list */
-    unpack_skip(from, between);
-    file->in_cache = further > between && unpack_is_true(from);
-    unpack_skip(from, further > between ? further - between - 1 : 0);
+    file->is_marked = take_flag(from, &at, count, INODE_FIELD_IS_MARKED);
+    file->in_cache = take_flag(from, &at, count, INODE_FIELD_IN_CACHE);
+    unpack_skip(from, count - at);
     file->data_version = of[INODE_FIELD_DATA_VERSION];
     file->attr = (struct fuse_attr){
         .ino = of[INODE_FIELD_INO],

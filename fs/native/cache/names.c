@@ -5,6 +5,20 @@
 
 #define SHOWN_MARGIN_S 2 /* for rounding, and because the kernel counts from when the program runs again */
 
+/* Negative: only Python knows (show_outsiders() in fs/native/interface.py). */
+static int64_t shown_owner(const struct session *session, const struct request *request,
+                           const struct inode_record *inode)
+{
+    const struct outsiders *outsiders = &session->opens.outsiders;
+
+    if (inode->attr.uid != UNMAPPED_ID || !outsiders->are_shown || (inode->loaded_as && inode->loaded_as->is_marked))
+        return inode->attr.uid;
+    for (size_t i = 0; inode->loaded_as && i < outsiders->count; i++)
+        if (outsiders->uids[i] == request->header.uid)
+            return request->header.uid;
+    return -1;
+}
+
 /* The inode, if the kernel may get its attributes. */
 static struct inode_record *show(struct session *session, const struct request *request, uint64_t node)
 {
@@ -12,6 +26,8 @@ static struct inode_record *show(struct session *session, const struct request *
     double until_s = request->now_s + request->left_s + SHOWN_MARGIN_S;
 
     assert_held(&session->records.lock);
+    if (inode && shown_owner(session, request, inode) < 0)
+        return NULL;
     if (inode && inode->parts & PART_LOADED && until_s > inode->shown_until_s)
         inode->shown_until_s = (uint32_t)Py_MIN(until_s, UINT32_MAX);
     return inode;
@@ -40,6 +56,8 @@ bool answer_lookup(struct session *session, struct request *request)
         name->is_used = true;
     }
     reply_entry(request, &session->leases, inode ? &inode->attr : NULL);
+    if (inode)
+        request->reply.entry.attr.uid = (uint32_t)shown_owner(session, request, inode);
     expiring_grant(session, request, length);
     return true;
 }
@@ -48,7 +66,11 @@ bool answer_getattr(struct session *session, struct request *request)
 {
     const struct inode_record *inode = show(session, request, request->header.nodeid);
 
-    return inode && reply_attributes(request, &session->leases, &inode->attr);
+    if (!inode)
+        return false;
+    reply_attributes(request, &session->leases, &inode->attr);
+    request->reply.attr.attr.uid = (uint32_t)shown_owner(session, request, inode);
+    return true;
 }
 
 static bool begins(const char *name, const char *with)
@@ -100,7 +122,25 @@ static PyObject *found_bare(PyObject *module, PyObject *Py_UNUSED(args))
     return PyLong_FromUnsignedLongLong(session_of(module)->counts.xattrs);
 }
 
+static PyObject *show_outsiders(PyObject *module, PyObject *uids)
+{
+    struct session *session = session_of(module);
+    struct outsiders outsiders = {.are_shown = true};
+
+    if (!PyTuple_Check(uids) || PyTuple_GET_SIZE(uids) > OUTSIDERS_MAX)
+        return PyErr_Format(PyExc_ValueError, "a tuple of at most %d users", OUTSIDERS_MAX);
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(uids) && !PyErr_Occurred(); i++)
+        outsiders.uids[outsiders.count++] = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(uids, i));
+    if (PyErr_Occurred())
+        return NULL;
+    mutex_lock(&session->records.lock);
+    session->opens.outsiders = outsiders;
+    mutex_unlock(&session->records.lock);
+    Py_RETURN_NONE;
+}
+
 PyMethodDef names_methods[] = {
+    {"show_outsiders", show_outsiders, METH_O, NULL},
     {"looked_up", looked_up, METH_NOARGS, NULL},
     {"found_bare", found_bare, METH_NOARGS, NULL},
     {0},

@@ -219,6 +219,7 @@ static PyObject *check_opens(PyObject *module, PyObject *root_uid)
     mutex_lock(&session->records.lock);
     session->opens.maps_ids = root_uid != Py_None;
     session->opens.root_uid = uid;
+    session->opens.outsiders = (struct outsiders){0};
     mutex_unlock(&session->records.lock);
     Py_RETURN_NONE;
 }

@@ -9,6 +9,7 @@
 #include "cache/kept_opens.h"
 #include "cache/records.h"
 #include "core/node_table.h"
+#include "transport/native/constants.h"
 #include "transport/native/msgpack.h"
 #include "transport/native/threads.h"
 
@@ -69,6 +70,11 @@ struct opens {
     atomic_bool are_refused;
     bool maps_ids; /* the leader does not accept the kernel's permission checks */
     int64_t root_uid; /* then the owner of root's files; negative: unknown */
+    struct outsiders { /* show_outsiders() in fs/native/interface.py */
+        bool are_shown;
+        size_t count;
+        uint32_t uids[OUTSIDERS_MAX];
+    } outsiders;
     Py_buffer kept; /* kept_opens.h; buf NULL: handles are not recorded */
     struct opened_list {
         size_t count;

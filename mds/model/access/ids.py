@@ -113,6 +113,14 @@ def shown_caller(grant: Grant, who: m.Credentials) -> tuple[int, int] | None:
     return (uid, gid) if caller(grant, m.Credentials(uid, gid)) == stored else None
 
 
+def is_outsider(grant: Grant, uid: int, *, is_marked: bool) -> bool:
+    """Whether the user is outside the grant's ranges, and its files are shown as NOBODY's with this mark. Not root,
+    whose files the kernel does not compare with its id."""
+    if not uid or not grant.uids or _stored(grant, grant.uids, uid) is not None:
+        return False
+    return _local(grant.uids, NOBODY) in (None, NOBODY) and is_marked == (_unshown(grant.uids, NOBODY) != NOBODY)
+
+
 def unshown(grant: Grant, who: m.Credentials, inode: m.Inode) -> tuple[m.Inode, ...]:
     """The stored inodes that may be shown so, as far as they differ for this stored caller. Empty if there are too
     many."""
