@@ -8,7 +8,6 @@ A mistake is a ``UserError`` of one line: its path in the file, and what to writ
 Knows nothing of the servers: each service takes its table.
 """
 
-import codecs
 import difflib
 import json
 import re
@@ -43,6 +42,7 @@ from shoalfs.base.limits import (
     TARGET_OUT_MS_DEFAULT,
     TARGETS_PER_SERVER_MAX,
 )
+from shoalfs.base.user_files import read_text
 from shoalfs.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
 from shoalfs.process.config_values import Address as Address
 from shoalfs.process.config_values import ByteSize as ByteSize
@@ -57,8 +57,6 @@ STORE_BYTES_MAX_MIN: Final = 64 * MIB
 MOUNT_MEMORY_BYTES_MIN: Final = 256 * MIB
 
 _CLUSTER_ID: Final = re.compile("[0-9A-Fa-f]{32}")
-_WIDE_BOMS: Final = (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_FILE_BYTES_MAX: Final = 1 << 20  # a larger file is not a configuration
 
 
 class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -243,7 +241,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     back. Data that write(2) has accepted is kept. 0: calls wait without a limit, as on a hard NFS mount."""
     dirty_bytes: ByteSize | None = None
     """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link.
-    Not set: 256 MiB, or 32 MiB for each processor, up to 1 GiB and a sixteenth of the free memory."""
+    Not set: 256 MiB, or 32 MiB for each processor, up to 1 GiB and a sixteenth of the free memory; less where the
+    cgroup or machine has under 2 GiB."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it.
     With the default, a mounted data set may use more (docs/guide/datasets.md)."""
@@ -420,10 +419,13 @@ def _with_known_nodes(config: Config) -> Config:
     files = config.cluster.files
     if files is None:
         return config
-    try:
-        nodes = tuple(map(Address.parse, files.read_lines(files.nodes)))
-    except ValueError as error:
-        raise UserError(f"{files.nodes}: {error}: write the address of a metadata node into each line") from error
+    nodes: tuple[Address, ...] = ()
+    for number, line in files.numbered_lines(files.nodes):
+        try:
+            nodes += (Address.parse(line),)
+        except ValueError as error:
+            remedy = "write the address of a metadata node into each line"
+            raise UserError(f"{files.nodes}: line {number}: {error}: {remedy}") from error
     replace = msgspec.structs.replace
     return replace(
         config,
@@ -462,11 +464,7 @@ def render(tables: Mapping[str, Mapping[str, object]]) -> str:
 def read_tables(path: str) -> dict[str, Any]:
     """The contents of the file, not validated. Raises UserError."""
     try:
-        with open(path, "rb") as file:
-            data = file.read(_FILE_BYTES_MAX + 1)
-        if len(data) > _FILE_BYTES_MAX:
-            raise UserError(f"configuration: {path}: larger than 1 MiB: name the configuration, which is a TOML file")
-        return tomllib.loads(_decode_text(data))
+        return tomllib.loads(read_text(path))
     except FileNotFoundError:
         raise UserError(f"configuration: {path}: no such file: create it, or leave --config out") from None
     except OSError as error:
@@ -475,19 +473,6 @@ def read_tables(path: str) -> dict[str, Any]:
         raise UserError(f"configuration: {path}: not valid TOML: {error}") from error
     except ValueError as error:
         raise UserError(f"configuration: {path}: {error}") from error
-
-
-def _decode_text(data: bytes) -> str:
-    """The text of a UTF-8 file, with or without a byte-order mark, with the line ends of any system. Raises ValueError,
-    which says how to save the file."""
-    if data.startswith(_WIDE_BOMS) or b"\x00" in data[:4]:
-        raise ValueError("this is UTF-16 or UTF-32: save it as UTF-8")
-    try:
-        text = data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line}: byte 0x{data[error.start]:02x} is not valid UTF-8: save it as UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _decode_custom(kind: type, value: object) -> object:

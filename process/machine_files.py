@@ -52,8 +52,12 @@ class MachineFiles:
         """Only ``nodes`` must exist. Raises UserError."""
         if path != self.nodes and not path.exists():
             return ()
-        lines = map(str.strip, self.read(path).decode("utf-8-sig", "replace").splitlines())
-        return tuple(line for line in lines if line and not (path == self.nodes and line.startswith("#")))
+        return tuple(line for _, line in self.numbered_lines(path))
+
+    def numbered_lines(self, path: Path) -> list[tuple[int, str]]:
+        """Without empty ones, and without the comments of ``nodes``, which operators edit. Raises UserError."""
+        lines = enumerate(map(str.strip, self.read(path).decode("utf-8-sig", "replace").splitlines()), 1)
+        return [(number, line) for number, line in lines if line and not (path == self.nodes and line[0] == "#")]
 
     def write(self, path: Path, content: bytes) -> None:
         """Replace a file; it is on disk on return. Raises OSError."""

@@ -12,7 +12,7 @@ from shoalfs.chunkserver.cache.group import Group, new_group
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.credentials import aws_keys
 from shoalfs.mds.backup import dump_format
-from shoalfs.process.config import read_tables
+from shoalfs.process.config import load, read_tables
 from shoalfs.s3.http.tls import ServerCertificate
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
 
@@ -74,6 +74,15 @@ def test_wrong_line_of_credentials_is_named_and_not_shown(saved, text, line):
     assert "hidden" not in str(met.value).rpartition("/")[2]
 
 
+def test_nodes_of_a_joined_machine_may_have_comments_and_a_wrong_line_is_named(saved, tmp_path):
+    config = saved(f'[cluster]\ndirectory = "{tmp_path}"\n')
+    saved(text := "\ufeff# moved\r\n tcp:a:1 \r\n\r\n", "nodes")
+    assert load(config).mount.mds == ("tcp:a:1",)
+    saved(f"{text}b\n", "nodes")
+    with pytest.raises(UserError, match="line 4: expected"):
+        load(config)
+
+
 READERS = [Group, keys_in, read_tables, lambda path: TlsContexts(TlsPaths(path, path, path)).dialler]
 
 
@@ -97,9 +106,9 @@ def test_key_in_another_form_is_refused_with_the_cause(saved, encoding, protecti
     key = formats.load_pem_private_key(authority.private_key_pem.bytes(), None)
     cert = saved(authority.cert_pem.bytes(), "cert")
     path = saved(key.private_bytes(getattr(formats.Encoding, encoding), formats.PrivateFormat.PKCS8, protection))
-    for load in (lambda: TlsContexts(TlsPaths(cert, cert, path)).dialler, lambda: ServerCertificate(cert, path)):
+    for read in (lambda: TlsContexts(TlsPaths(cert, cert, path)).dialler, lambda: ServerCertificate(cert, path)):
         with pytest.raises(UserError, match=cause):
-            load()
+            read()
 
 
 @pytest.mark.parametrize(

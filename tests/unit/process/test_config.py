@@ -171,7 +171,7 @@ def test_a_file_that_another_system_saved(tmp_path, written):
         (TEXT.encode("utf-16"), "this is UTF-16 or UTF-32: save it as UTF-8"),
         (TEXT.encode("utf-16-le"), "this is UTF-16 or UTF-32: save it as UTF-8"),
         (TEXT.encode("latin-1"), "line 2: byte 0xfc is not valid UTF-8: save it as UTF-8"),
-        (bytes(2 << 20), "larger than 1 MiB: name the configuration, which is a TOML file"),
+        (bytes(2 << 20), "larger than 1 MiB: check that this is the right file"),
     ],
 )
 def test_a_file_in_another_encoding_says_how_to_save_it(tmp_path, written, line):
