@@ -102,6 +102,11 @@ def cluster_of(disk: Disk, path: str) -> bytes | None:
     return None if found is None else bytes.fromhex(found.cluster_id)
 
 
+def content_of(disk: Disk, path: str) -> set[str]:
+    """The names in the directory, without those that an interrupted first start leaves. Raises OSError."""
+    return set(disk.list_dir(path)) - _FRESH
+
+
 class TargetDirectory:
     """A target directory that this server uses. The lock is held until :meth:`close`."""
 
@@ -118,7 +123,7 @@ class TargetDirectory:
         self.keeps_checkpoint = False  # the same
         self.index_path = f"{path}/index"
         disk.make_dirs(path)
-        foreign = set(disk.list_dir(path)) - _FRESH
+        foreign = content_of(disk, path)
         if foreign and _TARGET_FILE not in foreign:
             raise UserError(
                 f"{path} is not empty and is no target of shoalfs (found {min(foreign)!r}): use an empty directory"

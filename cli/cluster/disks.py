@@ -7,7 +7,7 @@ from typing import Final
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import TARGETS_PER_SERVER_MAX
 from shoalfs.chunkserver.store.disk import RealDisk
-from shoalfs.chunkserver.store.target_dir import cluster_of
+from shoalfs.chunkserver.store.target_dir import cluster_of, content_of
 from shoalfs.chunkserver.target import mount_tables
 from shoalfs.chunkserver.target.target_list import AddedTargets
 
@@ -37,7 +37,7 @@ def _target_on(disk: str, cluster_id: bytes) -> str:
     found = cluster_of(RealDisk(), path)
     if found not in (None, cluster_id):
         raise UserError(f"--disk {disk}: {path} has data of cluster {found.hex()}: use another disk, or remove it")
-    if found is None and os.path.isdir(path) and os.listdir(path):
+    if found is None and os.path.isdir(path) and content_of(RealDisk(), path):
         raise UserError(f"--disk {disk}: {path} is not empty, and is not a shoalfs target: remove it")
     if not os.access(path if os.path.isdir(path) else disk, os.W_OK):
         raise UserError(f"--disk {disk}: not writable: mount it read-write, or run this as root")

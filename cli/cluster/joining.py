@@ -5,7 +5,9 @@ authority gives the same answer to the same key: so after any failure the same c
 """
 
 import shutil
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -111,7 +113,9 @@ def _enrol(local: Installation, token: JoinToken, authority: bytes, name: str, h
         local.make_directory()
         files.write(files.key, signing.new_key())
     try:
-        return trio.run(enrolment.enrol, token.nodes, authority, token.secret, name, host, files.read(files.key))
+        return _ask_with_own_vote(
+            local, partial(enrolment.enrol, token.nodes, authority, token.secret, name, host, files.read(files.key))
+        )
     except NotAllowed as error:
         if is_new:
             shutil.rmtree(files.directory)
@@ -120,6 +124,18 @@ def _enrol(local: Installation, token: JoinToken, authority: bytes, name: str, h
         raise UserError(f"{files.key}: {error}: run `shoal cluster leave --force`, then join again") from error
     except ShoalError as error:
         raise ShoalError(f"{error}: repeat the command once the cluster has a leader") from error
+
+
+def _ask_with_own_vote(local: Installation, ask: Callable[[], Awaitable[Enrolled]]) -> Enrolled:
+    """An interrupted join may have made this machine a voter, without which the group has no quorum."""
+    try:
+        return trio.run(ask)
+    except PeerUnreachable:
+        if "mds" not in local.kinds():
+            raise
+    local.install()
+    local.services.start(["mds"])
+    return trio.run(ask)
 
 
 def wait_serving(local: Installation) -> None:

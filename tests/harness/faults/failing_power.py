@@ -41,6 +41,7 @@ class FailingMachine:
         self._disks = [top / "system", top / "data"]
         self._commands = commands.Commands(program=[__file__])
         self._installation = ""
+        self._turn = filesystem == "xfs"  # so that at each step each disk flushes its journal on one of the two
         for disk in self._disks:
             disk.mkdir(parents=True)
             with open(f"{disk}.img", "wb") as image:
@@ -77,7 +78,7 @@ class FailingMachine:
     def cut_during(self, step: int, *arguments: object) -> bool:
         """Run a command, cut the power just before the sync with this number, and boot. False: the command has
         succeeded before that step, and the power was cut then."""
-        plan = {"step": step, "disks": [*map(str, self._disks[:: 1 if step % 2 else -1])]}
+        plan = {"step": step, "disks": [*map(str, self._disks[:: 1 if (step + self._turn) % 2 else -1])]}
         (self._top / "steps").write_bytes(b"")
         (self._top / "plan").write_text(json.dumps(plan))
         with open(self._top / "command.log", "wb") as log:
