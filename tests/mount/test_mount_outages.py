@@ -50,11 +50,12 @@ def waits_in_fuse(program):
 
 def test_programs_that_wait_for_the_leader_can_be_killed_and_cost_others_nothing(fresh):
     fresh.up()
-    point = fresh.point
-    (point / "log").touch()
+    other, point = fresh.point, fresh.mount("waiting", "names=durable")
+    (other / "log").touch()
     for name in "abc":
-        (point / name).mkdir()
-    (point / "a/old").touch()
+        (other / name).mkdir()
+    (other / "a/old").touch()
+    assert [name for name in ("a/old", "a/new", "b/made", "c/late") if (point / name).exists()] == ["a/old"]
     calls = ("os.write(log, b'killed\\n'); os.fsync(log)", "os.rename('a/old', 'a/new')", "open('b/made', 'x')")
     *killed, survivor = programs = [prepared(point, code) for code in (*calls, "os.mkdir('c/late')")]
     with fresh.unhung(), open(point / "log", "ab", buffering=0) as log:
@@ -75,14 +76,14 @@ def test_programs_that_wait_for_the_leader_can_be_killed_and_cost_others_nothing
         os.fsync(log.fileno())
     for program in programs:
         program.communicate()
-    other = fresh.mount("other")
     assert (other / "log").read_bytes().replace(b"killed\n", b"", 1) == b"accepted\nlater\n"
     for directory in "abc":
         assert os.listdir(point / directory) == os.listdir(other / directory)
     assert len(os.listdir(other / "a")) == 1
-    fresh.umount("other")
-    wait_until(lambda: fresh.status()["sessions"][0]["opens"] <= 4, "only directories are left open")
-    logged = (fresh.state / "log/mount.log").read_text()
+    (other / "b/made").unlink(missing_ok=True)
+    wait_until(lambda: not fresh.status()["orphans"], "the file that no program has got is closed")
+    fresh.umount("waiting")
+    logged = (fresh.state / "log/waiting.log").read_text()
     assert "has been waiting for the metadata service" in logged
     assert "ERROR" not in logged, logged
 

@@ -33,6 +33,7 @@
 #include "cache/opens.h"
 #include "cache/unloaded.h"
 #include "core/askers.h"
+#include "core/current.h"
 #include "core/handshake.h"
 #include "core/lifetime.h"
 #include "core/receivers.h"
@@ -47,7 +48,6 @@
 #include "write/gathering.h"
 
 #define OPCODES 128
-#define BODY_KEPT 64 /* longest fixed part that is read later: fuse_write_in, fuse_lk_in */
 
 #define NEXT_REQUEST_S 100e-6 /* a program that walks a tree without a pause sends its next request sooner */
 
@@ -65,9 +65,7 @@ static struct {
     bool taken[OPCODES];
     struct handshake terms;
 
-    struct fuse_in_header last; /* the request that was given to libfuse last; len 0: none */
-    unsigned char body[BODY_KEPT];
-    size_t body_size;
+    struct current last;
 } shim;
 
 /* Handles INIT. False: the extension intercepts nothing in this session. The GIL is held. */
@@ -132,13 +130,11 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
     PyGILState_STATE lock = PyGILState_Ensure();
     bool done = false;
 
-    shim.last.len = 0;
+    shim.last.header.len = 0;
     /* A request that is still in a pipe is a large write, which libfuse handles. */
     if (!(buffer->flags & FUSE_BUF_IS_FD) && request_parse(session, &request, buffer->mem, buffer->size)) {
         name_by_inode(&session->opens, &request, (char *)buffer->mem + sizeof request.header);
-        shim.last = request.header;
-        shim.body_size = Py_MIN(request.size, BODY_KEPT);
-        memcpy(shim.body, request.body, shim.body_size);
+        current_set(&shim.last, &request.header, request.body, request.size);
         if (request.header.opcode == FUSE_INIT)
             done = begin_session(session, fuse, buffer);
         else
@@ -208,7 +204,7 @@ static PyObject *detach(PyObject *module, PyObject *Py_UNUSED(args))
 {
     session_end(session_of(module));
     shim.terms.granted = 0;
-    shim.last.len = 0;
+    shim.last.header.len = 0;
     Py_CLEAR(shim.take);
     Py_RETURN_NONE;
 }
@@ -234,34 +230,17 @@ static PyObject *reply(PyObject *module, PyObject *args)
 
 static PyObject *current(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    if (!shim.last.len)
-        Py_RETURN_NONE;
-    return Py_BuildValue("IKKy#", (unsigned int)shim.last.opcode, (unsigned long long)shim.last.unique,
-                         (unsigned long long)shim.last.nodeid, (const char *)shim.body, (Py_ssize_t)shim.body_size);
+    return current_fields(&shim.last);
 }
 
 static PyObject *save(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    char saved[sizeof shim.last + BODY_KEPT];
-
-    memcpy(saved, &shim.last, sizeof shim.last);
-    memcpy(saved + sizeof shim.last, shim.body, shim.body_size);
-    return PyBytes_FromStringAndSize(saved, (Py_ssize_t)(sizeof shim.last + shim.body_size));
+    return current_save(&shim.last);
 }
 
 static PyObject *resume(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    const char *saved;
-    Py_ssize_t size;
-
-    if (!PyArg_ParseTuple(args, "y#", &saved, &size))
-        return NULL;
-    if ((size_t)size < sizeof shim.last || (size_t)size > sizeof shim.last + BODY_KEPT)
-        return PyErr_Format(PyExc_ValueError, "no saved request has %zd bytes", size);
-    memcpy(&shim.last, saved, sizeof shim.last);
-    shim.body_size = (size_t)size - sizeof shim.last;
-    memcpy(shim.body, saved + sizeof shim.last, shim.body_size);
-    Py_RETURN_NONE;
+    return current_resume(&shim.last, args);
 }
 
 static PyObject *granted(PyObject *module, PyObject *Py_UNUSED(args))
