@@ -25,6 +25,7 @@ CHUNK_BYTES_DEFAULT: Final = 4 * MIB
 INLINE_BYTES_MAX: Final = 65_512  # sixteen LMDB pages, without the page header and the record's checksum
 INLINE_BYTES_DEFAULT: Final = 20_456  # five LMDB pages; see docs/decisions/0017-five-pages-inline.md
 EXTENTS_PER_COMMIT_MAX: Final = 1024
+EXTENTS_PER_FILE_MAX: Final = 1 << 22  # 16 TiB of default chunks; EFBIG beyond, as on XFS
 CREATE_EXTENTS_MAX: Final = 64  # with which a file may be created; a file of 1 MiB in the smallest chunks has 16
 CLONE_EXTENTS_MAX: Final = 1_024  # made by one command, so that cloning a huge file does not delay other commands
 MERGED_EXTENTS_MAX: Final = 256  # merged by one command; with the hashes of 32 fragments each they take 150 KiB
@@ -154,7 +155,8 @@ DISK_RESERVE_SHARE: Final = 10  # on a small disk the reserve is only a tenth of
 GARBAGE_GRACE_MS_DEFAULT: Final = 900_000  # more than 2 session TTLs: readers with an old extent map find their chunks
 
 # --- chunkserver -----------------------------------------------------------------------------------------------------
-TARGET_FULL_PERCENT: Final = 98  # PUT is refused beyond; the rest is for deletions and the index
+TARGET_FULL_PERCENT: Final = 98  # PUT is refused beyond; the rest is for the reserve, deletions and the index
+QUOTA_CREDIT_BYTES: Final = 128 * MIB  # that one client may have uncommitted while any quota is set
 TARGETS_PER_SERVER_MAX: Final = 64
 TARGET_ID_MAX: Final = (1 << 32) - 1  # the highest number of a target; no number is used twice
 TARGET_PATH_BYTES_MAX: Final = 1024  # of a directory that is added while its server runs
@@ -189,6 +191,19 @@ EXTENTS_CACHED_MAX: Final = 1 << 18  # of one file, about 60 MB; a larger map is
 SCAN_CHUNK_BYTES_MAX: Final = READ_CACHE_BYTES_DEFAULT // 2  # likewise, but in chunks, which are in the read cache
 READAHEAD_BYTES_MIN: Final = 256 * KIB  # a smaller window is not worth having; two FUSE readahead requests of 128 KiB
 COLD_GET_TIMEOUT_MS: Final = 25_000  # longer than a chunkserver asks its object store, so that its reason arrives
+
+
+def reserve_bytes(capacity_bytes: int) -> int:
+    """The part of a target that only promised bytes may use: those whose write has returned (`fs/data/reservation.py`).
+    It is a half of what lies beyond TARGET_FULL_PERCENT, and all of that on a small disk, which keeps more back."""
+    rest_bytes = capacity_bytes * (100 - TARGET_FULL_PERCENT) // 100
+    return max(rest_bytes // 2, min(rest_bytes, 128 * MIB))
+
+
+def fill_bytes_max(capacity_bytes: int, *, is_promised: bool = False) -> int:
+    """Up to where a target of this size takes chunks."""
+    return capacity_bytes * TARGET_FULL_PERCENT // 100 + is_promised * reserve_bytes(capacity_bytes)
+
 
 assert DISK_STALL_MS < TARGET_DOWN_MS
 assert 2 * DISK_SHED_MS <= REQUEST_TIMEOUT_MS_DEFAULT

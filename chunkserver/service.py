@@ -207,6 +207,7 @@ class ChunkService:
             chunk_hash=request.chunk_hash,
             durable=request.durable,
             fragment=request.fragment if isinstance(request, PutChunk) else None,
+            is_promised=isinstance(request, PutChunk) and request.is_promised,
         )
 
     def _get_now(self, call: Call, request: GetChunk, payload: memoryview, done: Done[ChunkRead]) -> bool:

@@ -136,6 +136,7 @@ class ChunkClient:
         chunk_hash: bytes,
         durable: bool,
         fragment: Fragment | None = None,
+        is_promised: bool = False,
         timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
     ) -> Receipt:
         """Store ``payload`` as ``chunk``. It must not change meanwhile. Repeating the call is harmless.
@@ -143,7 +144,8 @@ class ChunkClient:
         ``durable``: the receipt comes when the chunk is on disk. Raises ChunkCorrupt (it changed on the way),
         ChunkConflict, TargetFull. If cancelled, it may be stored or not.
         """
-        request = PutChunk(target.id, chunk, ino, offset_bytes, chunk_hash, durable, fragment, self._permits.of(chunk))
+        permit = self._permits.of(chunk)
+        request = PutChunk(target.id, chunk, ino, offset_bytes, chunk_hash, durable, fragment, permit, is_promised)
         buffers, result = buffers_of(payload), None
         if size_of(buffers) <= GET_MANY_CHUNK_BYTES_MAX and timeout_ms == REQUEST_TIMEOUT_MS_DEFAULT:
             result = await self._batcher.put(target, request, buffers)

@@ -23,6 +23,7 @@ class PutChunk(Message, frozen=True):
     durable: bool  # answer only when it is on disk
     fragment: Fragment | None = None  # set if this is a fragment; stored beside it
     permit: bytes = b""  # of a restricted client: base/permit.py
+    is_promised: bool = False  # a write has returned for these bytes, so they may use the target's reserve
 
 
 Put = tuple[PutChunk, Sequence[Buffer]]

@@ -28,7 +28,7 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import MIB, TARGET_FULL_PERCENT
+from shoalfs.base.limits import MIB, fill_bytes_max
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
@@ -151,6 +151,7 @@ class ObjectStore:
         expected_hash: bytes,
         replaces_other: bool = False,
         fragment: Fragment | None = None,
+        is_promised: bool = False,
     ) -> int:
         """Stage the chunk. As :meth:`ChunkStore.put`."""
         if reason := self.failed:
@@ -162,7 +163,7 @@ class ObjectStore:
             if not self.reader.check(chunk, there):
                 return there.segment
         size_bytes = sum(map(len, data))
-        if self.used_bytes + size_bytes > self._capacity_bytes * TARGET_FULL_PERCENT // 100:
+        if self.used_bytes + size_bytes > fill_bytes_max(self._capacity_bytes, is_promised=is_promised):
             raise TargetFull(f"{self.path} is full")
         if self._staging.live_bytes + size_bytes > STAGED_BYTES_MAX:
             self._upload()
@@ -175,6 +176,7 @@ class ObjectStore:
                 expected_hash=expected_hash,
                 replaces_other=replaces_other,
                 fragment=fragment,
+                is_promised=is_promised,
             )
         return _STAGED
 

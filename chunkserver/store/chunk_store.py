@@ -34,7 +34,7 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, TARGET_FULL_PERCENT
+from shoalfs.base.limits import DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, fill_bytes_max
 from shoalfs.chunkserver.store import faults, record, segment_scan
 from shoalfs.chunkserver.store.appender import Appender, NewChunk
 from shoalfs.chunkserver.store.dead_records import DeadRecords
@@ -152,13 +152,14 @@ class ChunkStore:
         expected_hash: bytes,
         replaces_other: bool = False,
         fragment: Fragment | None = None,
+        is_promised: bool = False,
     ) -> int:
         """Store the chunk. Returns the number of the segment to sync for it to be durable.
 
         The same bytes again are no error. With ``replaces_other``, other bytes under this id are quarantined, because
         the metadata service knows which are the right ones; else they are ChunkConflict. ``fragment`` is stored beside
-        the chunk. Raises ChunkCorrupt if the bytes do not match ``expected_hash``, ChunkConflict, TargetFull,
-        TargetDown, BadMessage.
+        the chunk. ``is_promised``: it may use the reserve. Raises ChunkCorrupt if the bytes do not match
+        ``expected_hash``, ChunkConflict, TargetFull, TargetDown, BadMessage.
         """
         new = NewChunk(chunk, ino, offset_bytes, data, expected_hash, fragment)
         try:
@@ -171,7 +172,7 @@ class ChunkStore:
             there = self._index.get(chunk)
             if there is not None and self._is_intact(chunk, there, expected_hash, replaces_other=replaces_other):
                 return there.segment
-            self._require_room(new.record_bytes)
+            self._require_room(new.record_bytes, is_promised=is_promised)
             (segment,) = self._appender.append([new], large=new.chunk_bytes >= self._direct_bytes_min, replaces=there)
         self.counters["puts"] += 1
         return segment
@@ -213,14 +214,14 @@ class ChunkStore:
             else:
                 self._fail(f"cannot withdraw a record: {error}", faults.meaning(error))
 
-    def _require_room(self, size_bytes: int) -> None:
+    def _require_room(self, size_bytes: int, *, is_promised: bool = False) -> None:
         """Raises TargetFull if a record of this size does not fit, TargetDown if the disk does not report its free
         space."""
         with self._writing():
             capacity, free = self._directory.space().for_chunks
-        room = free - capacity * (100 - TARGET_FULL_PERCENT) // 100
+        room = free - capacity + fill_bytes_max(capacity, is_promised=is_promised)
         if self._size_limit_bytes is not None:
-            room = min(room, self._size_limit_bytes * TARGET_FULL_PERCENT // 100 - self._used_bytes())
+            room = min(room, fill_bytes_max(self._size_limit_bytes, is_promised=is_promised) - self._used_bytes())
         if size_bytes > room:
             self.counters["puts_full"] += 1
             raise TargetFull(f"{self.path} is full")

@@ -82,6 +82,7 @@ class Storage(Protocol):
         expected_hash: bytes,
         replaces_other: bool = False,
         fragment: Fragment | None = None,
+        is_promised: bool = False,
     ) -> int:
         """Store the chunk. Returns what to sync."""
 

@@ -248,11 +248,13 @@ class Target:
         durable: bool,
         replaces_other: bool = False,
         fragment: Fragment | None = None,
+        is_promised: bool = False,
     ) -> Receipt:
         """Store a chunk; ``durable``: return when it is on disk.
 
         ``data`` must not change, not even afterwards: a thread that was left behind may still read it.
         ``replaces_other``: other bytes under its id are quarantined. ``fragment`` is stored beside it.
+        ``is_promised``: it may use the reserve.
 
         Raises ChunkCorrupt, ChunkConflict, TargetFull, TargetDown, BadMessage. If cancelled, it may be stored or not,
         or later.
@@ -267,6 +269,7 @@ class Target:
             expected_hash=chunk_hash,
             replaces_other=replaces_other,
             fragment=fragment,
+            is_promised=is_promised,
         )
         size_bytes = sum(map(len, data))
         is_streamed = size_bytes >= DIRECT_BYTES_MIN and isinstance(self._store, ChunkStore)

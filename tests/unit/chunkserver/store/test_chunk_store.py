@@ -279,6 +279,20 @@ def test_a_target_is_full_at_98_percent_of_its_limit(make_rig):
     assert rig.store.failed == ""
 
 
+def test_only_promised_chunks_use_the_reserve_and_no_more(make_rig):
+    rig, data = make_rig(size_limit_bytes=1_000_000), content(0, 4096)
+    first = ChunkId(fill_up(rig) + 1)
+
+    def put_promised(chunk):
+        rig.store.put(chunk=chunk, ino=7, offset_bytes=0, data=[data], expected_hash=hash_of(data), is_promised=True)
+
+    for chunk in range(first, first + 3):
+        put_promised(chunk)
+    with pytest.raises(TargetFull):
+        put_promised(first + 3)
+    assert 1_000_000 - 8192 < rig.store.usage().used_bytes <= 1_000_000
+
+
 def test_chunks_leave_room_for_metadata_on_the_same_small_disk(make_rig):
     rig = make_rig(disk=MemoryDisk(capacity_bytes=1_000_000))
     fill_up(rig)
