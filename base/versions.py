@@ -35,6 +35,7 @@ SHARED_WRITES: Final = Feature("shared-writes", 10)
 DIRECTORY_TIMES: Final = Feature("directory-times", 10)
 COMMIT_TIMES: Final = Feature("commit-times", 11)
 MAPPED_LEASES: Final = Feature("mapped-leases", 11)  # of a connection alone: see `mds/grants/reach.py`
+PROMISES: Final = Feature("promises", 12)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -47,6 +48,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     SHARED_WRITES,
     DIRECTORY_TIMES,
     COMMIT_TIMES,
+    PROMISES,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -218,14 +218,8 @@ class AsyncFile:
                     await self._shared.vfs.files.release(self._number)
 
     async def _commit_closed(self) -> None:
-        """A mount commits a new file a moment after its close. A client may be killed in that moment, so it waits;
-        files that its tasks close meanwhile still share one request. Raises ShoalError."""
+        """Files that tasks close at the same time share one request. Raises ShoalError."""
         await self._shared.vfs.files.flush(self._number)
-        if (error := await self._shared.pending.wait_closed(self.ino)) is not None:
-            if (file := self._shared.files.find(self.ino)) is not None:
-                file.mark_refusal_reported()
-                file.give_up()
-            raise error
         if self._commit_at_close and self._shared.metadata.session != self._first_session:
             await self._shared.vfs.attributes.getattr(self.ino)  # raises if its creation was lost with the session
 

@@ -89,7 +89,7 @@ async def share(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
-        options = PartOptions(limits, notes_reads=True, has_page_cache=False)
+        options = PartOptions(limits, committed_close=True, notes_reads=True, has_page_cache=False)
         engine = ReadEngine(session, chunks, limits, has_page_cache=False)
         uploads = UploadChunks(chunks, engine.cache) if syncs_early else None
         return Parts(session, uploads or chunks, handles, NoKernel(), options, engine=engine)

@@ -18,7 +18,7 @@ from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
 from shoalfs.mds.client.outages import Outages
-from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Target
+from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Room, Target
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
 M = TypeVar("M", bound=Message)
@@ -77,6 +77,10 @@ class Metadata(Protocol):
     @property
     def outages(self) -> Outages: ...
 
+    @property
+    def room(self) -> Room:
+        """As the leader has last reported it."""
+
     async def refresh_map(self) -> ClusterMap:
         """Fetch the current cluster map."""
 
@@ -93,6 +97,9 @@ class Metadata(Protocol):
 
     async def chunk_sequence(self) -> int:
         """A chunk sequence number that is reserved for this session and was never returned before."""
+
+    async def wait_closed(self, ino: InodeId) -> None:
+        """Return when the closes of the file that did not wait are committed, or lost. Raises ShoalError."""
 
     def keep_times(self, inode: Inode) -> None:
         """These times of a file that is empty or has uncommitted bytes must not change with its next commit."""
@@ -131,6 +138,7 @@ class Chunks(Protocol):
         chunk_hash: bytes,
         durable: bool,
         fragment: Fragment | None = None,
+        is_promised: bool = False,
         timeout_ms: int,
     ) -> Receipt:
         """Store a chunk, or a fragment of one, on one target. The buffers must not change until this returns."""

@@ -10,11 +10,12 @@ ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_man
 is larger than that. Rounds (:meth:`ChunkWriter.store_round`) are beside these.
 """
 
+import copy
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import Final, NamedTuple
 
@@ -55,13 +56,13 @@ from shoalfs.fs.chunks.partial_chunk import PartialChunk
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
 from shoalfs.fs.chunks.slowness import Done
+from shoalfs.fs.chunks.sync_round import sync_once
 from shoalfs.fs.chunks.write_load import LOOK_S, Owed, WriteLoad
 from shoalfs.mds.messages import OBJECT_STORE, Inode, PlacementGroup, Receipt, Target, TargetState
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
 LONG_BATCHES_IN_FLIGHT_MAX: Final = 4  # of those that are larger than a default chunk
-SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
 _ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
 _OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
@@ -135,9 +136,22 @@ class ChunkWriter:
         self._failed = FailedTargets()
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
+        self._is_promised = False
         self._placement = Placement(metadata.map)
         self._loads: defaultdict[PoolId, WriteLoad] = defaultdict(WriteLoad)
         self._batch_parts: dict[PoolId, BatchParts] = {}
+
+    @cached_property
+    def in_reserves(self) -> "ChunkWriter":
+        """A writer of promised bytes (`fs/data/reservation.py`). For it a target is full only with its reserve."""
+        writer = copy.copy(self)
+        writer._is_promised, writer._full, writer._was_full = True, FailedTargets(), set()
+        return writer
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether a chunk waits for its targets."""
+        return any(slots.borrowed_tokens for slots in (self._slots, self._small_slots, self._long_slots))
 
     async def min_ack(self, pool: PoolId) -> int:
         """Receipts that a commit needs for each chunk of ``pool``. Fetches the cluster map if the pool is unknown.
@@ -201,7 +215,7 @@ class ChunkWriter:
                         chunk, need = begun.chunk, self._current().min_ack(inode.pool)
                         lacking = need - len(begun.receipts)
                         copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, lacking, owed)
-                        receipts, errors = await self._put(members, copies)
+                        receipts, errors = await self._put(members, copies._replace(is_promised=self._is_promised))
                     receipts = begun.receipts + receipts
                     begun = begun._replace(receipts=receipts, errors=errors)
                     if _is_stored(receipts, errors, need):
@@ -411,7 +425,7 @@ class ChunkWriter:
         pauses = Backoff(self._metadata)
         lacking = held
         while lacking:
-            unanswered = await self._sync_once(lacking, receipts)
+            unanswered = await sync_once(self._chunks, self._current(), self._counters, lacking, receipts)
             lacking = {chunk: held[chunk] for chunk in held if len(receipts[chunk]) < need[chunk]}
             if not lacking or not unanswered:
                 break
@@ -450,39 +464,13 @@ class ChunkWriter:
         return hot - {chunk for chunk, pool in pools.items() if len(receipts[chunk]) >= pool.data}
 
     async def _sync_when_back(self, need: Mapping[ChunkId, int], receipts: dict[ChunkId, tuple[Receipt, ...]]) -> None:
-        """Repeat :meth:`_sync_once` while a chunk lacks receipts and one of its targets is away."""
+        """Repeat the syncs while a chunk lacks receipts and one of its targets is away."""
         silent: Collection[TargetId] | None = None
         with Backoff(self._metadata) as pauses:
             while short := {chunk: self.holders(chunk) for chunk in need if len(receipts[chunk]) < need[chunk]}:
                 if silent is not None and not await pauses.outlast(self._current().awaited(silent)):
                     return
-                silent = await self._sync_once(short, receipts)
-
-    async def _sync_once(
-        self, held: Mapping[ChunkId, Collection[TargetId]], receipts: dict[ChunkId, tuple[Receipt, ...]]
-    ) -> set[TargetId]:
-        """Ask each target once and put its receipts into ``receipts``. Returns the targets that did not respond."""
-        by_target: dict[TargetId, list[ChunkId]] = {}
-        for chunk, targets in held.items():
-            receipts[chunk] = ()
-            for target in targets:
-                by_target.setdefault(target, []).append(chunk)
-        batches = [
-            (target, chunks[start : start + SYNC_CHUNKS_MAX])
-            for target, chunks in by_target.items()
-            for start in range(0, len(chunks), SYNC_CHUNKS_MAX)
-        ]
-        unanswered: set[TargetId] = set()
-        results = await settle_all([partial(self._sync_batch, target, chunks) for target, chunks in batches])
-        for (target, _), result in zip(batches, results, strict=True):
-            if isinstance(result, ShoalError):
-                self._counters["syncs_failed"] += 1
-                unanswered.add(target)
-                continue
-            for receipt in result:
-                if receipt.durable:
-                    receipts[receipt.chunk] = (*receipts[receipt.chunk], receipt)
-        return unanswered
+                silent = await sync_once(self._chunks, self._current(), self._counters, short, receipts)
 
     def _current(self) -> Placement:
         if self._placement.epoch != self._metadata.map.epoch:
@@ -590,13 +578,6 @@ class ChunkWriter:
         if all(error.retry is not Retry.REFRESH or isinstance(error, TargetDown) for error in errors):
             await pauses.next()
         return False
-
-    async def _sync_batch(self, target: TargetId, chunks: Sequence[ChunkId]) -> list[Receipt]:
-        """Sync chunks on one target. A chunk that it lacks gets no receipt."""
-        found = self._current().target(target)
-        if found is None:
-            raise TargetDown(f"target {target} is no longer in the cluster map")
-        return list(await self._chunks.sync(found, chunks))
 
 
 def _is_stored(receipts: Sequence[Receipt], errors: Sequence[ShoalError], need: int) -> bool:

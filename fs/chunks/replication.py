@@ -2,7 +2,7 @@
 
 *Fanout*: this client sends the chunk to all targets at once. *Chain*: it sends the chunk to the first target only, and
 chunkservers pass it on (docs/internals/data_path.md). That is for clients whose link is slower than those between
-servers. Fragments differ from target to target, so they always fan out.
+servers. Fragments differ from target to target, so they always fan out. So do chunks for the targets' reserves.
 
 A broken chain costs no copies: this client sends the chunk directly to targets that the chain did not reach, unless it
 has asked them itself.
@@ -39,6 +39,7 @@ class Copies(NamedTuple):
     durable: bool
     need: int
     owed: Owed
+    is_promised: bool = False
 
 
 class Replicator:
@@ -52,7 +53,7 @@ class Replicator:
     async def store(self, copies: Copies, members: Sequence[tuple[int, Target]]) -> list[Outcome]:
         """Store the chunk on ``members``, targets with their places in the group. Returns a receipt or an error for
         each, in their order. A chain begins with the first. Cancelled: any of them may have the chunk."""
-        if self._replication == "chain" and len(members) > 1 and not copies.pieces.fragments:
+        if self._replication == "chain" and len(members) > 1 and not (copies.pieces.fragments or copies.is_promised):
             return await self._along_chain(copies, members)
         return await settle_all([partial(self._directly, copies, *member) for member in members])
 
@@ -67,6 +68,7 @@ class Replicator:
             chunk_hash=digest,
             durable=copies.durable,
             fragment=copies.pieces.fragment(place),
+            is_promised=copies.is_promised,
             timeout_ms=REQUEST_TIMEOUT_MS_DEFAULT,
         )
         copies.owed.end(target.id, is_stored=True)

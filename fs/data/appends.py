@@ -20,13 +20,14 @@ APPENDED_BYTES_MAX: Final = 4 * MIB  # of one file; one commit links them all, s
 class Appends:
     """Invariant: these bytes are older than all other uncommitted bytes of the file, and are committed first."""
 
-    __slots__ = ("_committer", "_contents", "_data", "_sent_at_bytes", "cost_bytes")
+    __slots__ = ("_committer", "_contents", "_data", "_sent_at_bytes", "added_bytes", "cost_bytes")
 
     def __init__(self, contents: CommittedState, committer: Committer) -> None:
         self._contents = contents
         self._committer = committer
         self._data = bytearray()
         self.cost_bytes = 0
+        self.added_bytes = 0  # since the start
         # Their offset during a commit: another reply may show the new size before that of the commit comes.
         self._sent_at_bytes: int | None = None
 
@@ -48,7 +49,14 @@ class Appends:
 
     def add(self, data: Buffer) -> None:
         self._data += data
+        self.added_bytes += len(data)
         self._count()
+
+    def take(self) -> bytearray:
+        """Remove them all, for a caller that knows their offset."""
+        data = self._data
+        self.clear()
+        return data
 
     def clear(self) -> None:
         self._data = bytearray()  # a commit in progress keeps the old one
@@ -64,15 +72,16 @@ class Appends:
         if low < high:
             yield low, self._data[low - offset : high - offset]
 
-    async def commit(self, in_doubt: Callable[[], None]) -> None:
-        """Commit what is here now; more may be added meanwhile. The caller holds the file's lock. Failed or cancelled:
-        the bytes stay, and ``in_doubt`` is called if they may have landed all the same."""
-        data, count = self._data, len(self._data)
-        if not count:
+    async def commit(self, in_doubt: Callable[[], None], end_bytes: int | None = None) -> None:
+        """Commit what is here now, or was when ``added_bytes`` had the value ``end_bytes``; more may be added
+        meanwhile. The caller holds the file's lock. Failed or cancelled: the bytes stay, and ``in_doubt`` is called if
+        they may have landed all the same."""
+        data, count = self._data, len(self._data) - (0 if end_bytes is None else self.added_bytes - end_bytes)
+        if count <= 0:
             return
         self._sent_at_bytes = expected = self._offset_bytes
         try:
-            if await self._committer.append(bytes(data)) != expected:
+            if await self._committer.append(data[:count]) != expected:
                 self._contents.mixed = True
         except BaseException:
             if self._committer.may_have_landed:

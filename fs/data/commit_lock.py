@@ -2,7 +2,7 @@
 affects."""
 
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 import trio
@@ -33,7 +33,8 @@ class CommitLock:
     ``check`` is called before and after waiting, and after the block; it raises PosixError if the file is lost. So a
     loss during a commit fails the call that would have confirmed the bytes. ``begin`` is called with the lock.
     ``failed`` gets a ShoalError that ends the block. ``broken`` gets any other exception, and returns the error to
-    raise instead. ``done`` is called at the end, still under the lock.
+    raise instead. ``done`` is called at the end, still under the lock. ``closes`` waits for the closes that
+    have the lock, if any do.
     """
 
     lock: trio.Semaphore
@@ -42,12 +43,14 @@ class CommitLock:
     failed: Callable[[ShoalError], None]
     broken: Callable[[Exception], PosixError]
     done: Callable[[], None]
+    closes: Callable[[], Awaitable[None]]
 
     async def __aenter__(self) -> None:
         self.check()
         try:
             self.lock.acquire_nowait()
         except trio.WouldBlock:
+            await self.closes()
             await self.lock.acquire()
         try:
             self.check()

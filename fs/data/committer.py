@@ -15,7 +15,7 @@ Steps of a commit, and what remains if this client dies before the next step:
 4. Release the bytes. *Nothing is left to do.*
 
 A file that was created locally, and that the metadata service does not know yet, is sent together with its content,
-many files in one request (`fs/pending/deferred_close.py`). :meth:`Committer.whole` returns that content, and step 3 is
+many files in one request (`fs/pending/closed_files.py`). :meth:`Committer.whole` returns that content, and step 3 is
 ``CREATE``. *Remains before it: the chunks, as after 1, and no file.*
 
 A small append, or a small synced write at the end of the file, skips steps 1 and 2: its commit has the bytes
@@ -61,6 +61,7 @@ from shoalfs.fs.data.pending_writes import (
     give_up_refused,
     patches_of,
 )
+from shoalfs.fs.data.reservation import Reservation
 from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
@@ -90,9 +91,12 @@ class Committer:
         fetcher: ExtentFetcher,
         merger: Merger,
         refused: RefusedChunks,
+        reservation: Reservation,
     ) -> None:
         self.session = NO_SESSION  # under which the bytes were written; set by the holder of the file's lock
+        self.is_promised = False  # the writes have returned, so they may use the reserves; set likewise
         self.refused = refused
+        self._reservation = reservation
         self.truncation: SetAttr | None = None  # to no bytes; it precedes all written bytes, and is not committed
         self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
         self.is_landing = False  # the commit of an append is being sent
@@ -116,11 +120,34 @@ class Committer:
             return
         self._in_flight[unit] = landed = trio.Event()
         try:
-            offset = unit.offset_bytes + shift_bytes
-            unit.stored = await self._writer.store(self._contents.inode, offset, unit.payload, durable=True)
+            unit.stored = await self._store(unit.offset_bytes + shift_bytes, unit.payload)
         finally:
             del self._in_flight[unit]
             landed.set()
+
+    async def _store(self, offset_bytes: int, payload: Sequence[memoryview]) -> Stored:
+        """The reserves are used only once the reservation has ended, so that no more is accepted than they hold."""
+        inode = self._contents.inode
+        try:
+            stored = await self._writer.store(inode, offset_bytes, payload, durable=True)
+        except ShoalError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            self._reservation.refused(inode.pool)
+            if not self.is_promised:
+                raise
+            return await self._writer.in_reserves.store(inode, offset_bytes, payload, durable=True)
+        self._reservation.stored(inode.pool)
+        return stored
+
+    async def store_whole(self, whole: "WholeFile", *, is_stale: bool) -> None:
+        """Store what is missing of it. ``is_stale``: the leader has refused its chunks."""
+        if is_stale:
+            await self._give_up_refused(whole.units)
+        await self._store_all([*whole.units])
+
+    async def _give_up_refused(self, units: Iterable[Unit]) -> None:
+        give_up_refused(units, {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets})
 
     def store_later(self, unit: Unit, queue: StoreQueue, failed: Callable[[Exception], None]) -> None:
         """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
@@ -147,6 +174,14 @@ class Committer:
 
         await self._until_current(attempt, lambda: self._backlog.units)
 
+    async def commit_first(self, units: tuple[Unit, ...]) -> None:
+        """As :meth:`commit`, for these units at the beginning of the backlog."""
+
+        def left() -> tuple[Unit, ...]:
+            return tuple(filter(self._backlog.has, units))
+
+        await self._until_current(lambda: self._commit_backlog(left(), for_fsync=False), left)
+
     def whole(self) -> "WholeFile | None":
         """The whole content of a file without any commit, if the request that creates the file can contain it."""
         inode = self._contents.inode
@@ -164,12 +199,11 @@ class Committer:
         return WholeFile(self, units, bytes(data))
 
     @staticmethod
-    async def store_wholes(wholes: Sequence["WholeFile"], store_many: StoreMany) -> list[ShoalError | None]:
-        """As :meth:`store` for all units of several files, with one call of ``store_many``. Returns their errors."""
+    async def store_wholes(wholes: Sequence["WholeFile"], store_many: StoreMany) -> None:
+        """As :meth:`store` for all units of several files, with one call of ``store_many``, and one attempt."""
         units = [(whole.committer, unit) for whole in wholes for unit in whole.units]
         while busy := [one._in_flight[unit] for one, unit in units if unit in one._in_flight]:
             await busy[0].wait()
-        errors: dict[Committer, ShoalError] = {}
         units = [(one, unit) for one, unit in units if unit.stored is None or not unit.stored.is_durable]
         landed = trio.Event()
         for one, unit in units:
@@ -184,12 +218,9 @@ class Committer:
             for one, unit in units:
                 del one._in_flight[unit]
             landed.set()
-        for (one, unit), result in zip(missing, results, strict=True):
-            if isinstance(result, ShoalError):
-                errors.setdefault(one, result)
-            else:
+        for (_, unit), result in zip(missing, results, strict=True):
+            if isinstance(result, Stored):
                 unit.stored = result
-        return [errors.get(whole.committer) for whole in wholes]
 
     def committed_whole(self, whole: "WholeFile", created: Inode) -> None:
         """The file was created with this content."""
@@ -232,8 +263,7 @@ class Committer:
                 if is_conflict:
                     await self._fetcher.refetch()
                 else:
-                    epochs = {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets}
-                    give_up_refused(units(), epochs)
+                    await self._give_up_refused(units())
                 attempts_left -= not is_conflict or self._contents.inode.data_version == data_version
                 if not attempts_left:
                     raise
@@ -291,7 +321,7 @@ class Committer:
         units = self._backlog.units
         patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
         request = CommitInline(self._contents.inode.ino, patches, replaces=self.truncation is not None)
-        reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed, self.session)
+        reply = await self._send(Op.COMMIT_INLINE, request)
         self._contents.committed_inline(reply, patches, replaces=request.replaces)
         self.truncation = None
         self._backlog.drop(units)
@@ -312,7 +342,7 @@ class Committer:
         patches = (Patch(0, bytes(view)),)
         request = CommitInline(self._contents.inode.ino, patches, append=True)
         with self._landing():
-            reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed, self.session)
+            reply = await self._send(Op.COMMIT_INLINE, request)
         self._contents.committed_inline(reply, (Patch(reply.offset_bytes, patches[0].data),))
         return reply.offset_bytes
 
@@ -395,7 +425,7 @@ class Committer:
         request gave them."""
         landed = -1
         while True:
-            reply = await self._metadata.mutate(Op.COMMIT_EXTENTS, request, Committed, self.session)
+            reply = await self._send(Op.COMMIT_EXTENTS, request)
             shift_bytes = reply.offset_bytes if request.append else 0
             done, left = divide(request.extents, reply)
             if shift_bytes:
@@ -409,6 +439,11 @@ class Committer:
             request = msgspec.structs.replace(
                 request, extents=left, inline_version=None if done else request.inline_version
             )
+
+    async def _send(self, op: Op, request: CommitInline | CommitExtents) -> Committed:
+        if self.is_promised:
+            request = msgspec.structs.replace(request, is_promised=True)
+        return await self._metadata.mutate(op, request, Committed, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:
         """The inline bytes, as a unit that is linked below everything else when the file stops being inline, with their
@@ -469,6 +504,10 @@ class WholeFile(NamedTuple):
     committer: Committer
     units: tuple[Unit, ...]
     data: bytes | None = None
+
+    @property
+    def is_stored(self) -> bool:
+        return all(unit.stored is not None and unit.stored.is_durable for unit in self.units)
 
     def linked(self) -> Held:
         """What to send with a file whose units are stored."""

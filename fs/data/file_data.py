@@ -44,8 +44,9 @@ from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.kept_writes import KeptWrites
 from shoalfs.fs.data.merging.merger import Merger
-from shoalfs.fs.data.pending_writes import Backlog, Unit, patches_of
+from shoalfs.fs.data.pending_writes import Backlog, ClosedBytes, Unit, patches_of
 from shoalfs.fs.data.read_merge import gaps_in, join
+from shoalfs.fs.data.reservation import Reservation
 from shoalfs.mds.messages import (
     NOW,
     ROOT_CREDENTIALS,
@@ -78,6 +79,7 @@ class Services:
     writer: ChunkWriter
     reader: ChunkReader
     budget: DirtyThrottle
+    reservation: Reservation
     counters: Counter[str]
     wrote: Callable[["FileData"], None]
     cleaned: Callable[["FileData"], None]
@@ -95,7 +97,7 @@ class FileData:
 
     **Refused.** A file without free space for its bytes (ENOSPC and the like), or with a fault, accepts no more until a
     commit succeeds. Other writers do not wait for the memory that it uses. Its bytes are kept until the last writer has
-    got the error (:meth:`give_up`), or until their lease is recalled.
+    got the error (:meth:`give_up`).
 
     **Faults.** Any other exception becomes PosixError(EIO), and is treated like ENOSPC. If it interrupts the tracking
     of written bytes, none of them is ever committed: this file is lost, as when the session ends, but no other
@@ -110,8 +112,16 @@ class FileData:
         self.merger = Merger(services.metadata, services.writer, services.reader, contents, self._fetcher, watch)
         refused = RefusedChunks(services.discard)
         self._committer = Committer(
-            services.metadata, services.writer, contents, backlog, self._fetcher, self.merger, refused
+            services.metadata,
+            services.writer,
+            contents,
+            backlog,
+            self._fetcher,
+            self.merger,
+            refused,
+            services.reservation,
         )
+        self.whole = self._committer.whole  # of what :meth:`begin_close` has just taken of a new file
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._contents = contents
         self._dirty = DirtyRanges(inode.chunk_bytes)
@@ -121,6 +131,7 @@ class FileData:
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._lock = trio.Semaphore(1, max_value=1)  # a trio.Lock could not be released by another task
+        self._closes = 0  # that have the lock together, until their commits
         self.kept = KeptWrites()
         self.dropped: PosixError | None = None  # a new one whenever bytes that were not kept are dropped
         self._written_in = NO_SESSION  # the session under which the file became dirty
@@ -390,7 +401,8 @@ class FileData:
         appends = self._appends
         if self._dirty or self.backlog or self._lost or self._refused or not self._services.budget.has_room:
             return False
-        if self._committer.truncation or self._appends_waiting or (not self._lock.value and not appends.is_committing):
+        is_locked = not (self._lock.value or appends.is_committing or self._closes)
+        if self._committer.truncation or self._appends_waiting or is_locked:
             return False  # the end may be about to move
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             return False
@@ -428,16 +440,16 @@ class FileData:
             self._appends_waiting -= 1
             budget.charge(-len(data), -len(data))
 
-    async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
+    async def flush(self, *, durable: bool) -> None:
         """Commit everything written before this call through any handle of this mount. It is on the disks of
         ``min_ack`` targets and of a quorum of the metadata service when this returns. ``durable``: for an fsync, which
-        covers cloned chunks too. ``is_last_try``: the lease ends, so what cannot be committed is lost."""
+        covers cloned chunks too."""
         if not (self.needs_fsync if durable else self.is_dirty):
             # No commit is in progress either: bytes stay in the backlog until its reply. Closing a file that was only
             # read comes here, and must not cost a task switch.
             self._raise_if_lost()
             return
-        async with self._exclusive(is_last_try=is_last_try):
+        async with self._exclusive():
             kept = self.kept.count
             if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
                 self._services.metadata.keep_times(self.inode)
@@ -472,48 +484,59 @@ class FileData:
         self._contents.stepped_version, self._contents.mixed = 0, True
         self._lost = error if is_open else None
 
-    def begin_whole(self) -> WholeFile | None:
-        """All content of a file that the metadata service does not know, for the request that creates it. Until
-        :meth:`end_whole` nothing else of the file is committed. None: it has to be flushed."""
-        if self._lost is not None or self._appends:
+    def begin_close(self, *, is_new: bool, only_appends: bool = False) -> ClosedBytes | None:
+        """Take all uncommitted bytes for a close that does not wait. Until :meth:`end_close` only closes commit the
+        file. ``is_new``: the metadata service does not know it. None: it has to be flushed, because another task is
+        at work, or it has other writes than the appends that are asked for."""
+        is_busy = self._lock.statistics().tasks_waiting if self._closes else not self._lock.value
+        has_others = self._dirty or self.backlog or self._committer.truncation
+        if self._lost is not None or is_busy or (has_others and (only_appends or self._appends)):
             return None
         try:
-            self._lock.acquire_nowait()
-        except trio.WouldBlock:
-            return None
-        whole = None
-        try:
-            if self._written_ns or not self.size_bytes:
-                # Otherwise files would be ordered by the times of their commits.
-                self._services.metadata.keep_times(self.inode)
+            if is_new and self._appends:
+                self._put(0, self._appends.take(), self._written_ns, is_given=True)
+            if is_new and (self._written_ns or not self.size_bytes):
+                self._services.metadata.keep_times(self.inode)  # or files would be ordered by their commits
             if self._dirty:
                 self._take(self._dirty.take_all)
-            whole = self._committer.whole()
         except PosixError:
             return None  # the file is lost; the next flush reports it
-        finally:
-            if whole is None:
-                self._lock.release()
-        return whole
+        if not self._closes:
+            self._lock.acquire_nowait()
+        self._closes += 1
+        return ClosedBytes(self.backlog.units, self._appends.added_bytes, self.kept.count, self._cost_bytes)
 
-    def take_closed(self) -> WholeFile:
-        """The dirty bytes, which must not fit into the inode, so that they can be stored before :meth:`begin_whole`.
-        Raises PosixError(EIO)."""
-        return WholeFile(self._committer, tuple(self._take(self._dirty.take_all)))
+    def end_close(self) -> None:
+        self._closes -= 1
+        if not self._closes:
+            self._lock.release()
 
-    def end_whole(self, whole: WholeFile, result: Inode | ShoalError | None) -> None:
-        """The file was created with this content, or could not be. None: the outcome is unknown, and it is tried
-        again."""
+    async def store_whole(self, whole: WholeFile, *, is_stale: bool) -> None:
+        """As :meth:`Committer.store_whole`, for a close."""
+        async with self._exclusive(is_of_close=True):
+            await self._committer.store_whole(whole, is_stale=is_stale)
+
+    def created_whole(self, whole: WholeFile, inode: Inode) -> None:
+        """The file was created with this content."""
         try:
-            if isinstance(result, ShoalError):
-                self._turn_failed(self._written_in, result, of_all=True)
-            elif result is not None:
-                self._committer.committed_whole(whole, result)
+            self._committer.committed_whole(whole, inode)
             self._recharge()
         except Exception as error:
             self.break_off(error)
-        finally:
-            self._lock.release()
+
+    def created_empty(self, inode: Inode) -> None:
+        """It was created without its content, perhaps in another pool than that of its chunks."""
+        self._contents.learn(inode, b"")
+        for unit in self.backlog.units:
+            unit.stored = None
+
+    async def commit_closed(self, closed: ClosedBytes) -> None:
+        """Commit what :meth:`begin_close` has returned, after what it has returned before."""
+        async with self._exclusive(is_of_close=True):
+            await self._appends.commit(self._doubt_appends, closed.appended_bytes)
+            await self._committer.commit_first(closed.units)
+            self.kept.ended(closed.writes)
+            self._look_at_pieces()
 
     def created_with(self, stored: Stored) -> None:
         """This mount has created the file with this one chunk."""
@@ -676,6 +699,7 @@ class FileData:
         """An exception interrupted the tracking of written bytes. Returns the error that all calls on this file raise
         from now on."""
         self._lost = lost = self._fault(error)
+        self._services.counters["files_lost"] += bool(self.kept)
         self._dirty = DirtyRanges(self._contents.inode.chunk_bytes)
         self.backlog.clear()
         self._committer.truncation = None
@@ -690,6 +714,7 @@ class FileData:
         dropped, and all further calls on this file fail, because a reader would not get what was written."""
         if self.is_dirty:
             log.error("inode %d: uncommitted writes are lost: %s", self.ino, error)
+            self._services.counters["files_lost"] += bool(self.kept) and not self._closes  # the queue counts those
             self._lost = error
             self._drop_uncommitted()
         self._contents.forget()
@@ -730,20 +755,20 @@ class FileData:
         if self._lost is not None:
             raise PosixError(self._lost.errno, str(self._lost))
 
-    def _exclusive(self, session: SessionId = NO_SESSION, *, is_last_try: bool = False) -> CommitLock:
+    def _exclusive(self, session: SessionId = NO_SESSION, *, is_of_close: bool = False) -> CommitLock:
         """A context with exclusive access to the committed file: for one call that began under ``session``, or else for
-        a commit of written bytes, whose failure concerns all handles."""
+        a commit of written bytes, whose failure concerns all handles. ``is_of_close``: that has the lock already."""
         committer = self._committer
 
         def begin() -> None:
-            committer.session = session or self._written_in
+            committer.session, committer.is_promised = session or self._written_in, not session and bool(self.kept)
 
         def failed(error: ShoalError) -> None:
             self._turn_failed(committer.session, error, of_all=not session)
-            if is_last_try:
-                self.lose(error)
 
-        return CommitLock(self._lock, self._raise_if_lost, begin, failed, self._fault, self._recharge)
+        lock = trio.Semaphore(1) if is_of_close else self._lock
+        closes = partial(self._services.metadata.wait_closed, self.ino)
+        return CommitLock(lock, self._raise_if_lost, begin, failed, self._fault, self._recharge, closes)
 
     def _turn_failed(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
         if isinstance(error, SessionGone) and self._written_in > session:

@@ -32,6 +32,7 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.compactor import Compactor
 from shoalfs.fs.data.plain_files import PlainFiles
 from shoalfs.fs.data.readahead import Readahead
+from shoalfs.fs.data.reservation import Reservation
 from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Extent, Inode
@@ -84,12 +85,15 @@ class FileTable:
         )
         self._write_back = WriteBack(budget.dirty_bytes, writer)
         self.pressed, self.progress = self._write_back.pressed, self._write_back.progress
+        self.is_storing: Callable[[], bool] = lambda: writer.is_storing
         self.budget = self._write_back.budget
+        self.reservation = Reservation(metadata, self.budget)
         self._services = Services(
             metadata=metadata,
             writer=writer,
             reader=self.reader,
             budget=self._write_back.budget,
+            reservation=self.reservation,
             counters=self.counters,
             wrote=self._wrote,
             cleaned=self._write_back.cleaned,

@@ -93,6 +93,16 @@ class Unit:
         ]
 
 
+class ClosedBytes(NamedTuple):
+    """What a file had at a close: units of its backlog, or its appends up to ``appended_bytes`` of all that it ever
+    had. ``writes``: the count of its kept writes."""
+
+    units: tuple[Unit, ...]
+    appended_bytes: int
+    writes: int
+    size_bytes: int
+
+
 def give_up_refused(units: Iterable[Unit], epochs: Mapping[TargetId, int]) -> None:
     """A commit of these units was rejected because of their chunks: mark those that have to be stored again as not
     stored. These are the units with a receipt of an old epoch. If there are none, the cause is another one (an earlier

@@ -97,4 +97,5 @@ def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
     yield counter("mount_steps", "Changes of names that returned before their commit.", counts.steps_made)
     yield gauge("mount_pending_steps", "Those of them that are not committed yet.", counts.steps)
     yield counter("mount_step_losses", "How often some of them were lost.", pending.losses)
+    yield counter("mount_lost_changes", "Changes and files that were lost after their calls returned.", counts.lost)
     yield counter("mount_events", "Failures, retries, prefetches, scans and merges.", events, "event")

@@ -347,6 +347,8 @@ async def _commit_last(parts: Parts, options: MountOptions) -> None:
     note(loss)
     try:
         loss = await commit_until_stalled(parts, partial(note, loss))
+        if not loss and (count := parts.pending.counts.lost):
+            loss = f"changes were lost earlier, after their calls had returned ({count} in all)"
     finally:
         note(loss)
         if loss:

@@ -149,10 +149,10 @@ class KeptFile(FileData):
         requests.current().is_appending = lambda: self._committer.is_landing
         return await super().append(data)
 
-    async def flush(self, *, durable: bool, is_last_try: bool = False) -> None:
+    async def flush(self, *, durable: bool) -> None:
         before = self._kept.journal.mark()
         with requests.outside_request():  # a truncation is a SETATTR, as the chmod that commits it
-            await super().flush(durable=durable, is_last_try=is_last_try)
+            await super().flush(durable=durable)
         self._kept.journal.remove(self.ino, before)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:

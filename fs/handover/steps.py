@@ -1,4 +1,4 @@
-"""KeptSteps: the mount's list of uncommitted changes (`fs/pending/step_list.py`), recorded for a successor.
+"""KeptSteps: the mount's queue of uncommitted changes (`fs/pending/change_queue.py`), recorded for a successor.
 
 A step is recorded together with the outcome of its call, before the reply. Before a batch leaves, the numbers of its
 entries are recorded with its sequence number. A successor first learns the outcome of that batch, as of any command
@@ -16,7 +16,7 @@ from shoalfs.base.method import Message
 from shoalfs.fs.handover.handles import KeptHandles
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import Requests
-from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep, StepRecords
+from shoalfs.fs.meta.step_records import Inherited, Recorded, RecordedClose, RecordedFile, RecordedStep, StepRecords
 from shoalfs.mds.client.slots import STEPS_SLOTS
 from shoalfs.mds.messages import Stepped
 
@@ -32,6 +32,8 @@ class KeptSteps(StepRecords):
     def __init__(self, records: Records, requests: Requests, handles: KeptHandles) -> None:
         self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
         self._entries = Table[int, _Entry](records, "step", int, _Entry)
+        self._closes = Table[int, InodeId](records, "close", int, InodeId)  # entries, too
+        self._recorded_closes: set[int] = set()
         self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
         self._lost = Table[InodeId, bool](records, "lost", InodeId, bool)
         self._requests = requests
@@ -39,28 +41,40 @@ class KeptSteps(StepRecords):
 
     def last_number(self) -> int:
         """Entries with higher numbers follow all that are recorded, and were in no batch."""
-        return max((*self._entries.read(), *chain(*self._batch.read().values())), default=0)
+        return max((*self._entries.read(), *self._closes.read(), *chain(*self._batch.read().values())), default=0)
 
     def take(self, written: Iterable[InodeId]) -> Inherited:
         """Removes the entries. The caller puts them again, under its own numbers, before the next commit."""
-        entries = self._entries.read()
-        for number in entries:
+        entries: dict[int, Recorded] = {}
+        for number, either in self._entries.read().items():
             self._entries.remove(number)
+            entries.update((number, entry) for entry in either if entry is not None)
+        for number, ino in self._closes.read().items():
+            self._closes.remove(number)
+            entries[number] = RecordedClose(ino)
         for slot, numbers in self._batch.read().items():
             self._batch.remove(slot)
             if (body := self._requests.stepped.get(slot)) is not None:
                 for number, outcome in zip(numbers, msgspec.msgpack.decode(body, type=Stepped).outcomes, strict=False):
                     if not outcome.code:
                         entries.pop(number, None)
-        left = [entry for number in sorted(entries) for entry in entries[number] if entry is not None]
+        left = [entries[number] for number in sorted(entries)]
         batches = max(map(self._requests.last_sequence, STEPS_SLOTS))
         return Inherited(left, batches, written, self.unreleased.read(), self._lost.read())
 
-    def put(self, number: int, entry: RecordedStep | RecordedFile) -> None:
-        self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
+    def put(self, number: int, entry: Recorded) -> None:
+        if isinstance(entry, RecordedClose):
+            self._closes.put(number, entry.ino)
+            self._recorded_closes.add(number)
+        else:
+            self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
 
     def remove(self, number: int) -> None:
-        self._entries.remove(number)
+        if number in self._recorded_closes:
+            self._recorded_closes.remove(number)
+            self._closes.remove(number)
+        else:
+            self._entries.remove(number)
 
     def sending(self, commands: Iterable[Iterable[int]]) -> None:
         for slot, numbers in zip(STEPS_SLOTS, commands, strict=False):

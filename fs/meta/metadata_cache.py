@@ -80,6 +80,9 @@ class Listener(Protocol):
     def changing(self, requests: Sequence[Message]) -> AbstractContextManager[None]:
         """Encloses mutations while they are on their way."""
 
+    async def wait_closed(self, ino: InodeId, /) -> None:
+        """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
+
     def keep_times(self, inode: m.Inode, /) -> None:
         """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
 
@@ -105,6 +108,7 @@ class MetadataCache:
         clock: Callable[[], float],
     ) -> None:
         self.outages = session.outages
+        self.refresh_map, self.chunk_sequence = session.refresh_map, session.chunk_sequence
         self._views = SnapshotViews()
         self.hits = 0  # requests answered from the cache
         self.replies = changing.replies
@@ -165,11 +169,12 @@ class MetadataCache:
     def voters(self) -> int:
         return self._session.voters
 
-    async def refresh_map(self) -> m.ClusterMap:
-        return await self._session.refresh_map()
+    @property
+    def room(self) -> m.Room:
+        return self._session.room
 
-    async def chunk_sequence(self) -> int:
-        return await self._session.chunk_sequence()
+    async def wait_closed(self, ino: InodeId) -> None:
+        await self._listener.wait_closed(ino)
 
     def keep_times(self, inode: m.Inode) -> None:
         self._listener.keep_times(inode)

@@ -3,7 +3,7 @@
 This class notes nothing. A mount with a holder has `fs/handover/steps.py` in its place.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
@@ -23,17 +23,26 @@ class RecordedFile(NamedTuple):
 
     request: m.Create
     directory_ns: int | None
-    has_place: bool
+    is_promised: bool  # it is in the queue, and was not put there by a call that waits
+
+
+class RecordedClose(NamedTuple):
+    """The close of an older file, without its bytes."""
+
+    ino: InodeId
+
+
+Recorded = RecordedStep | RecordedFile | RecordedClose
 
 
 class Inherited(NamedTuple):
     """What the previous process has left."""
 
-    entries: Sequence[RecordedStep | RecordedFile]  # that the leader has not applied, in their order
+    entries: Sequence[Recorded]  # that the leader has not applied, in their order
     batches: int  # the number of the last batch
     written: Iterable[InodeId]  # files with uncommitted bytes
     leased: Iterable[InodeId]  # that the leader may count as open
-    lost: Iterable[InodeId]  # whose next fsync has to fail
+    lost: Collection[InodeId]  # whose next fsync has to fail
 
 
 class MadeRecords:
@@ -68,8 +77,8 @@ class StepRecords:
 
     made = MadeRecords()
 
-    def put(self, number: int, entry: RecordedStep | RecordedFile) -> None:
-        """The list has this entry now."""
+    def put(self, number: int, entry: Recorded) -> None:
+        """The queue has this entry now."""
 
     def remove(self, number: int) -> None:
         """It does not have it any more."""

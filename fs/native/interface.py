@@ -69,6 +69,7 @@ class Made(NamedTuple):
     data: bytes
     attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
     directory_ns: int
+    is_flushed: bool  # a close has returned since its last write, but the kernel may not have released it yet
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
 
     def request(self, parent: InodeId) -> m.Create:
@@ -275,18 +276,21 @@ class Creates(Protocol):
     def give_numbers(self, first: int, count: int, /) -> None:
         """Provide inode numbers for new files. They replace the unused ones."""
 
+    def limit_made(self, bytes_max: int, /) -> int:
+        """Accept no more bytes of new files while it has so many. Returns the most that it may have from now on."""
+
     def numbers_left(self) -> int:
         """How many inode numbers are unused."""
 
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
-        """Take over this file, the files of this directory, or all files (0). Closed ones come first, in the order of
-        their closes. Each is (parent, name, node, handle, mode, umask, flags, uid, gid, closed, made_ns, written_ns,
-        data, attributes). attributes: None, or (mode, uid, gid, atime_ns, mtime_ns, ctime_ns) with the values that a
-        program has set or seen."""
+        """Take over this file, the files of this directory, or all files (0); with a closed one also all that were
+        closed before it. Closed ones come first, in the order of their closes. Each has the fields of :class:`Made`.
+        attributes: None, or (mode, uid, gid, atime_ns, mtime_ns, ctime_ns) with the values that a program has set or
+        seen."""
 
     def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
         """As take_made(), for at most `limit` closed files, and also for open ones that were created before that
-        time."""
+        time. If that is not 0, the last closed file is left until its release."""
 
 
 class MadeCopies(Protocol):

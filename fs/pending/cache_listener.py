@@ -9,14 +9,15 @@ from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.claimed_names import ClaimedNames
+from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 M = TypeVar("M", bound=Message)
@@ -29,39 +30,43 @@ class CacheListener:
     def __init__(
         self,
         core: Core,
-        below: tuple[StepList, LeasedView, NativeCreates, Commits],
+        below: tuple[ChangeQueue, LeasedView, NativeCreates, Commits],
+        closes: ClosedFiles,
         directories: DirectoryLeases | None,
         creates: LocalCreates,
         names: LocalNames,
         claims: ClaimedNames,
     ) -> None:
-        steps, view, native, commits = below
+        queue, view, native, commits = below
         self.claimed = claims.name
         self.view = native.view
         self.peek = view.with_own_changes  # as ``view``, without taking over the native extension's files
         self.revoke = native.revoke
-        self.shown = steps.shown
+        self.shown = queue.shown
         self.settle = commits.settle
+        self.wait_closed = closes.wait_for
         self.keep_times = creates.keep_times
         self._cache = core.cache
         self._metadata = core.metadata
-        self._steps = steps
+        self._queue = queue
         self._view = view
         self._native = native
         self._commits = commits
+        self._closes = closes
         self._directories = directories
         self._creates = creates
         self._names = names
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         with self._names.at_leader(request):
-            await self._names.before(request)
+            if isinstance(request, m.CommitInline | m.CommitExtents):
+                request = self._creates.with_kept_time(request)
             if (committed := await self._commit_earlier(request)) is not None:
                 return cast("M", committed)
             if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
                 self._creates.written(request.ino)
             if isinstance(request, m.CommitInline | m.CommitExtents):
-                request = self._creates.with_kept_time(request)
+                request = self._creates.with_kept_time(request)  # the creation of its file may have left some
             (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
             if isinstance(answer, ShoalError):
                 raise answer
@@ -73,15 +78,23 @@ class CacheListener:
             return answer
 
     async def _commit_earlier(self, request: Message) -> m.Committed | None:
-        """Commit what matters to the request. Returns its reply if it was sent with the creation of its file."""
-        if not (self._steps.files or self._steps.steps):
-            return None
-        if isinstance(request, m.CommitInline | m.CommitExtents) and request.ino in self._steps.files:
+        """Commit all earlier closes and steps, and the open files that matter to the request. Returns its reply if it
+        has travelled with them. A change of names or attributes fails if they are lost meanwhile."""
+        if isinstance(request, m.CommitInline | m.CommitExtents | m.SetAttr) and request.ino in self._closes:
+            return await self._closes.send(request)  # the close has the file's lock, so this is its commit
+        if isinstance(request, m.CommitInline | m.CommitExtents) and request.ino in self._queue.files:
             committed = await self._commits.commit_with_bytes(request)
             if committed is not None:
                 return committed
-        made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) else None
+        is_pending = isinstance(request, m.CommitExtents) and request.ino in self._queue.files
+        made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) and is_pending else None
+        losses, footprint = self._commits.losses.count, m.FOOTPRINT_OF.get(type(request))
+        effect = m.Effect.NONE if footprint is None else footprint.effect
         await self._commits.settle(request)
+        if effect is not m.Effect.NONE:
+            await self._commits.commit_queue()
+        if effect not in (m.Effect.NONE, m.Effect.CONTENTS):
+            self._commits.losses.check_since(losses)
         if made is not None and (cached := self._cache.inode(made.ino)) is not None and cached.pool != made.pool:
             raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
         return None

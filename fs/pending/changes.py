@@ -4,14 +4,18 @@ A call that no other client can observe returns without a request (docs/internal
 bottom up:
 
 =================== ===========================================================================================
-`step_list`         the changes in the order of the calls, and their sending
-`deferred_close`    closed files: stores their chunks in batches, and commits them, new ones through the list
-`leased_view`       directories and files as the list has left them
+`change_queue`      the closes and steps in the order of the calls: a pure state machine
+`queue_sender`      sends it in batches (`batches`), and lets calls wait for it
+`closed_files`      stores the chunks of the closes in it; `close_commits` commits those that need a task
+`credits`           decides which writes have a reservation
+`failed_closes`     tries again what a close could not commit
+`leased_view`       directories and files as the queue has left them
 `native_creates`    takes over the files that the native extension has created
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
-`local_create`      and `local_names` put new files, and other changes, into the list
+`local_create`      and `local_names` put new files, and other changes, into the queue
 `data_steps`        makes complete steps of what is written to small files
+`closing`           decides which closes return early
 `claimed_names`     puts new files there in shared directories
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
@@ -20,60 +24,51 @@ bottom up:
 =================== ===========================================================================================
 """
 
-import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.step_records import Inherited
+from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep
 from shoalfs.fs.native.interface import Creates
-from shoalfs.fs.pending import step_list
 from shoalfs.fs.pending.cache_listener import CacheListener
 from shoalfs.fs.pending.claimed_names import ClaimedNames
+from shoalfs.fs.pending.closed_files import ClosedFiles
+from shoalfs.fs.pending.closing import Closing
 from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.credits import Credits
 from shoalfs.fs.pending.data_steps import DataSteps
-from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
 from shoalfs.fs.pending.entry_leases import EntryLeases
+from shoalfs.fs.pending.failed_closes import FailedCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.lost_steps import Handle
-from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.modes import Modes
+from shoalfs.fs.pending.native_creates import Adopters, NativeCreates
+from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.range_leases import RangeLeases
-from shoalfs.fs.pending.step_list import Hooks, StepList
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 
-log = logging.getLogger("shoal.fs.pending")
+__all__ = ["Counts", "Modes", "PendingChanges"]
 
 
 class Counts(NamedTuple):
-    """``files`` and ``steps`` are not committed yet; ``steps_made`` counts all since the start."""
+    """``files`` and ``steps`` are not committed yet; ``steps_made`` counts all since the start, and ``lost``
+    the changes and files that were lost after their calls had returned."""
 
     files: int
     steps: int
     steps_made: int
-
-
-class Modes(NamedTuple):
-    """Which calls return before their commit."""
-
-    creates_locally: bool  # False: the leader creates all files
-    takes_ranges: bool  # of files that other mounts write to; a successor would not know them
-    ordered_names: bool  # other changes of names do, too
-    ordered_close: bool  # with these: so does the close of any small change, however seldom programs make one
-    durable_close: bool  # none does: a close is an fsync of the file
-
-    @property
-    def returns_early(self) -> bool:
-        return self.creates_locally and not self.durable_close
+    lost: int
 
 
 _OPS: Final = {
@@ -83,11 +78,6 @@ _OPS: Final = {
     m.Unlink: m.Op.UNLINK,
     m.Rmdir: m.Op.RMDIR,
 }
-
-
-def _rewrites_later(core: Core, directories: DirectoryLeases) -> bool:
-    """Whether the close of an older file need not wait. Not in a cluster whose commits would change the ctime."""
-    return directories.is_eager and core.session.takes_commit_times
 
 
 class PendingChanges:
@@ -106,82 +96,80 @@ class PendingChanges:
     ) -> None:
         self._core = core
         self._records = core.records
-        self._released = released
         self._modes = modes
-        is_ordered = modes.ordered_names and modes.returns_early
-        # A part calls those that are made after it through these functions.
-        hooks = Hooks(
-            is_coming=lambda ino: self._closes.is_due(ino),
-            created=lambda request: self._creates.created(request),
-            revoke_native=self.end_native_creates,
-        )
-        self._steps = steps = StepList(core, hooks, is_ordered=is_ordered)
-        self.stepped = steps.inodes  # those that steps have changed
-        self._closes: DeferredCloses = DeferredCloses(
-            steps,
-            core.files,
-            lambda file: self.commit(file, durable=False),
-            released,
-            lambda file: self._data_steps.create(file),
-        )
-        view = LeasedView(core, steps)
+        # A part calls those that are made after it through functions.
+        self._sender: QueueSender = QueueSender(core, lambda request: self._creates.created(request))
+        self._queue = queue = self._sender.queue
+        self.stepped = queue.inodes  # those that steps have changed
+        self._failed = FailedCloses(core, lambda file: self.commit(file, durable=False), released)
+        self._closes = ClosedFiles(core, self._sender, self._failed.release)
+        self._commits = Commits(core, self._sender, self._closes)
+        view = LeasedView(core, queue)
         self._native: NativeCreates = NativeCreates(
             native if modes.returns_early else None,
             core,
             self._closes,
-            steps,
+            self._sender,
             view,
-            prepare=lambda: self._commits.prepare(),
-            make_steps=lambda requests: self._names.make_closed(requests),
-            make_pending=lambda *file: self._creates.add(*file),
+            self._commits.prepare,
+            Adopters(
+                lambda some: self._names.make_closed(some),
+                lambda *one: self._creates.add(*one),
+                lambda file: self.closing.take_over(file),
+            ),
         )
         self.make_room = self._native.make_room
-        self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories: DirectoryLeases = DirectoryLeases(
-            core, steps, self._native, self._commits, on_page, is_eager=is_ordered and modes.ordered_close
+            core, queue, self._native, self._commits, on_page, takes_steps=modes.takes_steps, is_eager=modes.is_eager
         )
-        self._entries = EntryLeases(core, steps, self._directories)
+        self._entries = EntryLeases(core, queue, self._directories)
         self.listed = self._entries.listed
-        below = (core, steps, view, self._native, self._commits)
+        below = (core, queue, view, self._native, self._commits)
         self._creates: LocalCreates = LocalCreates(*below, self._directories, self._entries)
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
-        self._data_steps: DataSteps = DataSteps(
-            core, steps, self._closes, self._names, self._creates, released, is_enabled=self._directories.is_eager
-        )
-        self.make_step, self.closing = self._data_steps.write, self._closes.find
+        self._data_steps = DataSteps(core, queue, self._closes, self._names, self._creates, is_enabled=modes.is_eager)
+        self.make_step = self._data_steps.write
+        closers = (queue, self._closes, self._failed, self._native)
+        self.closing: Closing = Closing(core, modes, closers, self._creates, self._data_steps, self.commit)
+        self.credits = Credits(core, queue)
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
         self._recalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
         directories = self._directories if modes.creates_locally else None
-        self.listener = CacheListener(core, below[1:], directories, self._creates, self._names, self.claims)
+        self.listener = CacheListener(
+            core, below[1:], self._closes, directories, self._creates, self._names, self.claims
+        )
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
-        files, locks, metadata = self._steps.files, self._core.session.locks, self._core.metadata
+        files, locks, metadata = self._queue.files, self._core.session.locks, self._core.metadata
         locks.is_pending = lambda ino: ino in files and files[ino].is_private
         locks.is_leased = lambda ino: metadata.has_write_lease(ino) and metadata.left_s() > 0
         async with trio.open_nursery() as nursery:
-            for part in (self._steps, self._closes, self._native, self._directories, self._entries, self._recalls):
+            for part in (self._sender, self._closes, self._failed, self._native):
                 nursery.start_soon(part.run)
+            for leases in (self._directories, self._entries, self._recalls):
+                nursery.start_soon(leases.run)
 
     def __contains__(self, ino: InodeId) -> bool:
         """Whether the file was created locally, and the leader does not know it yet."""
-        return ino in self._steps.files
+        return ino in self._queue.files
 
     def has_changed(self, directory: InodeId) -> bool:
         """Whether the directory has changes that the leader does not know yet."""
-        return directory in self._steps or directory in self._steps.directories
+        return directory in self._queue or directory in self._queue.files.directories
 
     @property
     def losses(self) -> int:
         """How often changes were lost after their calls had returned. A new handle notes this for :meth:`sync`."""
-        return self._steps.losses.count
+        return self._sender.losses.count
 
     @property
     def counts(self) -> Counts:
-        return Counts(len(self._steps.files), self._steps.steps, self._names.made)
+        lost = self._sender.losses.changes + self._core.files.counters["files_lost"]
+        return Counts(len(self._queue.files), self._queue.steps, self._names.made, lost)
 
     # --- names and attributes ----------------------------------------------------------------------------------------
 
@@ -211,14 +199,12 @@ class PendingChanges:
         if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
             return pending
         renamed, source = None, self._core.cache.name(request.parent, request.name)
-        if source in self._steps.files:
+        if source in self._queue.files:
             renamed = await self._names.rename(request, is_synced=False)
         if renamed is None:
             await sync_source()
-            if self._directories.is_eager and isinstance(source, int) and source in self._closes:
-                # It counts as open until its batch has ended. If other files delay that, the leader renames it.
-                with trio.move_on_after(step_list.STEPS_MS / 1000):
-                    await self._closes.settle((source,))
+            if isinstance(source, int):
+                await self._closes.wait_for(source)  # it counts as open until then
             renamed = await self._names.rename(request, is_synced=True)
         if renamed is not None:
             self._records.applied(m.Op.RENAME, renamed)
@@ -228,30 +214,23 @@ class PendingChanges:
         """For an inode that the leader knows, or a directory."""
         if self._records.was_applied(m.Op.SETATTR):
             return None
-        if request.ino in self._steps.rewritten:
-            await self._closes.settle((request.ino,))  # before the caller takes the lock that this commit needs
+        await self._closes.wait_for(request.ino)
         return await self._names.set_attributes(request)
 
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For a pending file, which is committed with them."""
         file = self._core.files.find(request.ino)
-        if file is None or (changed := self._creates.set_attributes(request, file.committed_inode)) is None:
+        if file is None:
             return None
+        if (changed := self._creates.set_attributes(request, file.committed_inode)) is None:
+            if not self._closes.has_all_of(file) or self._records.was_applied(m.Op.SETATTR):
+                return None
+            if (now := self._names.set_closed_attributes(request, file.inode)) is None:
+                return None
+            committed = file.committed_inode
+            self._creates.relearn(changed := replace(now, size_bytes=committed.size_bytes))
+            return file.attributes_set(changed, mtime=True)
         return file.attributes_set(changed, mtime=request.mtime_ns is not None)
-
-    async def closed_attributes(self, file: FileData) -> m.Inode | None:
-        """The times that a program gets of a closed file must not change with its commit. Returns attributes that the
-        commit will contain. None: no commit is due any more, or it keeps whatever times are shown."""
-        if file.ino in self._closes and (
-            file.ino in self._steps.files or not _rewrites_later(self._core, self._directories)
-        ):
-            file.refresh(self._steps.shown(file.committed_inode))  # a plain file may have got a link
-            now = file.inode
-            dated = replace(now, size_bytes=file.committed_inode.size_bytes, used_bytes=now.size_bytes)
-            if file.is_solid and self._creates.settle_times(dated):
-                return file.attributes_set(dated, mtime=True)
-            await self._closes.settle((file.ino,))
-        return None
 
     # --- writing and closing -----------------------------------------------------------------------------------------
 
@@ -261,74 +240,25 @@ class PendingChanges:
             return
         if self._directories.is_eager:
             # Its old content is committed whole first, or the truncation could not wait for the new one.
-            await self._closes.settle((file.ino,))
-            await self._commits.commit_these(self._steps.files.keys() & {file.ino})
+            await self._closes.wait_for(file.ino)
+            await self._commits.commit_these(self._queue.files.keys() & {file.ino})
         await self._core.metadata.request_write_lease(file.ino)
 
     async def before_write(self, ino: InodeId) -> None:
-        if ino in self._steps.files and ino in self._steps:
-            await self._closes.settle((ino,))  # or the steps would set the ctime of this write back
+        if ino in self._queue.files and ino in self._queue:
+            await self._commits.commit_these((ino,))  # or the steps would set the ctime of this write back
         self._creates.written(ino)
 
     def written(self, ino: InodeId) -> None:
         """Bytes were written: times that were set or shown before are no longer valid."""
         self._creates.written(ino)
 
-    async def close(self, file: FileData) -> None:
-        """close(2) of a writer: commit what was written. If no other client can see the file before that, the commit
-        follows in a batch (`fs/pending/deferred_close.py`)."""
-        new, writes = self._steps.files.get(file.ino), self._core.cache.writes
-        if new is not None and not file.committed_inode.nlink and not (self._modes.durable_close or file.is_lost):
-            return  # no client will ever open it
-        is_hidden = new is not None and (new.request.parent in writes or new.is_claimed) and file.ino in writes
-        is_rewritten = new is None and file.ino in writes and _rewrites_later(self._core, self._directories)
-        if not file.size_bytes and self._data_steps.takes(file):
-            return  # a shell closes a duplicate before it writes, so the truncation waits for the release
-        if file.may_commit_later and self.make_step(file):
-            return
-        try:
-            if is_rewritten and file.may_commit_later and self._closes.takes(file):
-                file.shown()  # programs may get these times while the commit is on its way
-                self._steps.place(file.ino, batch=self._closes.batches + 1)
-                await self._closes.add(file)
-                return
-            if is_hidden and not self._modes.durable_close and not file.is_refused and self._closes.takes(file):
-                await self._closes.add(file)
-                return
-            await self.commit(file, durable=self._modes.durable_close)
-        except PosixError:
-            file.mark_refusal_reported()
-            raise
-        self._closes.committed()
-
-    async def release(self, file: FileData) -> None:
-        """A handle is released, so no error can be returned any more. What was written through a shared mapping after
-        the close is committed now. If that fails it is tried again, and the handle counts as open until then."""
-        if self._closes.take_over(file.ino):
-            return
-        try:
-            if not file.size_bytes:
-                self.make_step(file)
-            if self._core.handles.holders(file.ino) == 1:
-                self._steps.place(file.ino)  # the native extension may have answered the close
-                file.give_up()
-                if file.committed_inode.nlink:
-                    await self.commit(file, durable=False)
-        except ShoalError as error:
-            log.error("inode %d: last close with uncommitted writes: %s", file.ino, error)
-            if file.is_dirty and not self._closes.ended:
-                self._closes.failed(file)
-                return
-        except BaseException:
-            self._released(file.ino, file)
-            raise
-        self._released(file.ino, file)
-
     def forget(self, ino: InodeId) -> bool:
         """No handle on the file counts as open any more. Returns whether its write lease is kept for a while, and
         released from here."""
         self._recalls.closed(ino)
         self._creates.forget(ino)
+        self._core.files.reservation.end_credits(ino)
         return self._entries.closed(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------
@@ -336,18 +266,9 @@ class PendingChanges:
     async def commit(self, file: FileData, *, durable: bool) -> None:
         """Commit what was written to the file, and its creation: for a small new file that is one command."""
         await file.flush(durable=durable)
-        if file.ino in self._steps.files:
-            await self._commits.commit(file.ino)
-
-    async def wait_closed(self, ino: InodeId | None) -> ShoalError | None:
-        """Wait for the commit that follows the close of the file (None: of all that are not new). Returns its error."""
-        failure = None
-        if self._steps.writes:
-            try:
-                await self._commits.commit_steps()
-            except ShoalError as error:
-                failure = error
-        return await self._closes.settle(tuple(self._steps.rewritten) if ino is None else (ino,)) or failure
+        if file.ino in self._queue.files:
+            await self._commits.commit_these((file.ino,))
+            await file.flush(durable=False)  # raises if the leader has refused it
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier changes of names are on disk, or it fails."""
@@ -355,14 +276,16 @@ class PendingChanges:
 
     async def sync_directory(self, handle: Handle, directory: InodeId) -> None:
         """As :meth:`sync`, with the pending files of the directory."""
-        if (failure := await self._closes.settle(self._steps.made_in(directory))) is not None:
-            raise failure
-        await self._commits.commit_these(self._steps.made_in(directory))
+        await self._commits.commit_these(self._queue.files.made_in(directory))
         await self._names.sync(handle, directory)
 
     async def commit_closed(self) -> None:
         """Commit all changes of names and all closed files."""
-        await self._commits.commit_closed()
+        await self._commits.commit_queue()
+
+    async def commit_written(self) -> None:
+        """Commit the queue up to its last close of an older file, which a lock may have protected."""
+        await self._sender.wait_committed(self._queue.last_rewrite)
 
     def end_native_creates(self) -> None:
         """Take over all files that the native extension has created. It creates no more until a lease is granted."""
@@ -372,11 +295,11 @@ class PendingChanges:
         """Commit everything durably. Returns what was lost."""
         lost = [f"uncommitted writes are lost: {error}" for error in await self._core.files.flush_all(durable=True)]
         try:
-            await self._commits.commit_these(self._steps.files)
+            await self._commits.commit_these(self._queue.files)
         except ShoalError as error:
             lost.append(f"pending creates are lost: {error}")
         try:
-            await self._commits.commit_steps()
+            await self._commits.commit_queue()
         except ShoalError as error:
             lost.append(f"changes of names are lost: {error}")
         return lost
@@ -393,7 +316,17 @@ class PendingChanges:
 
     def inherit(self, left: Inherited) -> None:
         """Take over the changes of the mount's previous process, after its locks."""
-        step_list.inherit(self._steps, self._records, left)
+        self._sender.batches = left.batches
+        self._sender.losses.note(left.lost, changes=len(left.lost))
+        for entry in left.entries:
+            if isinstance(entry, RecordedStep):
+                self._queue.add(*entry)
+            elif isinstance(entry, RecordedFile):
+                self._sender.add_file(entry.request, entry.directory_ns, age_s=math.inf)
+                if entry.is_promised:
+                    self._closes.add_inherited(entry.request.ino)
+            else:
+                self._closes.add_inherited(entry.ino)
         for ino in left.written:
             self._recalls.inherit(ino)
         self._entries.born(*left.leased)
@@ -404,5 +337,5 @@ class PendingChanges:
     def session_lost(self) -> None:
         """Nothing here can be committed any more."""
         self._recalls.session_lost()
-        self._steps.lose_all(SessionGone())
+        self._sender.lose_all(SessionGone())
         self._creates.session_lost()

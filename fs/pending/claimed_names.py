@@ -16,12 +16,12 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.new_file import can_be_made
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 
@@ -31,7 +31,7 @@ class ClaimedNames:
     def __init__(
         self,
         core: Core,
-        steps: StepList,
+        queue: ChangeQueue,
         view: LeasedView,
         native: NativeCreates,
         commits: Commits,
@@ -40,7 +40,7 @@ class ClaimedNames:
         self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
-        self._steps = steps
+        self._queue = queue
         self._view = view
         self._native = native
         self._commits = commits
@@ -49,7 +49,7 @@ class ClaimedNames:
 
     async def create(self, request: m.Create) -> m.Inode | None:
         """None: the leader has to create the file."""
-        if not self.is_shared(request.parent) or len(self._steps.files) >= NEW_FILES_MAX:
+        if not self.is_shared(request.parent) or len(self._queue.files) >= NEW_FILES_MAX:
             return None
         await self._commits.prepare()
         wanted = m.ClaimedName(request.parent, request.name, self._commits.number())
@@ -57,7 +57,7 @@ class ClaimedNames:
         directory, is_valid = await self._claim(claim)
         if directory is None:
             return None
-        has_room = self._commits.is_usable(wanted.ino) and len(self._steps.files) < NEW_FILES_MAX
+        has_room = self._commits.is_usable(wanted.ino) and len(self._queue.files) < NEW_FILES_MAX
         allowed = self._view.allowed(request) if is_valid and has_room else None
         if allowed is not None and can_be_made(directory, request.mode, self._session.map):
             self._native.may_exist(request.parent, request.name)
@@ -71,13 +71,15 @@ class ClaimedNames:
         ino = self.name(*old)
         if isinstance(ino, Unknown) or request.new_parent != parent or request.flags & ~m.RenameFlags.NOREPLACE:
             return None
-        if not self.is_shared(parent):
+        self._native.take_closed()
+        if not self.is_shared(parent) or not self._queue.may_amend(self._queue.files[ino]):
             return None
         claim = m.Claim(request.who, self._session.session, m.ClaimedName(*new, ino), is_rename=True)
         directory, is_valid = await self._claim(claim)
         if directory is None or not is_valid or self.name(*old) != ino:
             return None
-        if self._view.allowed(request) is None or not self._steps.rename_file(ino, request.new_name, None):
+        self._native.take_closed()
+        if self._view.allowed(request) is None or not self._queue.rename_file(ino, request.new_name, None):
             return None
         self._cache.own_name(*old, None)
         self._cache.own_name(*new, ino)
@@ -91,7 +93,7 @@ class ClaimedNames:
         not if, since the request was sent, the claim was recalled, the leader or the session has changed, or another
         call here has used the name."""
         name = parent, _ = request.claimed.parent, request.claimed.name
-        if name in self._steps.named or name in self._asked:
+        if name in self._queue.files.named or name in self._asked:
             return None, False  # the leader would take the name from the earlier claim, which a file relies on
         self._asked.add(name)
         try:
@@ -108,8 +110,8 @@ class ClaimedNames:
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
         """The claimed file of that name, while no other client can have changed the name."""
-        ino = self._steps.named.get((directory, name)) if directory in self._steps.claimed else None
-        return ino if ino is not None and self._steps.files[ino].is_claimed and self._metadata.left_s() else UNKNOWN
+        ino = self._queue.files.named.get((directory, name)) if directory in self._queue.files.claimed else None
+        return ino if ino is not None and self._queue.files[ino].is_claimed and self._metadata.left_s() else UNKNOWN
 
     def rights_of(self, directory: InodeId) -> m.Inode | None:
         """A shared directory with its present owner, mode and access control lists, but an earlier size and times."""
@@ -118,5 +120,5 @@ class ClaimedNames:
 
     def reported(self) -> list[m.ClaimedName]:
         """For a new leader."""
-        requests = (file.request for file in self._steps.files.values() if file.has_claim)
+        requests = (file.request for file in self._queue.files.values() if file.has_claim)
         return [m.ClaimedName(request.parent, request.name, request.ino) for request in requests]

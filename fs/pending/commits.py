@@ -4,7 +4,7 @@ It also hands out inode numbers, because an old number has to be committed befor
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 
 import trio
@@ -13,14 +13,12 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import INODE_RANGE_MAX
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN
 from shoalfs.fs.meta.op_effects import names_of
-from shoalfs.fs.pending.deferred_close import DeferredCloses
-from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.new_file import content_of, is_final
-from shoalfs.fs.pending.step_list import StepList
+from shoalfs.fs.pending.closed_files import ClosedFiles
+from shoalfs.fs.pending.new_file import content_of
+from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.commits")
@@ -38,79 +36,78 @@ def _listed_by(request: object) -> tuple[InodeId, ...]:
 
 
 class Commits:
-    def __init__(self, core: Core, steps: StepList, closes: DeferredCloses, native: NativeCreates) -> None:
+    def __init__(self, core: Core, sender: QueueSender, closes: ClosedFiles) -> None:
+        self.losses = sender.losses
+        self.add_file = sender.add_file
+        self.offer_empty = sender.offer_empty
         self._session = core.session
         self._cache = core.cache
-        self._steps = steps
-        self._new_files = steps.files
+        self._sender = sender
+        self._queue = sender.queue
+        self._new_files = sender.queue.files
         self._closes = closes
-        self._native = native
         self._reserving = trio.Lock()
 
     async def settle(self, request: Any) -> None:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
         if type(request) is m.Release:
             await self._session.locks.publish()
-        ino: Any = getattr(request, "ino", None)
-        is_commit = isinstance(request, m.CommitInline | m.CommitExtents)
-        if ino in self._steps and (is_commit or self.is_closing(ino)):
-            # The caller may have the lock of the file. Its close waits for that, and the places of later ones for it.
-            await self.commit_these([ino])
-            self._hurry_closes()
-            await self._steps.wait_committed_for(ino)
-        if self._steps.steps and any(ino in self._steps for ino in self._read_by(request)):
-            await self.commit_steps()
+        if self._queue.steps:
+            await self._sender.wait_committed(self._queue.last_step_on(self._read_by(request)))
         if self._new_files:
-            if listed := [file for directory in _listed_by(request) for file in self._steps.made_in(directory)]:
-                await self._closes.settle(listed)  # together, in order, with their bytes
             await self.commit_these(self._files_for(request))
 
     def _files_for(self, request: Any) -> Iterator[InodeId]:
         """The pending files that matter to the request."""
         for ino in (getattr(request, "ino", None), getattr(request, "source", None)):
-            if ino in self._new_files:
+            if ino is not None and ino in self._new_files:
                 yield ino
             elif ino is not None and isinstance(request, _CHANGES_DIRECTORY):
-                yield from self._steps.made_in(ino)
+                yield from self._queue.files.made_in(ino)
         for directory in _listed_by(request):
-            yield from self._steps.made_in(directory)
+            yield from self._queue.files.made_in(directory)
         names = list(names_of(request))
-        yield from (self._steps.named[name] for name in names if name in self._steps.named)
+        yield from (self._queue.files.named[name] for name in names if name in self._queue.files.named)
         if isinstance(request, m.Rmdir | m.Rename):  # the last name may be that of a directory, which has to be empty
             removed = self._cache.name(*names[-1])
             if removed is UNKNOWN:
                 yield from self._new_files
             elif isinstance(removed, int):
-                yield from self._steps.made_in(InodeId(removed))
+                yield from self._queue.files.made_in(InodeId(removed))
 
-    def _read_by(self, request: Any) -> Iterable[InodeId | None]:
+    def _read_by(self, request: Any) -> Collection[InodeId | None]:
         """The inodes whose state at the leader matters to the request."""
         if isinstance(request, m.Lookup) and isinstance(ino := self._cache.name(request.parent, request.name), int):
             return (InodeId(ino),)  # a step that made the name lead there has changed that inode
         if isinstance(request, m.LookupMany):
-            return (directory for directory, _ in request.items)
-        return (*(getattr(request, field, None) for field in _INODE_FIELDS), *getattr(request, "inos", ()))
+            return {directory for directory, _ in request.items}
+        return {*(getattr(request, field, None) for field in _INODE_FIELDS), *getattr(request, "inos", ())}
 
-    async def commit_steps(self) -> None:
-        """As :meth:`StepList.wait_committed`, with the files that were closed in the native extension."""
-        if self._steps.is_ordered or self._steps.steps:
-            self._native.take_closed()
-            self._hurry_closes()
-            await self._steps.wait_committed()
-
-    async def commit_closed(self) -> None:
-        """Commit all steps and closed files, wherever they are. Raises ShoalError."""
-        self._native.take_closed()
-        await self._closes.settle(tuple(self._new_files))
-        await self.commit_steps()
+    async def commit_queue(self) -> None:
+        """Wait for all closes and steps so far, as :meth:`QueueSender.wait_committed` does."""
+        self._sender.take_closed()
+        await self._sender.wait_committed(self._queue.last)
 
     def is_closing(self, ino: InodeId) -> bool:
-        """Whether the file is pending, or waits for the commit that follows its close."""
-        return ino in self._new_files or ino in self._closes
+        """Whether a close of the file waits for its commit."""
+        return ino in self._closes
 
-    def _hurry_closes(self) -> None:
-        if self._steps.places or self._steps.rewritten:
-            self._closes.hurry()
+    @property
+    def is_failing(self) -> bool:
+        return self._sender.is_failing
+
+    @property
+    def batches(self) -> int:
+        return self._sender.batches
+
+    async def wait_room(self) -> None:
+        """Wait until the queue takes another step. Raises ShoalError."""
+        await self._sender.until(lambda: self._queue.room > 0, self._queue.last)
+
+    async def few_files(self) -> None:
+        """Wait while it has many files among its steps. Raises ShoalError."""
+        if self._queue.has_many_files:
+            await self._sender.until(lambda: not self._queue.has_many_files, self._queue.last)
 
     async def commit_with_bytes(self, request: m.CommitInline | m.CommitExtents) -> m.Committed | None:
         """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
@@ -119,7 +116,7 @@ class Commits:
         if isinstance(request, m.CommitExtents) and may_have_quotas:
             return None  # a CREATE may exceed a quota, and this caller can still be refused
         held = content_of(request)
-        created = None if held is None else await self.commit(request.ino, held)
+        created = None if held is None else await self._sender.create_with(request.ino, held)
         if created is None:
             return None
         first = request.patches[0] if isinstance(request, m.CommitInline) else request.extents[0]
@@ -129,10 +126,8 @@ class Commits:
         """Commit every step that has changed the inode before this call, and every file that was created in it. Returns
         whether that succeeded."""
         try:
-            made = self._steps.made_in(ino)
-            if ino in self._steps:
-                await self.commit_steps()
-            await self._closes.settle(made)
+            made = self._new_files.made_in(ino)
+            await self._sender.wait_committed(self._queue.last_step_on((ino,)))
             await self.commit_these(made)
         except ShoalError as error:
             log.warning("cannot commit pending changes of inode %d: %s", ino, error)
@@ -142,26 +137,10 @@ class Commits:
             return False
         return True
 
-    async def commit(self, ino: InodeId, held: Held = NOTHING) -> m.Created | None:
-        """Commit a pending file with the content ``held``. None: it is committed already, or that is not possible with
-        content. Raises ShoalError."""
-        result = (await self._create({ino: held})).get(ino)
-        if isinstance(result, ShoalError):
-            raise result
-        return result
-
     async def commit_these(self, inos: Iterable[InodeId]) -> None:
-        """Commit pending files together, without content. A file that the leader rejects for good is lost, and calls
-        on it fail. Raises the first of the other errors."""
-        if contents := dict.fromkeys(inos, NOTHING):
-            for result in (await self._create(contents)).values():
-                if isinstance(result, ShoalError) and not is_final(result):
-                    raise result
-
-    async def _create(self, contents: Mapping[InodeId, Held]) -> dict[InodeId, m.Created | ShoalError]:
-        if self._steps.steps or self._steps.rewritten:
-            self._hurry_closes()  # a step before these files may wait for one
-        return await self._steps.create(contents)
+        """As :meth:`QueueSender.create`."""
+        if some := dict.fromkeys(inos):
+            await self._sender.create(some)
 
     # --- inode numbers ------------------------------------------------------------------------------------------------
 
@@ -176,10 +155,9 @@ class Commits:
                     await self._session.reserve_inodes()
 
     async def _commit_below(self, first: int) -> None:
-        if self._steps.needs_number_below(first):
-            await self.commit_steps()
+        if self._queue.needs_number_below(first):
+            await self.commit_queue()
         if old := [ino for ino in self._new_files if ino < first]:
-            await self._closes.settle(old)
             await self.commit_these(old)
 
     def has_new_number(self, ino: InodeId) -> bool:

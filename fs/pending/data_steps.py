@@ -5,37 +5,32 @@ another. A pending file becomes a CREATE when its last handle is released; one o
 over (`fs/pending/native_creates.py`). The writes, appends and truncation of an older file become a COMMIT_INLINE at
 each close or fsync.
 
-Bytes that go into chunks are no steps: the leader may refuse their receipts, and the mount then has to store them
-again. Nor are those that a quota or a full metadata store may refuse.
+Bytes that go into chunks are no complete steps: the leader may refuse their receipts, and the mount then has to store
+them again (`fs/pending/closed_files.py`). Nor are those that a full metadata store may refuse.
 """
 
 import stat
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending import step_effects as effects
-from shoalfs.fs.pending.deferred_close import DeferredCloses
+from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
+from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
-from shoalfs.fs.pending.step_list import StepList, step_of
 from shoalfs.mds import messages as m
 
 
 class DataSteps:
-    """``released`` is called for the handle of each pending file that becomes a step."""
-
     def __init__(
         self,
         core: Core,
-        steps: StepList,
-        closes: DeferredCloses,
+        queue: ChangeQueue,
+        closes: ClosedFiles,
         names: LocalNames,
         creates: LocalCreates,
-        released: Callable[[InodeId, FileData | None], None],
         *,
         is_enabled: bool,
     ) -> None:
@@ -45,37 +40,23 @@ class DataSteps:
         self._session = core.session
         self._cache = core.cache
         self._handles = core.handles
-        self._steps = steps
+        self._queue = queue
         self._names = names
-        self._released = released
 
-    def create(self, file: FileData) -> bool:
-        """False: it stays a pending file."""
-        ino, steps = file.ino, self._steps
-        new = steps.files.get(ino) if self._is_enabled else None
-        if new is None or new.was_sent or new.has_claim or steps.has_steps_behind(new) or ino in steps:
-            return False
-        if self._handles.holders(ino) != 1 or ino not in self._cache.writes:
-            return False
-        if file.size_bytes > file.committed_inode.inline_bytes_max or (whole := file.begin_whole()) is None:
-            return False
-        inode = None
-        try:
-            new.settle_times(file.inode)
-            given = new.request.attributes
-            if given is not None and whole.data is not None:
-                attributes = replace(given, directory_ns=new.directory_ns)
-                made = self._names.make_closed([replace(new.request, data=whole.data, attributes=attributes)])
-                inode = made[0] if made else None
-            if inode is not None:
-                steps.remove(new)
-        finally:
-            file.end_whole(whole, inode)
-        if inode is None:
-            return False
-        self._released(ino, file)
-        self._cache.born(inode)  # the release has ended the write lease, which the step has from the start
-        return True
+    def create(self, file: FileData) -> None:
+        """The last handle of a closed file is released. If it can, a complete step takes the place of its close."""
+        ino, queue = file.ino, self._queue
+        new = queue.files.get(ino) if self._is_enabled else None
+        if new is None or new.was_sent or new.has_claim or ino in queue or ino not in self._cache.writes:
+            return
+        if self._handles.holders(ino) != 1 or (data := self._closes.last_content(file)) is None:
+            return
+        new.settle_times(file.inode)
+        if (given := new.request.attributes) is not None:
+            attributes = replace(given, directory_ns=new.directory_ns)
+            for inode in self._names.make_closed([replace(new.request, data=data, attributes=attributes)]):
+                self._closes.replaced(ino, inode)
+                self._cache.born(inode)  # the release has ended the write lease, which the step has from the start
 
     def takes(self, file: FileData) -> bool:
         """Whether :meth:`write` would make a step now."""
@@ -84,11 +65,14 @@ class DataSteps:
     def _base_of(self, file: FileData) -> m.Inode | None:
         """The inode to which a step would apply the file's changes. None: they need a command of their own."""
         session = self._session
-        if not (self._is_enabled and file.kept and session.takes_data_steps and self._steps.has_room_for_files):
+        is_taken = session.takes_data_steps or (session.room.takes_promises and not session.room.is_store_full)
+        if not (self._is_enabled and file.kept and is_taken and self._queue.has_room_for_files):
             return None
-        if file.ino in self._steps.files or file.ino in self._closes:
+        if file.ino in self._queue.files or file.ino in self._closes:
             return None
-        if self._cache.has_quotas or session.has_doubtful:  # such a command might land on the step's bytes
+        if session.has_doubtful:  # such a command might land on the step's bytes
+            return None
+        if self._cache.has_quotas and not session.room.takes_promises:
             return None
         inode, known = self._names.writable(file.ino), file.committed_inode
         if inode is None or inode.data_version != known.data_version or inode.version < known.version:

@@ -24,9 +24,9 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
@@ -58,15 +58,24 @@ class DirectoryLeases:
     """:meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
 
     def __init__(
-        self, core: Core, steps: StepList, native: NativeCreates, commits: Commits, on_page: OnPage, *, is_eager: bool
+        self,
+        core: Core,
+        queue: ChangeQueue,
+        native: NativeCreates,
+        commits: Commits,
+        on_page: OnPage,
+        *,
+        takes_steps: bool,
+        is_eager: bool,
     ) -> None:
+        self.takes_steps = takes_steps  # other changes of names than creates may return before their commit
         self.is_eager = is_eager
         self._records = core.records
         self._on_page = on_page
         self._cache = core.cache
         self._metadata = core.metadata
         self._releases = core.releases
-        self._steps = steps
+        self._queue = queue
         self._native = native
         self._commits = commits
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
@@ -106,7 +115,7 @@ class DirectoryLeases:
 
     async def before_create(self, directory: InodeId) -> None:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
-        if self._steps.is_ordered:
+        if self.takes_steps:
             await self.before_change(directory)
         if directory in self._ungranted:
             self._ungranted.remove(directory)
@@ -166,7 +175,7 @@ class DirectoryLeases:
             return
         since_s = trio.current_time() - _BUSY_S
         for other in list(takewhile(lambda one: self._own[one] <= since_s, self._own)):
-            if other != directory and other in self._own and other not in self._asking and other not in self._steps:
+            if other != directory and other in self._own and other not in self._asking and other not in self._queue:
                 self._give_back(other)
                 self._releases.hurry()
 
@@ -315,7 +324,7 @@ class DirectoryLeases:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
         check does. They are committed when they are due, so that closed ones are created with their content."""
         self._cache.drop_write(directory)
-        if directory not in self._steps.directories:
+        if directory not in self._queue.files.directories:
             self._own.pop(directory, None)
             self._ungranted.discard(directory)
             self._cache.filled.discard(directory)

@@ -22,9 +22,9 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.removed_trees import RemovedTrees
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
@@ -38,13 +38,13 @@ _LOOK_S: Final = 0.25
 class EntryLeases:
     """:meth:`run` must be running."""
 
-    def __init__(self, core: Core, steps: StepList, directories: DirectoryLeases) -> None:
+    def __init__(self, core: Core, queue: ChangeQueue, directories: DirectoryLeases) -> None:
         self._cache = core.cache
         self._metadata = core.metadata
         self._handles = core.handles
         self._releases = core.releases
         self._records = core.records
-        self._steps = steps
+        self._queue = queue
         self._directories = directories
         # When to release each inode that was requested, the earliest first. Until then it is not requested again, also
         # if the lease was refused or recalled.
@@ -73,7 +73,7 @@ class EntryLeases:
         leader has to check at an open."""
         cache = self._cache
         inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
-        has_name = inode is not None and self._steps.shown(inode).nlink and ino not in self._steps.files
+        has_name = inode is not None and self._queue.shown(inode).nlink and ino not in self._queue.files
         if has_name and self.has_room and not cache.has_quotas and ino not in self._releases:
             self.born(ino)
             return True
@@ -162,8 +162,8 @@ class EntryLeases:
 
     def _in_use(self, inos: Collection[InodeId]) -> set[InodeId]:
         """Those on whose leases another part of the mount relies, or which it releases."""
-        steps = self._steps
-        users = steps.inodes, steps.files, steps.directories, self._handles.held, *self._directories.owned
+        queue = self._queue
+        users = queue.inodes, queue.files, queue.files.directories, self._handles.held, *self._directories.owned
         return {ino for user in users for ino in filter(user.__contains__, inos)}
 
     def _keep(self, inos: Collection[InodeId]) -> None:

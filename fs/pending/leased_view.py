@@ -14,18 +14,18 @@ from shoalfs.base.limits import NEW_FILES_MAX
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name, Unknown
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.new_file import can_be_made
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 R = TypeVar("R", bound=Message)
 
 
 class LeasedView:
-    def __init__(self, core: Core, steps: StepList) -> None:
+    def __init__(self, core: Core, queue: ChangeQueue) -> None:
         self._cache = core.cache
         self._metadata = core.metadata
-        self._steps = steps
+        self._queue = queue
         self._ids = core.session.ids
         # Names that mutations of this mount are changing. Invariant: no zero entries.
         self._changing: Counter[Name] = Counter()
@@ -39,12 +39,12 @@ class LeasedView:
 
     def may_make_in(self, ino: InodeId) -> m.Inode | None:
         """The directory, if this mount may create files in it locally."""
-        return self.under_lease(ino) if len(self._steps.files) < NEW_FILES_MAX else None
+        return self.under_lease(ino) if len(self._queue.files) < NEW_FILES_MAX else None
 
     def under_lease(self, ino: InodeId) -> m.Inode | None:
         """The inode as steps have left it, if it is cached and this mount has its write lease."""
         inode = self._cache.inode(ino) if ino in self._cache.writes and self._metadata.left_s() else None
-        return None if inode is None else self._steps.shown(inode)
+        return None if inode is None else self._queue.shown(inode)
 
     def allowed(self, request: R, maker: m.Credentials | None = None) -> R | None:
         """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""
@@ -52,11 +52,11 @@ class LeasedView:
 
     def _rights_of(self, ino: InodeId) -> m.Inode | None:
         inode = self._cache.inode(ino) or self._cache.shared.rights_of(ino)
-        return None if inode is None else self._steps.shown(inode)
+        return None if inode is None else self._queue.shown(inode)
 
     def _child(self, name: Name) -> InodeId | None:
         ino = self._cache.name(*name)
-        return self._steps.named.get(name) if isinstance(ino, Unknown) else ino
+        return self._queue.files.named.get(name) if isinstance(ino, Unknown) else ino
 
     def names_in(self, directory: InodeId) -> list[bytes] | None:
         """All names that are or may be in the directory; None if they are not all known."""
@@ -67,12 +67,12 @@ class LeasedView:
 
     def with_own_changes(self, directory: m.Inode) -> m.Inode:
         """The attributes with the effects of steps, and of the pending files in it. The leader counts claimed ones."""
-        shown = self._steps.shown(directory)
-        if not (pending := len(self._steps.files_in(shown.ino)) - self._steps.claimed.get(shown.ino, 0)):
+        shown = self._queue.shown(directory)
+        if not (pending := len(self._queue.files.within(shown.ino)) - self._queue.files.claimed.get(shown.ino, 0)):
             return shown
         # Without the lease, other clients may add unknown names. ``shown`` may have files that are being committed.
         count = self._cache.count_in(shown.ino) if shown.ino in self._cache.writes else None
-        return self._steps.with_files(shown, shown.size_bytes + pending if count is None else count)
+        return self._queue.files.dated(shown, shown.size_bytes + pending if count is None else count)
 
     def is_changing(self, name: Name) -> bool:
         return name in self._changing

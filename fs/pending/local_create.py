@@ -1,7 +1,7 @@
 """LocalCreates: creates files without a request to the leader, in directories under a write lease of this mount.
 
-Other clients cannot observe the difference (docs/internals/steps.md). Until such a **pending file** is committed it is
-in the list (`fs/pending/step_list.py`), and its attributes and its name are changed here.
+Other clients cannot observe the difference (docs/internals/steps.md). Until such a **pending file** is committed, its
+attributes and its name are changed here, as long as no other call comes between (`fs/pending/change_queue.py`).
 """
 
 import time
@@ -11,12 +11,12 @@ import msgspec
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file, with_attributes
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 
@@ -24,7 +24,7 @@ class LocalCreates:
     def __init__(
         self,
         core: Core,
-        steps: StepList,
+        queue: ChangeQueue,
         view: LeasedView,
         native: NativeCreates,
         commits: Commits,
@@ -33,7 +33,7 @@ class LocalCreates:
     ) -> None:
         self._cache = core.cache
         self._files = core.files
-        self._steps = steps
+        self._queue = queue
         self._view = view
         self._native = native
         self._commits = commits
@@ -52,7 +52,7 @@ class LocalCreates:
         await self._directories.before_create(request.parent)
         if not self._view.may_make(request):
             return None
-        await self._steps.few_files()
+        await self._commits.few_files()
         await self._commits.prepare()
         self._native.take(request.parent)  # keeps the order in which files were created
         if not self._view.may_make(request) or (allowed := self._view.allowed(request)) is None:
@@ -73,20 +73,24 @@ class LocalCreates:
 
     def _directory_ns(self, directory: m.Inode, now_ns: int) -> int:
         """The time that a new name gives the directory. Its ctime rises, whatever this machine's clock says."""
-        return max(now_ns, self._steps.with_files(directory, directory.size_bytes).ctime_ns + 1)
+        return max(now_ns, self._queue.files.dated(directory, directory.size_bytes).ctime_ns + 1)
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
         """Set attributes of a pending file. Returns ``inode`` with them. None: the leader has to set them."""
-        file = self._steps.files.get(request.ino)
-        if file is None or self._steps.has_steps_behind(file):
-            return None  # they would be set before these steps
+        file = self._queue.files.get(request.ino)
+        if file is None:
+            return None
+        if file.entry is not None:
+            self._native.take_closed()
+        if not self._queue.may_amend(file):
+            return None
         now_ns, allowed = time.time_ns(), self._view.allowed(request, file.request.who)
         asked = None if allowed is None else file.set_attributes(allowed, now_ns)
         if asked is None:
             return None
-        file.record(self._records)
+        self._queue.record(file)
         changed = with_attributes(inode, asked, now_ns)
-        self._relearn(changed)
+        self.relearn(changed)
         return changed
 
     def settle_times(self, inode: m.Inode) -> bool:
@@ -94,7 +98,7 @@ class LocalCreates:
         them."""
         if not self._sends_times(inode):
             return False
-        self._relearn(inode)
+        self.relearn(inode)
         return True
 
     def keep_times(self, inode: m.Inode) -> None:
@@ -110,12 +114,13 @@ class LocalCreates:
         )
 
     def _sends_times(self, inode: m.Inode) -> bool:
-        if (file := self._steps.files.get(inode.ino)) is None or not file.settle_times(inode):
+        if (file := self._queue.files.get(inode.ino)) is None or not file.settle_times(inode):
             return False
-        file.record(self._records)
+        self._queue.record(file)
         return True
 
-    def _relearn(self, changed: m.Inode) -> None:
+    def relearn(self, changed: m.Inode) -> None:
+        """A pending file has these attributes now."""
         if self._cache.inode(changed.ino) is not None:
             asking = self._cache.ask()
             self._cache.learn_inode(asking, changed)
@@ -123,9 +128,9 @@ class LocalCreates:
 
     def written(self, ino: InodeId) -> None:
         """A program writes to the file or changes its size: an mtime that was set before is no longer valid."""
-        if (file := self._steps.files.get(ino)) is not None:
+        if (file := self._queue.files.get(ino)) is not None:
             file.written()
-            file.record(self._records)
+            self._queue.record(file)
         self._kept_times_ns.pop(ino, None)
 
     def rename(self, request: m.Rename) -> InodeId | None:
@@ -142,7 +147,8 @@ class LocalCreates:
             return None
         if self._view.allowed(request) is None:
             return None
-        if not self._steps.rename_file(InodeId(ino), request.new_name, self._directory_ns(directory, time.time_ns())):
+        self._native.take_closed()
+        if not self._queue.rename_file(InodeId(ino), request.new_name, self._directory_ns(directory, time.time_ns())):
             return None
         asking = self._cache.ask()
         self._cache.moved_name(asking, *old, None)
@@ -155,7 +161,7 @@ class LocalCreates:
 
     def renamed(self, ino: InodeId, directory: m.Inode) -> InodeId:
         """The kernel's current request has given the pending file another name there."""
-        moved = self._cache.inode(ino) or empty_file(directory, self._steps.files[ino].request, 0)
+        moved = self._cache.inode(ino) or empty_file(directory, self._queue.files[ino].request, 0)
         self._records.applied(m.Op.RENAME, m.Renamed(moved, None))
         return ino
 
@@ -179,10 +185,10 @@ class LocalCreates:
         self._kept_times_ns.clear()
 
     def add(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
-        """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`StepList.add_file`."""
+        """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`ChangeQueue.add_file`."""
         ino = request.ino
         inode = empty_file(directory, request, made_ns)
-        self._steps.add_file(request, directory_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
+        self._commits.add_file(request, directory_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
         self._cache.own_name(request.parent, request.name, ino)
         self._cache.born(inode)
         if directory_ns is not None:

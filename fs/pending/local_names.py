@@ -1,13 +1,13 @@
 """LocalNames: mkdir, symlink, link, unlink, rmdir, rename, changes of attributes and small files without a request.
 
-A call becomes a step (`fs/pending/step_list.py`) if this mount holds all that decides its outcome, and no other client
-can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its
-names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after
-the steps before them. So it does for a file that has uncommitted bytes, and for a rename or link of one that is open
-here. But a pending file that is closed gets and loses names by steps behind its place, as long as it keeps one and
-replaces nothing. An open one can be removed.
+A call becomes a step (`fs/pending/change_queue.py`) if this mount holds all that decides its outcome, and no other
+client can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where
+its names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these,
+after the steps before them. So it does for a file that has uncommitted bytes, and for a rename or link of one that is
+open here. But a pending file that is closed gets attributes and names by steps behind its close, as long as it keeps a
+name and replaces nothing. An open one can be removed.
 
-A method may wait for leases or inode numbers first. From the first check after that until the step is in the list it
+A method may wait for leases or inode numbers first. From the first check after that until the step is in the queue it
 does not wait.
 """
 
@@ -23,8 +23,9 @@ from shoalfs.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
-from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, CHANGES_NAMES, doubtful
+from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.pending import step_effects as effects
+from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
@@ -33,7 +34,6 @@ from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.new_file import can_be_made
-from shoalfs.fs.pending.step_list import StepList, step_of
 from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.mds import messages as m
 
@@ -48,7 +48,7 @@ class LocalNames:
     def __init__(
         self,
         core: Core,
-        steps: StepList,
+        queue: ChangeQueue,
         view: LeasedView,
         native: NativeCreates,
         commits: Commits,
@@ -61,8 +61,8 @@ class LocalNames:
         self._cache = core.cache
         self._handles = core.handles
         self._files = core.files
-        self._steps = steps
-        self._losses = steps.losses
+        self._queue = queue
+        self._losses = commits.losses
         self._view = view
         self._native = native
         self._commits = commits
@@ -72,7 +72,7 @@ class LocalNames:
         self._at_leader: Counter[InodeId] = Counter()  # that requests of this mount are changing; no zero entries
 
     def _takes(self, who: m.Credentials) -> bool:
-        return self._steps.is_ordered and self._session.takes_steps and effects.is_allowed(who)
+        return self._directories.takes_steps and self._session.takes_steps and effects.is_allowed(who)
 
     # --- making ------------------------------------------------------------------------------------------------------
 
@@ -112,16 +112,19 @@ class LocalNames:
     def make_closed(self, requests: Sequence[m.Create]) -> list[m.Inode]:
         """Files that the native extension has created, and that were closed there, with their numbers, bytes and times.
         Returns the first ones; the next has to become a pending file, whose commit may be refused and repeated."""
-        cache, steps = self._cache, self._steps
-        if not (steps.is_ordered and self._session.takes_steps and self._entries.has_room) or cache.has_quotas:
+        cache, queue = self._cache, self._queue
+        if (
+            not (self._directories.takes_steps and self._session.takes_steps and self._entries.has_room)
+            or cache.has_quotas
+        ):
             return []
         files: list[m.Inode] = []
         parents: dict[InodeId, m.Inode] = {}
         blanks: dict[InodeId, m.Inode] = {}
-        for request in requests[: steps.room]:
+        for request in requests[: queue.room]:
             directory, ino, given = request.parent, request.ino, request.attributes
             parent = parents.get(directory) or self._changeable(directory)
-            if parent is None or given is None or not steps.has_room_for_files:
+            if parent is None or given is None or not queue.has_room_for_files:
                 break
             if len(request.data) > parent.inline_bytes_max or len(request.data) > INLINE_BYTES_MAX:
                 break
@@ -130,7 +133,7 @@ class LocalNames:
             at_ns = max(parent.ctime_ns, given.ctime_ns or 0, given.directory_ns or 0)
             files.append(inode := effects.new_file(blanks[directory], parent, request, at_ns))
             parents[directory] = parent = effects.with_file(parent, given.directory_ns or at_ns)
-            steps.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
+            queue.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
             cache.own_name(directory, request.name, ino)
             cache.born(inode)
         self._entries.born(*[file.ino for file in files])
@@ -168,7 +171,7 @@ class LocalNames:
         self._native.take_closed()
         if (directory := self._held(parent)) is None or not (allowed := self._view.allowed(m.Unlink(who, parent, b""))):
             return None
-        return UnlinkRun(self._core, self._steps, allowed.who, directory, self._at_leader, self._unlinked)
+        return UnlinkRun(self._core, self._queue, allowed.who, directory, self._at_leader, self._unlinked)
 
     def _unlinked(self, directory: m.Inode, count: int) -> None:
         self.made += count
@@ -178,9 +181,9 @@ class LocalNames:
     async def remove(self, request: m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has lost the name."""
         name = (request.parent, request.name)
-        if not self._steps.room:
+        if not self._queue.room:
             losses = self._losses.count
-            await self._steps.wait_room()
+            await self._commits.wait_room()
             self._losses.check_since(losses)
         if not self._takes(request.who) or not (self._has_leases(name) or await self._lease((name,))):
             return None
@@ -194,7 +197,7 @@ class LocalNames:
     def _remove(self, request: m.Unlink | m.Rmdir, name: Name) -> m.Inode | None:
         if (allowed := self._view.allowed(request)) is None:
             return None
-        request, is_new = allowed, self._place_removed(name)
+        request, is_new = allowed, self._promise_removed(name)
         parent, inode, is_rmdir = (
             self._held(request.parent),
             self._held_at(name, or_open=True),
@@ -202,9 +205,9 @@ class LocalNames:
         )
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
-        if is_rmdir and (inode.size_bytes or inode.ino in self._steps.directories):
+        if is_rmdir and (inode.size_bytes or inode.ino in self._queue.files.directories):
             return None
-        if inode.nlink == 1 and inode.ino in self._steps.files and not is_new:
+        if inode.nlink == 1 and inode.ino in self._queue.files and not is_new:
             return None  # the leader has to know that it is open
         at_ns = _now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
@@ -212,19 +215,19 @@ class LocalNames:
         self.add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
         if is_rmdir:
             self._entries.removed_directory(inode.ino)
-        elif is_new:
-            self._steps.offer(self._steps.files[inode.ino])  # the list need not wait for its content
         return removed
 
-    def _place_removed(self, name: Name) -> bool:
-        """Whether the name is that of a pending file that is open or empty, and that a step may remove. It then has its
-        place. The leader counts it as open from its creation."""
-        ino = self._steps.named.get(name)
-        if ino is None or ino in self._steps or self._cache.has_quotas or not self._session.takes_commit_times:
+    def _promise_removed(self, name: Name) -> bool:
+        """Whether the name is that of a pending file that is open or empty, and that a step may remove. It is then in
+        the queue, and the leader counts it as open from its creation."""
+        ino = self._queue.files.named.get(name)
+        if ino is None or ino in self._queue or self._cache.has_quotas or not self._session.takes_commit_times:
             return False
-        if (file := self._steps.files[ino]).was_sent or (file.has_place and self._files.is_dirty(ino)):
-            return False
-        self._steps.place(ino)
+        file = self._queue.files[ino]
+        if file.entry is not None or file.was_sent:
+            return file.is_promised and not file.was_sent and not self._files.is_dirty(ino)
+        self._native.take_closed()
+        self._commits.offer_empty(self._queue.add_entry(ino))
         return True
 
     async def rename(self, request: m.Rename, *, is_synced: bool) -> m.Renamed | None:
@@ -244,7 +247,7 @@ class LocalNames:
             return None
         if source.realm != target.realm:
             return None  # the leader says EXDEV
-        if not is_synced and moved.ino not in self._steps.files:
+        if not is_synced and moved.ino not in self._queue.files:
             return None
         replaced = None
         if self._cache.name(*new) is not None:
@@ -260,9 +263,9 @@ class LocalNames:
         return m.Renamed(changed[0], None if replaced is None else changed[1])
 
     def _may_replace(self, moved: m.Inode, replaced: m.Inode) -> bool:
-        """Not by a pending file, which may be created without its content."""
+        """Not by a pending file: the step would have to know its content."""
         is_plain = not (moved.is_dir or replaced.is_dir or moved.ino == replaced.ino)
-        return is_plain and moved.ino not in self._steps.files and replaced.ino not in self._steps.files
+        return is_plain and moved.ino not in self._queue.files and replaced.ino not in self._queue.files
 
     def _has_leases(self, name: Name) -> bool:
         """Whether :meth:`_lease` has nothing to do for this name."""
@@ -295,7 +298,7 @@ class LocalNames:
             return None
         self._native.revoke(ino)  # it decides by the old ones who may create files
         inode = self._held(ino, or_open=True)
-        if inode is None or not all(file.has_place for file in self._steps.files_in(ino).values()):
+        if inode is None or not all(file.is_promised for file in self._queue.files.within(ino).values()):
             return None  # files that are still open were created under the old ones
         at_ns = _now_ns(inode)
         changed = effects.with_attributes(inode, request, at_ns)
@@ -306,6 +309,21 @@ class LocalNames:
         self.add(step_of(m.Op.SETATTR, allowed, ino, at_ns), (changed,), {})
         return self._native.view(changed)
 
+    def set_closed_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
+        """For a pending file that is closed, and has these attributes. Returns its new ones."""
+        file = self._queue.files.get(request.ino)
+        if file is None or not self._takes(request.who) or self._held(request.ino, or_pending=True) is None:
+            return None
+        inode = self._queue.shown(inode)
+        changed = effects.with_attributes(inode, request, at_ns := _now_ns(inode))
+        if changed is None or (allowed := self._view.allowed(request)) is None:
+            return None
+        if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
+            return None
+        file.has_setattr = True
+        self.add(step_of(m.Op.SETATTR, allowed, request.ino, at_ns), (changed,), {})
+        return changed
+
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
         """The file with the attribute."""
         if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
@@ -313,7 +331,7 @@ class LocalNames:
         if self._core.records.was_applied(m.Op.SETXATTR):
             return None
         known = self._cache.inode(request.ino)
-        if known is not None and not self._xattrs.can_predict(self._steps.shown(known), request):
+        if known is not None and not self._xattrs.can_predict(self._queue.shown(known), request):
             return None  # its lease would be of no use
         inode = self._held(request.ino, or_open=True) if await self._lease_inode(request.ino) else None
         if (
@@ -338,13 +356,13 @@ class LocalNames:
     # --- what all steps share ----------------------------------------------------------------------------------------
 
     def writable(self, ino: InodeId) -> m.Inode | None:
-        """The inode as the steps have left it, if this mount alone decides its next change, and the list has room."""
-        inode = self._view.under_lease(ino) if self._steps.room and ino not in self._at_leader else None
+        """The inode as the steps have left it, if this mount alone decides its next change, and the queue has room."""
+        inode = self._view.under_lease(ino) if self._queue.room and ino not in self._at_leader else None
         return inode if inode is not None and inode.nlink and effects.is_small(inode) else None
 
     def _is_at_rest(self, ino: InodeId, *, or_open: bool = False) -> bool:
         return not (
-            ino in self._steps.files or self._files.is_dirty(ino) or (not or_open and self._handles.holders(ino))
+            ino in self._queue.files or self._files.is_dirty(ino) or (not or_open and self._handles.holders(ino))
         )
 
     def _held(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
@@ -357,11 +375,11 @@ class LocalNames:
         """As :meth:`_held`, without what the native extension has created in it."""
         if (inode := self.writable(ino)) is None:
             return None
-        if or_pending and (file := self._steps.files.get(ino)) is not None:
-            return inode if file.has_place and not file.was_sent else None
+        if or_pending and (file := self._queue.files.get(ino)) is not None:
+            return inode if file.is_promised else None
         if not inode.is_dir:
             return inode if self._is_at_rest(ino, or_open=or_open) else None
-        return self._steps.with_files(inode, inode.size_bytes) if ino in self._steps.directories else inode
+        return self._queue.files.dated(inode, inode.size_bytes) if ino in self._queue.files.directories else inode
 
     def _held_at(self, name: Name, *, or_open: bool = False) -> m.Inode | None:
         """``or_open``: if the leader knows that, and so keeps the file without a name."""
@@ -372,15 +390,15 @@ class LocalNames:
 
     def add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""
-        self._native.take_closed()  # they were closed before this call, so they get their places before it
-        self._steps.add(step, changed)
+        self._native.take_closed()  # they were closed before this call, so they enter the queue before it
+        self._queue.add(step, changed)
         self.made += 1
         for (directory, name), ino in names.items():
             self._cache.own_name(directory, name, ino)
             if ino is not None:
                 self._native.may_exist(directory, name)
         for inode in changed:
-            if not inode.nlink and inode.ino not in self._steps.files:
+            if not inode.nlink and inode.ino not in self._queue.files:
                 self._cache.drop(inodes=(inode.ino,))  # which also invalidates it in the native extension
                 self._cache.drop_write(inode.ino)
             elif inode.is_dir:
@@ -395,7 +413,7 @@ class LocalNames:
     @contextmanager
     def at_leader(self, request: Message) -> Iterator[None]:
         """While the block has the leader carry out the request, no step builds on what that may change."""
-        if not self._steps.is_ordered:
+        if not self._directories.takes_steps:
             yield
             return
         names, inodes = doubtful(request)
@@ -412,25 +430,9 @@ class LocalNames:
             for directory in {directory for directory, _ in names}:
                 self._directories.made(directory)
 
-    async def before(self, request: Message) -> None:
-        """A change of names or attributes follows all steps and closed files before it, and fails if they are lost
-        meanwhile."""
-        if not self._steps.is_ordered:
-            return
-        losses = self._losses.count
-        if isinstance(request, CHANGES_ATTRIBUTES):
-            if self._commits.is_closing(request.ino):
-                await self._commits.settle(request)  # the caller may have the lock that its close would wait for
-                if self._steps.rewritten and isinstance(request, m.SetAttr):
-                    return  # likewise: the commits of these are done together with its own
-        elif type(request) not in CHANGES_NAMES:
-            return
-        await self._commits.commit_steps()
-        self._losses.check_since(losses)
-
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier steps and closed files are on disk, or it fails."""
-        await self._commits.commit_steps()
+        await self._commits.commit_queue()
         self._losses.report(handle, ino)
 
 

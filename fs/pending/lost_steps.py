@@ -27,15 +27,17 @@ class LostSteps:
     def __init__(self, records: StepRecords) -> None:
         self._records = records
         self.count = 0  # how often steps were lost
+        self.changes = 0  # how many, with closes and new files
         self._unreported: OrderedDict[InodeId, None] = OrderedDict()
 
-    def add(self, inodes: Iterable[InodeId]) -> None:
-        """Steps that had changed these inodes are lost."""
+    def add(self, inodes: Iterable[InodeId], changes: int) -> None:
+        """So many entries of the queue, which had changed these inodes, are lost."""
         self.count += 1
-        self.note((*inodes, *self._records.note_loss_of_all()))
+        self.note((*inodes, *self._records.note_loss_of_all()), changes)
 
-    def note(self, inodes: Iterable[InodeId]) -> None:
+    def note(self, inodes: Iterable[InodeId], changes: int) -> None:
         """Something of these inodes is lost that concerns no other, and that no open handle will report."""
+        self.changes += changes
         for ino in inodes:
             self._unreported[ino] = None
             self._records.note_loss(ino, is_unreported=True)

@@ -17,23 +17,25 @@ import stat
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import groupby
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS
+from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Made, Part
-from shoalfs.fs.pending.deferred_close import DeferredCloses
+from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
-from shoalfs.fs.pending.step_list import StepList
+from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import acl
 
@@ -104,21 +106,28 @@ class _MappedCreators:
         self.mapped.pop(node, None)
 
 
+class Adopters(NamedTuple):
+    """The parts above this one: :meth:`LocalNames.make_closed`, :meth:`LocalCreates.add`, and the release of a handle
+    whose close is in the queue."""
+
+    make_steps: Callable[[list[m.Create]], list[m.Inode]]
+    make_pending: Callable[[m.Inode, m.Create, int, int | None], m.Inode]
+    release: Callable[[FileData], object]
+
+
 class NativeCreates:
     """:meth:`run` must be running. The native extension bounds the number of directories and files. ``native`` None:
-    it creates none. ``prepare``, ``make_steps`` and ``make_pending`` are :meth:`Commits.prepare`,
-    :meth:`LocalNames.make_closed` and :meth:`LocalCreates.add`."""
+    it creates none. ``prepare`` is :meth:`Commits.prepare`."""
 
     def __init__(
         self,
         native: Creates | None,
         core: Core,
-        closes: DeferredCloses,
-        steps: StepList,
+        closes: ClosedFiles,
+        sender: QueueSender,
         view: LeasedView,
         prepare: Callable[[], Awaitable[None]],
-        make_steps: Callable[[list[m.Create]], list[m.Inode]],
-        make_pending: Callable[[m.Inode, m.Create, int, int | None], m.Inode],
+        adopters: Adopters,
     ) -> None:
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
@@ -127,23 +136,26 @@ class NativeCreates:
         self._handles = core.handles
         self._pages = core.pages
         self._closes = closes
-        self._steps = steps
+        self._sender = sender
+        self._queue = sender.queue
+        self._reservation = core.files.reservation
         self._view = view
         self._records = core.records.made
         self._commit_records = core.records.commit  # never within a call, whose own records may be incomplete
         self._prepare = prepare
-        self._make_steps = make_steps
-        self._make_pending = make_pending
+        self._make_steps, self._make_pending, self._release = adopters
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
         self._creators = _MappedCreators(self._native, core, self._granted, self._take_node)
         self.admit = self._creators.admit
         self._range = 0  # the end of the range of reserved numbers from which it last got some
-        self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
+        self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
+            sender.take_closed = self.take_closed
+            self._reservation.on_shortage = self._limit
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
@@ -157,37 +169,42 @@ class NativeCreates:
                     self.revoke(None)
                 else:
                     self._take_due()
+                    self._limit()
                 self._commit_records()
 
     @property
     def _must_pause(self) -> bool:
-        """Whether Python has to create the files: a close has to return an error, or a write has to make room."""
-        return self._closes.is_failing or not self._records.has_room
+        """Whether Python has to create the files: a close has to wait, or a write has to make room."""
+        return self._closes.is_held_up or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
+
+    def _limit(self) -> None:
+        """Set aside a part of the reservation for the bytes that the extension accepts."""
+        pools = {directory.pool for directory in self._granted.values()}
+        bytes_max = self._reservation.spare_bytes(pools) // 2
+        self._reservation.aside_bytes = self._native.limit_made(bytes_max) if self._is_enabled else 0
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
-        closing, steps = self._closes, self._steps
-        if due := self._native.take_closed(0 if steps.has_many_files else closing.room, time.time_ns() - _OPEN_NS):
+        room = 0 if self._queue.has_many_files else self._closes.room
+        if due := self._native.take_closed(room, time.time_ns() - _OPEN_NS):
             self._adopt(due)
-            if not closing.can_wait:
-                closing.hurry()
 
     async def make_room(self, directory: InodeId) -> bool:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
         is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
         node = self._handles.node_of(directory)
-        if node not in self._granted or self._closes.is_failing:
+        if node not in self._granted or self._closes.is_held_up:
             return False
-        waits = not self._closes.room and self._awaited is not self._closes.landed
+        waits = not self._closes.room and self._awaited_s != self._sender.progressed_s
         if waits:
-            landed = self._closes.landed
-            with trio.move_on_after(_ROOM_S):
-                await landed.wait()
-            self._awaited = landed
+            with trio.move_on_after(_ROOM_S), suppress(ShoalError):  # the next close returns the error
+                await self._closes.wait_room()
+            self._awaited_s = None if self._closes.room else self._sender.progressed_s
         if not self._records.has_room:
             self.revoke(None)
-        elif self._granted and not self._closes.is_failing:
+        elif self._granted and not self._closes.is_held_up:
             self._take_due()
+            self._limit()
             self._commit_records()
         return waits
 
@@ -213,6 +230,7 @@ class NativeCreates:
             self._granted[node] = inode
             self._records.granted(node, inode)
             self._creators.restrict(node)
+            self._limit()
             self.describe(inode)
             self._work.set()
 
@@ -238,6 +256,7 @@ class NativeCreates:
                 self._creators.forget(node)
         if not self._granted:
             self._native.give_numbers(0, 0)
+            self._limit()
             self._range = 0
 
     async def _give_numbers(self) -> None:
@@ -267,7 +286,7 @@ class NativeCreates:
     def view(self, inode: m.Inode) -> m.Inode:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
         if not inode.is_dir:
-            return self._steps.shown(inode)
+            return self._queue.shown(inode)
         self.take(inode.ino)
         if (leased := self._view.under_lease(inode.ino)) is not None:
             self.describe(leased)
@@ -351,7 +370,7 @@ class NativeCreates:
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
         parent, data, directory_ns = directory.ino, made.data, made.directory_ns
         is_plain = is_done and 0 < len(data) <= directory.chunk_bytes
-        if is_plain and not (self._closes.is_failing or self._records.is_kept):
+        if is_plain and not self._records.is_kept:
             inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, directory_ns)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
@@ -369,9 +388,11 @@ class NativeCreates:
         self._records.filled(made, inode)
         if made.attributes is not None:
             file.attributes_set(inode, mtime=made.attributes[4] is not None)
+        if made.is_flushed or made.is_closed:
+            self._closes.add_accepted(file)
         if made.is_closed:
-            self._closes.adopt(file)
+            self._release(file)
         else:
-            handle = FileHandle.opened(file, made.flags, self._steps.losses.count)
+            handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
             handle.is_direct = bool(made.flags & os.O_DIRECT)
             self._handles.adopt(made.handle, handle)

@@ -1,12 +1,8 @@
-"""NewFile: the step that creates a **pending file**, one that a program has created locally and may still be writing.
-Pure.
+"""NewFile: a **pending file**, one that a program has created locally and may still be writing; and the entries of the
+queue (`fs/pending/change_queue.py`). Pure.
 
-Other steps (`fs/pending/step_list.py`) are complete when they are made. This one takes in attributes and another name
-in the same directory until it is sent, and gets the file's content last, with the attempt to send it.
-
-An attempt may fail for a while, or end with its process. Creating the same file again sets its attributes again and
-changes nothing else (`mds/ops/namespace/create.py`). But the file may have been written to since, and the leader would
-take the first bytes for all. So only one attempt has content; after it, the content is committed separately.
+The request that creates such a file takes in attributes, and another name in the same directory, for as long as no
+other call comes between. It gets the file's content last, when it is sent.
 """
 
 import errno
@@ -16,39 +12,50 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.base.errors import BadMessage, PosixError, ShoalError
-from shoalfs.fs.data.pending_writes import NOTHING, Held, fit_in_create
-from shoalfs.fs.meta.step_records import RecordedFile, StepRecords
+from shoalfs.base.errors import BadMessage, NotAllowed, PosixError, SessionGone, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.data.pending_writes import Held, fit_in_create
 from shoalfs.mds import messages as m
 
 _SPECIAL: Final = stat.S_ISUID | stat.S_ISGID
 _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN})
-"""The leader rejects the file for now. All other errors are final."""
+"""The leader refuses a change for now. All other errors are final."""
 _NO_ATTRIBUTES: Final = m.NewAttributes()
+_BY_NAMES: Final = ("nlink", "parent")
+_BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
 
 
-@dataclass(slots=True, eq=False)
-class Attempt:
-    """One request to create a file, from when it may be sent until it has a result."""
-
-    request: m.Create
-    has_content: bool
-    is_awaited: bool = False  # a task waits to pass the result to the file's data
-    result: m.Created | ShoalError | None = None
+class Entry(msgspec.Struct, eq=False, gc=False):
+    ino: InodeId
+    step: m.Step | None = None  # None: it is waiting
+    inodes: tuple[InodeId, ...] = ()  # of a complete step: those whose attributes it has shown
+    number: int = 0
+    is_promised: bool = True
+    has_receipts: bool = False  # which the leader may refuse
+    has_more: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class NewFile:
     request: m.Create  # with its inode number, without content
-    due_s: float  # from then on it may be sent without content
+    due_s: float  # if it is still open then, it is created without content
+    number: int  # of its record, and of its entry
     has_claim: bool = False  # it was created under one (`fs/pending/claimed_names.py`)
     is_recalled: bool = False  # that claim, or the lease of its directory
     directory_ns: int | None = None  # the time that its name has given the directory
-    number: int = 0  # in the list
-    has_place: bool = False  # later steps wait for it
-    attempt: Attempt | None = None
-    was_sent: bool = False  # the leader may know it
-    content_sent: bool = False
+    entry: Entry | None = None
+    was_sent: bool = False
+    has_setattr: bool = False  # a step behind its entry sets attributes
+
+    @property
+    def is_promised(self) -> bool:
+        """Whether it is created before all later changes: it is closed, or a step removes it."""
+        return self.entry is not None and self.entry.is_promised
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether its request is complete, and may be on its way."""
+        return self.entry is not None and self.entry.step is not None
 
     @property
     def is_claimed(self) -> bool:
@@ -61,32 +68,28 @@ class NewFile:
         turns with a lock file (`mds/locks/turns.py`)."""
         return not (self.was_sent or self.has_claim)
 
-    @property
-    def can_fill(self) -> bool:
-        """Whether an attempt with content may begin."""
-        return self.attempt is None and not self.content_sent
+    def is_due(self, now_s: float) -> bool:
+        return self.entry is None and self.due_s <= now_s
 
-    def record(self, records: StepRecords) -> None:
-        """Must follow each change of its request, its number and its place."""
-        records.put(self.number, RecordedFile(self.request, self.directory_ns, self.has_place))
-
-    def begin_attempt(self, held: Held = NOTHING) -> Attempt:
-        has_content = held != NOTHING
-        assert self.can_fill if has_content else self.attempt is None, self.request.ino
-        request = self.request
+    def sent_with(self, held: Held) -> m.Create:
+        """The request, with this content."""
+        self.was_sent, given = True, self.request.attributes
         if self.directory_ns is not None:
-            given = msgspec.structs.replace(request.attributes or _NO_ATTRIBUTES, directory_ns=self.directory_ns)
-            request = msgspec.structs.replace(request, attributes=given)
-        if has_content:
-            request = msgspec.structs.replace(request, data=held.data, extents=held.extents, receipts=held.receipts)
-        self.attempt, self.was_sent = Attempt(request, has_content), True
-        self.content_sent |= has_content
-        return self.attempt
+            given = msgspec.structs.replace(given or _NO_ATTRIBUTES, directory_ns=self.directory_ns)
+        return msgspec.structs.replace(
+            self.request, attributes=given, data=held.data, extents=held.extents, receipts=held.receipts
+        )
+
+    def with_steps(self, inode: m.Inode, stepped: m.Inode) -> m.Inode:
+        """``inode`` with what the steps behind its entry have changed, which is never its content."""
+        fields = _BY_NAMES + _BY_SETATTR if self.has_setattr else _BY_NAMES
+        changed = {name: getattr(stepped, name) for name in fields}
+        return msgspec.structs.replace(inode, ctime_ns=max(inode.ctime_ns, stepped.ctime_ns), **changed)
 
     def set_attributes(self, request: m.SetAttr, now_ns: int) -> m.NewAttributes | None:
         """Set attributes that are committed with the file. The leader must allow the file's creator to set them
         (`mds/ops/namespace/create.py`). None: it would not, or that is uncertain."""
-        if self.attempt is not None or request.size_bytes is not None:
+        if self.is_ready or request.size_bytes is not None:
             return None
         maker = self.request.who
         asked = m.NewAttributes(request.mode, request.uid, request.gid, request.atime_ns, request.mtime_ns)
@@ -96,17 +99,18 @@ class NewFile:
             return None  # the leader sets that time
         if maker.uid and (asked.uid not in (None, maker.uid) or asked.gid not in (None, maker.gid)):
             return None
-        self._attach(asked, now_ns)
+        self.attach(asked, now_ns)
         return asked
 
     def settle_times(self, inode: m.Inode) -> bool:
         """A program gets the times of this file, so they are committed with it. False: the leader sets them."""
-        if self.can_fill:
+        if not self.is_ready:
             times = m.NewAttributes(atime_ns=inode.atime_ns, mtime_ns=inode.mtime_ns, ctime_ns=inode.ctime_ns)
-            self._attach(times, inode.ctime_ns)
-        return self.can_fill
+            self.attach(times, inode.ctime_ns)
+        return not self.is_ready
 
-    def _attach(self, asked: m.NewAttributes, now_ns: int) -> None:
+    def attach(self, asked: m.NewAttributes, now_ns: int) -> None:
+        """Set those that are not None."""
         before = self.request.attributes
         if before is not None:
             fields = {name: value for name, value in msgspec.structs.asdict(asked).items() if value is not None}
@@ -125,7 +129,9 @@ class NewFile:
 
 def is_final(error: ShoalError) -> bool:
     """Whether the leader would refuse the same request again."""
-    return isinstance(error, BadMessage) or (isinstance(error, PosixError) and error.errno not in _FOR_NOW)
+    if isinstance(error, PosixError):
+        return error.errno not in _FOR_NOW
+    return isinstance(error, BadMessage | NotAllowed | SessionGone)
 
 
 def can_be_made(directory: m.Inode, mode: int, map_: m.ClusterMap) -> bool:

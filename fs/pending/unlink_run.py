@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
 from shoalfs.fs.pending.step_effects import with_entries
-from shoalfs.fs.pending.step_list import StepList, step_of
 from shoalfs.mds import messages as m
 
 
@@ -25,7 +25,7 @@ class UnlinkRun:
     def __init__(
         self,
         core: Core,
-        steps: StepList,
+        queue: ChangeQueue,
         who: m.Credentials,
         directory: m.Inode,
         at_leader: Container[InodeId],
@@ -35,8 +35,8 @@ class UnlinkRun:
         self._names = core.cache.names(directory.ino)
         self._is_dirty = core.files.is_dirty
         self._handles = core.handles
-        self._steps = steps
-        self._room = steps.room
+        self._queue = queue
+        self._room = queue.room
         self._who = who
         self._directory = directory
         self._at_leader = at_leader
@@ -46,13 +46,13 @@ class UnlinkRun:
 
     def unlink(self, name: bytes) -> int | None:
         """The time of the change. None: the run does not take it. The leases must not have expired."""
-        ino, cache, steps, removed = self._names.get(name), self._cache, self._steps, self._removed
+        ino, cache, queue, removed = self._names.get(name), self._cache, self._queue, self._removed
         if ino is None or ino not in cache.writes or (inode := cache.inode(ino)) is None:
             return None
-        if ino in steps.files or ino in self._at_leader or name in removed or len(removed) >= self._room:
+        if ino in queue.files or ino in self._at_leader or name in removed or len(removed) >= self._room:
             return None
-        if ino in steps.inodes:
-            inode = steps.shown(inode)
+        if ino in queue.inodes:
+            inode = queue.shown(inode)
         if inode.nlink != 1 or S_ISDIR(inode.mode) or self._is_dirty(ino) or self._handles.holders(ino):
             return None
         self._handles.invalidator.attributes(ino)  # without these it does not answer for the name either
@@ -68,7 +68,7 @@ class UnlinkRun:
         inos = [file.ino for file in removed.values()]
         steps = [step_of(op, m.Unlink(who, parent, name), file.ino, file.ctime_ns) for name, file in removed.items()]
         directory = with_entries(self._directory, self._at_ns, -len(removed))
-        self._steps.add_unlinks(steps, removed.values(), directory)
+        self._queue.add_unlinks(steps, removed.values(), directory)
         self._cache.own_removals(parent, removed, inos)
         self._ended(directory, len(removed))
         return inos

@@ -2,13 +2,13 @@
 
 The leader does that before another client accesses the file or directory (docs/internals/leases.md).
 
-**A recall is done only when nothing that was kept under the lease can still land**: it is committed, or it is dropped
-and its programs get the error. Until then each reply says that the work goes on, and the leader asks again.
+**A recall is done only when all that was kept under the lease is committed**, or lost in a way that its programs hear
+of. It drops nothing: while chunkservers are away or have no room, the other client waits. Until then each reply says
+that the work goes on, and the leader asks again.
 """
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -22,13 +22,14 @@ from shoalfs.base.limits import WRITE_BACK_TTLS
 from shoalfs.fs.data.commit_lock import concerns_one_file
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Unknown
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.queue_sender import AGAIN_S
 from shoalfs.fs.pending.range_leases import RangeLeases
-from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.write_recalls")
@@ -50,7 +51,7 @@ class WriteRecalls:
     def __init__(
         self,
         core: Core,
-        steps: StepList,
+        queue: ChangeQueue,
         view: LeasedView,
         native: NativeCreates,
         commits: Commits,
@@ -68,7 +69,7 @@ class WriteRecalls:
         self._kernel = core.kernel
         self._handles = core.handles
         self._changing = core.changing
-        self._steps = steps
+        self._queue = queue
         self._native = native
         self._commits = commits
         self._ranges = ranges
@@ -76,6 +77,7 @@ class WriteRecalls:
         # client before this mount has replied, so a new leader must know of these files as well.
         self._owed: set[InodeId] = set()
         self._work: dict[tuple[InodeId, int], _Work] = {}  # in progress, by inode and serial
+        self._waits = 0
         self._running = trio.Event()
         self._nursery: trio.Nursery | None = None
 
@@ -116,7 +118,7 @@ class WriteRecalls:
             if work is not None and not request.serial:  # it may be that of an earlier lease
                 await work.ended.wait()
                 work = None
-            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_or_drop, ino, others)
+            commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_kept, ino, others)
             work = work or await self._start(key, commit)
             await work.ended.wait()
             if work.reply is not None:
@@ -124,7 +126,12 @@ class WriteRecalls:
                     self._owed.discard(one)
                     self._ranges.committed(one)
                 return work.reply
-        return m.WrittenBack(done=False, progress=self._files.progress() + self._steps.batches)
+        return m.WrittenBack(done=False, progress=self._progress())
+
+    def _progress(self) -> int:
+        """The leader fences a mount at which this stands still. One whose bytes wait for servers is not at fault."""
+        self._waits += self._commits.is_failing or self._files.is_storing() or bool(self._session.outages.lasting())
+        return self._waits + self._files.progress() + self._commits.batches
 
     def _end_leases(self, ino: InodeId) -> None:
         if ino in self._cache.writes:
@@ -133,7 +140,7 @@ class WriteRecalls:
         if self._handles.is_held(ino) and self._cache.inode(ino) is None:
             self._changing.watch(ino)  # no recall of its attributes will follow
         self._ranges.recalled(ino)
-        for file in self._steps.files_in(ino).values():
+        for file in self._queue.files.within(ino).values():
             file.is_recalled = True
         if self._cache.has_quotas:
             self._drop_born_below(ino)
@@ -157,16 +164,18 @@ class WriteRecalls:
             self._nursery.start_soon(run)
         return work
 
-    async def _commit_or_drop(self, ino: InodeId, others: tuple[InodeId, ...] = ()) -> m.WrittenBack:
-        if (file := self._files.find(ino)) is not None and file.kept:
-            with suppress(ShoalError):  # it is logged, and the file's programs get it
-                await file.flush(durable=False, is_last_try=True)
-            if file.is_lost:
-                self._kernel.forget_pages(ino)
-        self._steps.let_pass(ino)
-        while not await self._commits.commit_all_in(ino):
-            for pending in self._steps.files.values():  # one that the leader refuses holds up the steps behind it
-                pending.is_recalled |= pending.has_place
+    async def _commit_kept(self, ino: InodeId, others: tuple[InodeId, ...] = ()) -> m.WrittenBack:
+        while (file := self._files.find(ino)) is not None and file.kept:
+            try:
+                await file.flush(durable=False)
+            except ShoalError:  # it is logged, and the file's programs get it
+                self._waits += 1
+                await trio.sleep(AGAIN_S if file.kept else 0)
+            else:
+                break
+        if file is not None and file.is_lost:
+            self._kernel.forget_pages(ino)
+        while not await self._commits.commit_all_in(ino):  # noqa: ASYNC110 - each call is a new attempt
             await trio.sleep(_AGAIN_S)
         self._entries.release_own()
         await self._session.locks.publish()
@@ -175,20 +184,22 @@ class WriteRecalls:
         return m.WrittenBack(done=True, released=released)
 
     def _keeps_nothing(self, ino: InodeId) -> bool:
-        steps = self._steps
-        is_listed = ino in steps or ino in steps.files or ino in steps.directories or ino in steps.rewritten
+        queue = self._queue
+        is_listed = (
+            ino in queue or ino in queue.files or ino in queue.files.directories or self._commits.is_closing(ino)
+        )
         return not is_listed and not self._files.is_dirty(ino)
 
     async def _commit_everything(self) -> m.WrittenBack:
         """For a snapshot: commit what programs have changed before this call. The leases stay, and so do the changes
         for which there is no space. Raises ShoalError."""
         self._native.revoke(None)
-        refused = await self._unless_refused(self._commits.commit_closed())
+        refused = await self._unless_refused(self._commits.commit_queue())
         for file, error in await self._files.commit_kept():
             if not concerns_one_file(error):
                 raise error
             refused.add(file.ino)
-        refused |= await self._unless_refused(self._commits.commit_these(tuple(self._steps.files)))
+        refused |= await self._unless_refused(self._commits.commit_these(tuple(self._queue.files)))
         return m.WrittenBack(done=True, refused=tuple(islice(refused, m.REFUSED_LISTED_MAX)))
 
     async def _unless_refused(self, committing: Awaitable[None]) -> set[InodeId]:
@@ -198,7 +209,7 @@ class WriteRecalls:
         except ShoalError as error:
             if not concerns_one_file(error):
                 raise
-            return {*self._steps.inodes, *self._steps.directories}
+            return {*self._queue.inodes, *self._queue.files.directories}
         return set()
 
     async def _look(self, ino: InodeId, name: bytes | None) -> m.WrittenBack:
@@ -208,7 +219,7 @@ class WriteRecalls:
         if directory is None or not self._directories.is_busy(ino):
             return m.WrittenBack(done=False)
         shown, child = self._view.with_own_changes(directory), self._cache.name(ino, name) if name else UNKNOWN
-        if isinstance(child, int) and (child in self._steps or child in self._steps.files):
+        if isinstance(child, int) and (child in self._queue or child in self._queue.files):
             await self._commits.commit_all_in(ino)  # the leader would ask for that next, and then for the file
             self._entries.release_own()
             await self._session.locks.publish()
@@ -224,9 +235,9 @@ class WriteRecalls:
     def _drop_born_below(self, directory: InodeId) -> None:
         """The recall may be for a quota. The leader cannot recall directories that waiting steps make, and in each of
         them the next one could be born."""
-        steps, above = self._steps, {directory}
-        changed = (inode for ino in steps.inodes if (inode := self._cache.inode(ino)) is not None and inode.is_dir)
-        for inode in sorted(map(steps.shown, changed), key=lambda inode: inode.ino):  # a parent is born first
+        queue, above = self._queue, {directory}
+        changed = (inode for ino in queue.inodes if (inode := self._cache.inode(ino)) is not None and inode.is_dir)
+        for inode in sorted(map(queue.shown, changed), key=lambda inode: inode.ino):  # a parent is born first
             if inode.parent in above:
                 above.add(inode.ino)
                 self._cache.drop_write(inode.ino)
@@ -234,14 +245,17 @@ class WriteRecalls:
     def kept(self) -> tuple[InodeId, ...]:
         """Files with uncommitted bytes under a write lease, directories with pending files, and what steps have
         changed: a new leader has to know them."""
-        return (*self._unwritten(), *self._steps.inodes)
+        return (*self._unwritten(), *self._queue.inodes)
 
     def _unwritten(self) -> tuple[InodeId, ...]:
         self._native.revoke(None)
         dirty = (ino for ino in self._cache.writes | self._owed if self._files.is_dirty(ino))
         # This includes leases that are being released: no other client may read the directory before the commits.
-        steps = self._steps
-        return (*dirty, *(ino for ino in steps.directories if len(steps.files_in(ino)) > steps.claimed.get(ino, 0)))
+        queue = self._queue
+        return (
+            *dirty,
+            *(ino for ino in queue.files.directories if len(queue.files.within(ino)) > queue.files.claimed.get(ino, 0)),
+        )
 
     def closed(self, ino: InodeId) -> None:
         """The last handle on the file is closed."""
@@ -255,5 +269,5 @@ class WriteRecalls:
     def meet_new_leader(self) -> None:
         """Keep only the leases that are re-asserted in the report to the new leader."""
         self._ranges.meet_new_leader()
-        self._cache.writes = {*self._unwritten(), *self._cache.writes.intersection(self._steps.inodes)}
+        self._cache.writes = {*self._unwritten(), *self._cache.writes.intersection(self._queue.inodes)}
         self._owed.clear()

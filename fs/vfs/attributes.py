@@ -53,7 +53,7 @@ class Attributes:
         file = self._file_table.find(ino)
         if file is not None and file.committed_inode.data_version == 1 and ino not in self._pending:
             await _commit_young(file)
-        if file is not None and (closed := await self._pending.closed_attributes(file)) is not None:
+        if file is not None and (closed := await self._pending.closing.closed_attributes(file)) is not None:
             return closed
         return self.seen(await self._metadata.getattr(ino))
 

@@ -64,6 +64,8 @@ class Dispatcher:
             on_locks_lost=handles.lose,
             read_bytes=lambda: Sources.counted(self.parts.core.files.counters).chunk_bytes if self.parts else 0,
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
+            reserves=lambda: self.parts.reserves if self.parts else False,
+            lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
 
     async def _meet_new_leader(self) -> None:
@@ -72,6 +74,8 @@ class Dispatcher:
 
     async def _invalidate(self, call: Call, request: m.Invalidate, payload: memoryview) -> m.Invalidated:
         await self._ledger.wait_restored()
+        if request.credits and self.parts:
+            self.parts.pending.credits.quota_set()
         return await self.parts.core.metadata.handle_invalidate(request) if self.parts else m.Invalidated()
 
     async def _write_back(self, call: Call, request: m.WriteBack, payload: memoryview) -> m.WrittenBack:

@@ -15,7 +15,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.fs.vfs.page_stores import PageStores
+from shoalfs.fs.vfs.page_stores import PageStores, flush_own
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -88,8 +88,10 @@ class FileWrites:
         ino = handle.file.ino
         if (given := self._given.get(ino)) is not None:
             given.outdate(min(landed, before_bytes), landed + length_bytes)
-        closed = self._pending.closing(ino)  # its released handles still count as holders
-        if landed == offset_bytes and self._handles.holders(ino) - (closed.handles if closed else 0) <= 1:
+        if (
+            landed == offset_bytes
+            and self._handles.holders(ino) - self._pending.closing.released_handles(handle.file) <= 1
+        ):
             return False
         await self._changing.bypassed(ino, before_bytes)
         return True
@@ -115,6 +117,7 @@ class FileWrites:
         ino = handle.file.ino
         await self._before_write(handle, is_cached=True)
         with self._handles.waiting_write(ino):
+            await self._pending.credits.reserve(handle.file, offset_bytes + len(pages), len(pages))
             await self._stores.write(handle, self._given[ino], offset_bytes, pages)
             self._pending.written(ino)
             await self._changing.written(ino, offset_bytes, offset_bytes + len(pages))
@@ -141,12 +144,15 @@ class FileWrites:
         if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
                 await self._metadata.request_write_lease(ino)
+            if self._metadata.has_write_lease(ino):
+                await self._pending.credits.reserve(file, file.size_bytes + len(data), len(data))
             if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
                 await self._metadata.getattr(ino)
             if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
                 if known.version > file.committed_inode.version:
                     file.refresh(known)
-                if not handle.lost and file.append_in_memory(data):
+                is_reserved = self._pending.credits.is_reserved(file, file.size_bytes + len(data), len(data))
+                if is_reserved and not handle.lost and file.append_in_memory(data):
                     self._pending.written(ino)
                     return file.size_bytes - len(data)
         handle.check_locks()
@@ -155,7 +161,7 @@ class FileWrites:
     async def _write_at(
         self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool, is_cached: bool
     ) -> None:
-        """Request a write lease if it is missing. Commit the write without one, or if ``is_sync``."""
+        """Request a write lease if it is missing. Commit the write without one or a reservation, or if ``is_sync``."""
         file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
         end_bytes = offset_bytes + len(data)
 
@@ -173,19 +179,23 @@ class FileWrites:
             with self._handles.waiting_write(ino):
                 await leases.request(file, offset_bytes, end_bytes)
         if not is_sync and leases.keeps(file, offset_bytes, end_bytes):
+            await self._pending.credits.reserve(file, end_bytes, len(data))
             await file.wait_room()
-            if leases.keeps(file, offset_bytes, end_bytes):  # the lease may have been recalled meanwhile
+            # The lease may have been recalled meanwhile.
+            if leases.keeps(file, offset_bytes, end_bytes) and self._pending.credits.is_reserved(
+                file, end_bytes, len(data)
+            ):
                 await accept(is_kept=True)
                 return
+            if file.kept:
+                await file.flush(durable=False)  # those may use the reserves, and this write may not
         with self._handles.waiting_write(ino), file.kept.paused():
             if not leases.covers(ino, offset_bytes, end_bytes):
                 await leases.give_up(ino)
             await file.wait_room()
             dropped = file.dropped
             await accept(is_kept=False)
-            await file.flush(durable=is_sync)
-        if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
-            raise PosixError(file.dropped.errno, str(file.dropped))
+            await flush_own(file, dropped, durable=is_sync)
 
     async def _drop_set_id(self, inode: m.Inode) -> None:
         """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the

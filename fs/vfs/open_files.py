@@ -8,6 +8,7 @@ Cancelled: every method leaves the mount usable; a mutation may or may not have 
 """
 
 import errno
+import logging
 import os
 import stat
 from collections import Counter
@@ -16,7 +17,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.data.file_data import FileData
@@ -29,6 +30,8 @@ from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.file_writes import FileWrites
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.mds import messages as m
+
+log = logging.getLogger("shoal.fs.open_files")
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 _RECORDED_EXTENTS_MAX = 8_192  # with more, the first open for reading and writing drops the file's pages
@@ -154,6 +157,7 @@ class OpenFiles:
         ino, inode, session = file.ino, file.committed_inode, self._session
         may_wait = session.takes_shared_writes and session.takes_steps and inode.storage is m.Storage.INLINE
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
+        may_wait = may_wait and not session.room.is_store_full  # it refuses to change what a snapshot has
         if may_wait:
             await self._pending.before_overwrite(inode)
         known = self._metadata.known(ino) if may_wait and self._metadata.has_write_lease(ino) else None
@@ -311,7 +315,7 @@ class OpenFiles:
             return  # nothing was done with the handle
         handle = self._handles.file(number)
         if handle.write:  # the writers get the errors of their writes
-            await self._pending.close(handle.file)
+            await self._pending.closing.close(handle.file)
 
     async def fsync(self, number: int) -> None:
         handle = self._handles.file(number)
@@ -329,7 +333,7 @@ class OpenFiles:
             assert ino is not None
             self.unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
         else:
-            await self._pending.release(self._handles.pop_file(number).file)
+            await self._pending.closing.release(self._handles.pop_file(number).file)
 
     def unhold(self, ino: InodeId, file: FileData | None) -> None:
         """A handle no longer counts as open. ``file``: its data; None: it was not opened after all."""
@@ -392,8 +396,12 @@ class OpenFiles:
             await self.commit(ino)
 
     async def commit_closed(self) -> None:
-        """Wait for the commits that the closes of older files have not waited for. These report their own errors."""
-        await self._pending.wait_closed(None)
+        """Wait for the commits that closes have not waited for. After a failure the files keep their write leases,
+        so that their readers wait."""
+        try:
+            await self._pending.commit_written()
+        except ShoalError as error:
+            log.warning("a lock is released before earlier closes are committed: %s", error)
 
     async def revalidate(self, ino: InodeId) -> None:
         """Bring the kernel's pages up to date, also those that are mapped."""

@@ -92,6 +92,7 @@ class PageStores:
         self._metadata = core.metadata
         self._files = core.files
         self._leases = pending.ranges
+        self._is_reserved = pending.credits.is_reserved
         self._leasing = WeakKeyDictionary[GivenPages, _Leasing]()
 
     async def write(self, handle: FileHandle, given: GivenPages, start: int, pages: Buffer) -> None:
@@ -153,9 +154,14 @@ class PageStores:
 
     async def _write_whole(self, given: GivenPages, start: int, pages: Buffer, data: Buffer) -> None:
         """The file takes the bytes before any other task runs."""
-        before = given.file.foreign_changes
-        if data:
-            await given.file.write(start, data)
+        file, before = given.file, given.file.foreign_changes
+        if data and self._is_reserved(file, start + len(data), len(data)):
+            await file.write(start, data)
+        elif data:
+            with file.kept.paused():
+                dropped = file.dropped
+                await file.write(start, data, is_kept=False)
+                await flush_own(file, dropped)
         given.note_bytes(start, pages)
         if data != pages or given.file.foreign_changes != before:
             given.outdate(start, start + len(pages))
@@ -170,9 +176,7 @@ class PageStores:
                 await file.wait_room()
                 handle.check_locks()
                 await file.write(start + run.start(), pages[run.start() : run.end()], is_kept=False)
-            await file.flush(durable=False)
-        if file.dropped is not None and file.dropped is not dropped:  # the commit of another call had these bytes
-            raise PosixError(file.dropped.errno, str(file.dropped))
+            await flush_own(file, dropped)
         given.note_bytes(start, pages)
         given.outdate(start, start + len(pages))
 
@@ -202,3 +206,11 @@ class PageStores:
             what = f"inode {file.ino}: stores to mapped bytes from {extent.offset_bytes} on are lost"
             log.error("%s: what the pages had before cannot be read: %s: run `shoal status`", what, error)
             raise PosixError(errno.EIO, str(error)) from error
+
+
+async def flush_own(file: FileData, dropped: PosixError | None, *, durable: bool = False) -> None:
+    """Flush for a call that has written bytes which are not kept. ``dropped``: that attribute of the file before it
+    wrote. Another call's commit may have had the bytes, and have failed."""
+    await file.flush(durable=durable)
+    if file.dropped is not None and file.dropped is not dropped:
+        raise PosixError(file.dropped.errno, str(file.dropped))

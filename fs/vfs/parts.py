@@ -56,6 +56,7 @@ class PartOptions:
     durable_close: bool = False
     ordered_names: bool = False  # changes of names may return before they are on disk, unless closes may not
     ordered_close: bool = False  # with these, so may the close of any small change
+    committed_close: bool = False  # no close returns before its commit
     creates_locally: bool = True  # False: the leader creates all files
     notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
     has_page_cache: bool = True  # the kernel caches what programs read
@@ -117,6 +118,7 @@ class Parts:
                 ordered_names=options.ordered_names,
                 ordered_close=options.ordered_close,
                 durable_close=options.durable_close,
+                committed_close=options.committed_close,
             ),
         )
         notes = options.notes_reads
@@ -224,6 +226,13 @@ class Parts:
         await self.core.metadata.meet_new_leader()
         self.pending.meet_new_leader()
         handles.registered.update(handles.reported())  # the report to the leader contains them
+
+    @property
+    def reserves(self) -> bool:
+        """Whether this client counts among those that share the targets' reserves: a mount always, others once they
+        have written. There may be thousands that only read."""
+        budget = self.core.files.budget
+        return self._has_page_cache or budget.used_bytes + budget.drained_bytes > 0
 
     def backlog(self) -> tuple[int, ...]:
         """Amounts of what :meth:`commit_all` has left to do. The second falls with each chunk that is stored."""

@@ -33,6 +33,7 @@ GATHERED_BYTES_MAX: Final = 64 * MIB
 GATHERED_HANDLES_MAX: Final = 32
 GATHERING_S: Final = 0.25
 
+_REQUEST_BYTES_MAX: Final = MIB  # the extension accepts one more write as long as it is not full
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 
 
@@ -64,6 +65,7 @@ class WriteGathering:
         self._handles = core.handles
         self._changing = core.changing
         self._budget = core.files.budget
+        self._reservation = core.files.reservation
         self._counters = core.files.counters
         self._pending = pending
         self._fresh = files.fresh
@@ -138,6 +140,8 @@ class WriteGathering:
         start, end = self._pending.ranges.around(handle.file, offset_bytes)
         if offset_bytes + size_bytes > end or not self._changing.takes_writes_at_once(ino):
             return False
+        if (reserved_bytes := self._reservation.room_bytes(inode)) < size_bytes + _REQUEST_BYTES_MAX:
+            return False
         is_first, permitted[number] = not permitted, offset_bytes
         if is_first:
             self._idle.unpark()
@@ -148,7 +152,7 @@ class WriteGathering:
         self._fresh.add(ino)
         # Small while the chunkservers may have nothing to do.
         due_bytes = min(max(budget.used_bytes // 4, CHUNK_BYTES_DEFAULT), GATHERED_BYTES_MAX // 2)
-        bytes_max = min(2 * due_bytes, budget.room_bytes)
+        bytes_max = min(2 * due_bytes, budget.room_bytes, reserved_bytes - _REQUEST_BYTES_MAX)
         self._native.permit_writes(number, ino, start, end, inode.chunk_bytes, bytes_max, due_bytes)
         return True
 

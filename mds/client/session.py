@@ -74,6 +74,7 @@ from shoalfs.mds.messages import (
     Renew,
     ReserveChunks,
     ReserveInodes,
+    Room,
     SessionOpened,
     SlowTarget,
     Step,
@@ -134,6 +135,8 @@ class SessionOwner:
     on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
     read_bytes: Callable[[], int] = int  # see Renew
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
+    reserves: Callable[[], bool] = bool  # likewise
+    lost: Callable[[], int] = int  # likewise
 
     def report(self) -> Renew:
         """What a new leader has to know, without the session."""
@@ -194,7 +197,7 @@ class MdsClient:
         self.takes_commit_times = False
         self.takes_xattrs = self.takes_data_steps = False
         self.steps_max = 0  # as in Mutated
-        self.voters = 0  # as in Renewed
+        self.voters, self.room = 0, Room()  # as in Renewed
         self._map = opened.map
         self._slots = Slots(self._ledger.opened(opened.session))
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
@@ -441,6 +444,8 @@ class MdsClient:
                 slow=self._owner.slow(),
                 grants=self.ids.serials,
                 waits=self.outages.described(),
+                reserves=self._owner.reserves(),
+                lost=self._owner.lost(),
             )
             try:
                 with self.outages.waiting("the metadata service", is_for_leader=True):
@@ -461,7 +466,7 @@ class MdsClient:
             self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters
             self.takes_links, self.takes_whole_files = reply.takes_links, reply.takes_whole_files
             self.takes_shared_writes, self.takes_commit_times = reply.takes_shared_writes, reply.takes_commit_times
-            self.takes_xattrs, self.takes_data_steps = reply.takes_xattrs, reply.takes_data_steps
+            self.takes_xattrs, self.takes_data_steps, self.room = reply.takes_xattrs, reply.takes_data_steps, reply.room
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.map_update)

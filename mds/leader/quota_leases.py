@@ -9,6 +9,7 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
+* The credits of files (`fs/data/reservation.py`) end when a quota is set.
 
 What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
 """
@@ -109,15 +110,20 @@ class QuotaLeases:
         room = _Room(txn)
         return directories if self._is_barred(room, session) else set(filter(room.is_tight_in, directories))
 
+    def room_bytes(self, txn: ReadTxn, file: m.Inode) -> int | None:
+        """By how much the file's accounts let it grow. None: none has a limit."""
+        if not usage.has_quotas(txn):
+            return None
+        grown, now_ns = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), time.time_ns()
+        with suppress(DamagedRecord):  # then the write waits for its commit, which reports it
+            quotas = {key: usage.quota_of(txn, key) for key in usage.limited_shifts(txn, file, grown)}
+            rooms = [quota.room(txn, key, limited, now_ns)[0] for key, limited in quotas.items() if limited]
+            return min((max(0, room) for room in rooms if room is not None), default=None)
+        return 0
+
     def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
         """Whether the file counts in an account that has room for less than FULL_BYTES."""
-        if not usage.has_quotas(txn):
-            return False
-        grown = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1)
-        room = _Room(txn)
-        with suppress(DamagedRecord):  # the commit reports it
-            return any(room.has_less(key, FULL_BYTES, None) for key in usage.limited_shifts(txn, file, grown))
-        return False
+        return (room_bytes := self.room_bytes(txn, file)) is not None and room_bytes < FULL_BYTES
 
     def without_full(
         self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]
@@ -204,8 +210,11 @@ class QuotaLeases:
                 if takes_all or room.is_tight_in(directory)
             ]
         with trio.move_on_after(_RECALLS_S):
-            for recalled in recalls:
-                await recalled.wait()
+            async with trio.open_nursery() as nursery:
+                for session in self._state.sessions.live():
+                    nursery.start_soon(coherence.recalls.end_credits, session)
+                for recalled in recalls:
+                    await recalled.wait()
 
 
 def may_have_quotas(txn: ReadTxn) -> bool:

@@ -32,6 +32,7 @@ from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
+from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
 from shoalfs.mds.leader.tier_service import TierService
@@ -150,6 +151,7 @@ class MdsService:
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._bulk = BulkReads(now_ms)
         self._turns = Turns()
+        self._reservations = Reservations()
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
@@ -408,7 +410,7 @@ class MdsService:
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
         want_opens = self._state.sessions.renew(request.session, opens, self._now_ms(), request.read_bytes)
-        self._state.sessions.note_troubles(request.session, request.slow, request.waits)
+        self._state.sessions.note_troubles(request)
         if reports:
             self._writes.restore(txn, request)
         if not self._coherence.recalls.catch_up(request.session):
@@ -417,7 +419,14 @@ class MdsService:
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
-        has_room = self._state.setting(txn, reads.takes_commit_times) and not self._batcher.is_full()
+        room = m.Room(
+            self._reservations.sharers(sessions, request),
+            self._reservations.full_pools(self._state.map_index(txn), self._state.targets, self._now_ms()),
+            self._batcher.is_full(),
+            may_have_quotas(txn),
+            self._state.setting(txn, reads.takes_promises),
+        )
+        has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(
             sessions.ttl_ms,
             epoch,
@@ -430,7 +439,8 @@ class MdsService:
             takes_shared_writes=self._state.setting(txn, takes_shared_writes),
             takes_commit_times=self._state.setting(txn, reads.takes_commit_times),
             takes_xattrs=has_room,
-            takes_data_steps=has_room and not may_have_quotas(txn),
+            takes_data_steps=has_room and not room.has_quotas,
+            room=room,
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )
@@ -502,6 +512,7 @@ class MdsService:
         """Raises SessionGone, and NotAllowed if the session or the target belongs to another peer."""
         if request.session:
             self._hear(call, request.session)
+            self._reservations.admit(request.session, request.commands, self._batcher.is_full)
         elif call.peer.role == m.CHUNKSERVER:
             who, revoked = call.connection.proved, self._service.revoked
             with self._store.read() as txn:
@@ -612,18 +623,14 @@ class MdsService:
             "recalls_sent": self._coherence.recalls.sent,
             "recalls_told": self._coherence.recalls.items_recalled,
         }
+        reported = self._state.sessions.reported
         return m.MdsStatus(
             raft=self._log.status(),
             map=index.map,
             usage=self._heartbeats.usage(index),
             sessions=tuple(
-                m.SessionInfo(
-                    *row,
-                    self._coherence.table.held_by(row[0]),
-                    self._state.sessions.read_rate(row[0]),
-                    *self._state.sessions.troubles(row[0]),
-                )
-                for row in self._state.sessions.describe(now_ms)
+                m.SessionInfo(one, client, opens, ago_ms, self._coherence.table.held_by(one), *reported(one))
+                for one, client, opens, ago_ms in self._state.sessions.describe(now_ms)
             ),
             inodes=counts.inodes,
             inline_files=counts.inline_files,

@@ -184,13 +184,15 @@ class WriteLeases:
             return replace(answer, has_quotas=has_quotas(txn))
 
     def _begin(self, txn: BulkTxn, request: m.LeaseWrite) -> tuple[m.Inode, m.WantedRange | None, m.WriteLeased | None]:
-        """Count the inode as open. Returns it, the range if one may be granted, and the reply if a quota refuses."""
+        """Count the inode as open. Returns it, the range if one may be granted, and the reply if quotas decide."""
         session, ino, wanted = request.session, request.ino, request.wanted
         if wanted is not None and not (0 <= wanted.start_bytes < wanted.end_bytes and wanted.ahead_bytes >= 0):
             raise BadMessage("a range to lease has at least one byte")
         if not self._state.sessions.hold(session, ino):
             raise PosixError(errno.ENFILE, "the session has too many files open")
         inode = inodes.load(self._state.shown(txn), ino)
+        if request.only_credit:
+            return inode, None, m.WriteLeased(False, has_quotas=True, room_bytes=self._quotas.room_bytes(txn, inode))
         if inode.is_file and self._quotas.is_full(txn, inode):
             return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
         if inode.is_dir and self._quotas.refused(txn, session, (ino,)):

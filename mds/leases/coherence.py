@@ -59,13 +59,20 @@ class _Made(Message, frozen=True):
     created: bool
 
 
+class _SteppedFile(Message, frozen=True):
+    """The beginning of the outcome of a step that has created a file, or linked chunks to one."""
+
+    inode: InodePrefix
+
+
+_stepped_file = msgspec.msgpack.Decoder(_SteppedFile)
 _inode_prefix = msgspec.msgpack.Decoder(InodePrefix)
 _made = msgspec.msgpack.Decoder(_Made)
 _stepped = msgspec.msgpack.Decoder(m.Stepped)
 
 
 def _has_file(outcome: m.Outcome) -> bool:
-    """Whether it is that of a step which has created a file."""
+    """Whether it is that of a step which has created a file, or linked chunks to one."""
     return not outcome.code and len(outcome.body) > 1
 
 
@@ -248,7 +255,7 @@ class Coherence:
         for ino in reply.removed:
             self.table.drop_inode(session, ino)
         if reply.removed:
-            made = {_made.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
+            made = {_stepped_file.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
             for ino in made.intersection(reply.removed):  # a program may still have it open
                 self._sessions.hold(session, ino)
         granted = [

@@ -246,6 +246,16 @@ class Recalls:
             log.debug("session %d did not report on directory %d: %s", session, directory, error)
             return None
 
+    async def end_credits(self, session: SessionId) -> None:
+        """Notify the session that a quota was set, with one attempt. If that fails, its credits are bounded."""
+        if (link := self._links.get(session)) is None:
+            return
+        self.sent += 1
+        try:
+            await link.call(INVALIDATE, Invalidate(session, credits=True), timeout_ms=RECALL_ATTEMPT_MS)
+        except ShoalError as error:
+            log.debug("session %d has not heard of a new quota: %s", session, error)
+
     async def _call(
         self,
         session: SessionId,

@@ -22,7 +22,7 @@ from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 from shoalfs.mds.leases.needs import Needs
-from shoalfs.mds.messages import SLOW_REPORTED_MAX, WAIT_CHARS_MAX, WAITS_REPORTED_MAX, SlowTarget
+from shoalfs.mds.messages import SLOW_REPORTED_MAX, WAIT_CHARS_MAX, WAITS_REPORTED_MAX, Renew, SlowTarget
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
 _READ_BYTES_MAX: Final = 1 << 48  # between two renewals: whatever a client reports, its rate fits the status
@@ -40,6 +40,7 @@ class _Live:
     opens: set[InodeId] = field(default_factory=set)
     owner: str = ""  # the identity that may use it: see LinkInfo.peer
     read_bytes: int | None = None  # as its last renewal reported
+    lost: int = 0  # likewise
     read_bytes_per_s: int = 0  # between its last two renewals
     slow: tuple[SlowTarget, ...] = ()  # as its last renewal reported
     waits: tuple[str, ...] = ()  # likewise
@@ -96,6 +97,10 @@ class SessionTable:
     @property
     def count(self) -> int:
         return len(self._live)
+
+    def live(self) -> list[SessionId]:
+        """Those that are not silent."""
+        return [session for session in self._live if session not in self.silent]
 
     def knows(self, session: SessionId) -> bool:
         return session in self._live
@@ -241,18 +246,15 @@ class SessionTable:
             (sid, live.client, len(live.opens), now_ms - live.renewed_ms) for sid, live in sorted(self._live.items())
         ]
 
-    def read_rate(self, session: SessionId) -> int:
-        return self._live[session].read_bytes_per_s
+    def note_troubles(self, renewal: Renew) -> None:
+        live = self._live[renewal.session]
+        live.slow, live.lost = renewal.slow[:SLOW_REPORTED_MAX], renewal.lost
+        live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in renewal.waits[:WAITS_REPORTED_MAX])
 
-    def note_troubles(self, session: SessionId, slow: tuple[SlowTarget, ...], waits: tuple[str, ...]) -> None:
+    def reported(self, session: SessionId) -> tuple[int, tuple[SlowTarget, ...], tuple[str, ...], bool, int]:
+        """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, and its losses."""
         live = self._live[session]
-        live.slow = slow[:SLOW_REPORTED_MAX]
-        live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in waits[:WAITS_REPORTED_MAX])
-
-    def troubles(self, session: SessionId) -> tuple[tuple[SlowTarget, ...], tuple[str, ...], bool]:
-        """As in :class:`SessionInfo`: slow targets, waits, and whether it is silent."""
-        live = self._live[session]
-        return live.slow, live.waits, session in self.silent
+        return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, live.lost
 
     def _drop(self, ino: InodeId) -> None:
         self._holders[ino] -= 1

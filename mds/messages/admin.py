@@ -47,6 +47,7 @@ class SessionInfo(Message, frozen=True):
     slow: tuple[SlowTarget, ...] = ()  # likewise
     waits: tuple[str, ...] = ()  # likewise
     is_silent: bool = False  # its TTL is over, and no other client has needed what it holds
+    lost: int = 0  # see Renew
 
 
 class RepairStatus(Message, frozen=True):

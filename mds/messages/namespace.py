@@ -263,7 +263,8 @@ class CommitInline(Message, frozen=True):
     LayoutConflict, without any change, if the file has extents or would grow past its ``inline_bytes_max``.
     ``written_ns``: when a program wrote this, for the file's mtime; None: the time of the commit. ``replaces``:
     the file is truncated to no bytes first; from cluster version 10 on. ``changed_ns``: the ctime that programs have
-    seen, from version 11 on; None: the time of the commit.
+    seen, from version 11 on; None: the time of the commit. ``is_promised``: the writes have returned, so it may
+    overdraw a quota and a full store; from version 12 on.
     """
 
     ino: InodeId
@@ -272,6 +273,7 @@ class CommitInline(Message, frozen=True):
     written_ns: int | None = None
     replaces: bool = False
     changed_ns: int | None = None
+    is_promised: bool = False
 
 
 class CommitExtents(Message, frozen=True):
@@ -281,8 +283,8 @@ class CommitExtents(Message, frozen=True):
     this commit. ``inline_version``: the extents replace all inline bytes of a file; raises LayoutConflict unless this
     is still its ``data_version``. A file without inline bytes needs no version. ``size_bytes``: the least size
     afterwards (None: the end of the extents). Each chunk needs ``min_ack`` receipts of current epochs, durable ones if
-    ``durable``. ``written_ns`` and ``changed_ns``: as in CommitInline. Inline extents are for files that have left
-    their inode, each of at most their ``inline_bytes_max``.
+    ``durable``. ``written_ns``, ``changed_ns`` and ``is_promised``: as in CommitInline. Inline extents are for
+    files that have left their inode, each of at most their ``inline_bytes_max``.
     """
 
     ino: InodeId
@@ -294,6 +296,7 @@ class CommitExtents(Message, frozen=True):
     durable: bool = False
     written_ns: int | None = None
     changed_ns: int | None = None
+    is_promised: bool = False
 
 
 class ReadFile(Message, frozen=True):

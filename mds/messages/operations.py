@@ -147,7 +147,9 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.COMMIT_INLINE: Footprint(
         namespace.CommitInline, Effect.CONTENTS, inodes=("ino",), is_repeatable=True, is_step=True
     ),
-    Op.COMMIT_EXTENTS: Footprint(namespace.CommitExtents, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
+    Op.COMMIT_EXTENTS: Footprint(
+        namespace.CommitExtents, Effect.CONTENTS, inodes=("ino",), is_repeatable=True, is_step=True
+    ),
     Op.ALLOCATE: Footprint(namespace.Allocate, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
     Op.CLONE_RANGE: Footprint(namespace.CloneRange, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
     # No effect: the bytes stay the same, and the old chunks stay for the grace period.

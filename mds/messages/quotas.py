@@ -55,7 +55,8 @@ class Quota(Message, frozen=True):
     """``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
     ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits since the usage was last within them,
     because programs had seen it succeed (`mds/model/quota.py`). ``evict_above_bytes``: the directory is a cache of
-    this size (`mds/leader/cache_eviction.py`); 0: it is none."""
+    this size (`mds/leader/cache_eviction.py`); 0: it is none. ``ended_sessions``: how many sessions had ended when the
+    overdraft began; from cluster version 12 on."""
 
     limits: Limits
     size_over_ns: int | None = None
@@ -63,6 +64,7 @@ class Quota(Message, frozen=True):
     overdraft_bytes: int = 0
     overdraft_files: int = 0
     evict_above_bytes: int = 0
+    ended_sessions: int = 0
 
 
 class AccountStatus(Message, frozen=True):

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.base.ids import InodeId, SessionId, TargetId
+from shoalfs.base.ids import InodeId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.records import Credentials, Inode
@@ -58,6 +58,19 @@ class Renew(Message, frozen=True):
     ranges: tuple[LeasedRange, ...] = ()  # likewise
     grants: tuple[int, ...] | None = None  # the serials of those that the client applies; None: it applies none
     waits: tuple[str, ...] = ()  # the servers that it is waiting for, as text for operators
+    reserves: bool = False  # the client uses a share of the targets' reserves
+    lost: int = 0  # changes and files that it has lost after their calls had returned, since its start
+
+
+class Room(Message, frozen=True):
+    """For changes that return before their commit (`fs/data/reservation.py`). The defaults stand for a leader that
+    reserves nothing."""
+
+    sharers: int = 0  # the sessions among which the targets' reserves are divided
+    full_pools: tuple[PoolId, ...] = ()
+    is_store_full: bool = False
+    has_quotas: bool = False
+    takes_promises: bool = False  # the cluster knows ``CommitInline.is_promised``, and a step may be a COMMIT_EXTENTS
 
 
 class Renewed(Message, frozen=True):
@@ -76,6 +89,7 @@ class Renewed(Message, frozen=True):
     takes_xattrs: bool = False  # a step may be a SETXATTR; not while the metadata store is full
     grants: tuple[msgspec.Raw, ...] | None = ()  # each a Grant, for a client that applies them; None: those it named
     takes_data_steps: bool = False  # a step may be a COMMIT_INLINE; not with a full store or any quota
+    room: Room = Room()
 
 
 LOCK_END: Final = (1 << 63) - 1
@@ -168,13 +182,15 @@ class LockAnswer(Message, frozen=True):
 
 class Invalidate(Message, frozen=True):
     """Drop what is cached under leases: lookups of ``names``, all names in ``directories``, and ``inodes``.
-    ``everything``: all caches, because the leader is about to end the session."""
+    ``everything``: all caches, because the leader is about to end the session. ``credits``: a quota was set, so the
+    room that the session was given in any is over."""
 
     session: SessionId
     names: tuple[tuple[InodeId, bytes], ...] = ()
     inodes: tuple[InodeId, ...] = ()
     directories: tuple[InodeId, ...] = ()
     everything: bool = False
+    credits: bool = False
 
 
 class Invalidated(Message, frozen=True):
@@ -207,18 +223,21 @@ class LeaseWrite(Message, frozen=True):
     """Request a write lease on an open file, to keep written bytes before they are committed. One session at a time has
     it, and no other may cache the inode meanwhile. It ends with the RELEASE of the inode, or when the leader recalls
     it. A CREATE that created the inode grants one whenever its reply is leased. ``wanted``: if other sessions write to
-    the file as well, a lease on these bytes will do. It ends in the same ways."""
+    the file as well, a lease on these bytes will do. It ends in the same ways. ``only_credit``: no lease is wanted,
+    only ``room_bytes``."""
 
     session: SessionId
     ino: InodeId
     wanted: WantedRange | None = None
+    only_credit: bool = False
 
 
 class WriteLeased(Message, frozen=True):
     """``granted`` False: commit each write before write(2) returns. ``through_ms``: do so for that many milliseconds,
     without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts.
     ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there,
-    and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached."""
+    and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached. ``room_bytes``: by
+    how much the quotas let the file grow; None: none limits it."""
 
     granted: bool
     through_ms: int = 0
@@ -227,6 +246,7 @@ class WriteLeased(Message, frozen=True):
     end_bytes: int = 0
     inode: Inode | None = None
     repeats: int = 0
+    room_bytes: int | None = None
 
 
 class Claim(Message, frozen=True):
@@ -297,8 +317,8 @@ REFUSED_LISTED_MAX: Final = 1_024
 
 
 class WrittenBack(Message, frozen=True):
-    """``done``: all earlier writes are committed, or are dropped and their programs get an error. False: the client is
-    still at work, and has to be asked again; ``progress`` changes whenever it has stored or committed something.
+    """``done``: all earlier writes are committed, or are lost and their programs get an error. False: the client is
+    still at work, and has to be asked again; ``progress`` changes as long as it commits, or waits for servers.
 
     ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads to
     ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first

@@ -4,8 +4,9 @@ A change that makes no account larger is never refused. No user is exempt, not e
 wrote.
 
 **Promised** changes are those that a mount has made under a write lease, and that programs have seen succeed. The
-leader recalls such leases before a limit is reached (`mds/leader/quota_leases.py`). Changes that are in flight then are
-accepted even beyond the limit, as an *overdraft*. That has a bound, so a client gains little by calling everything
+leader recalls the leases of directories before a limit is reached (`mds/leader/quota_leases.py`), and a file has a
+credit (`fs/data/reservation.py`). Changes that are in flight are accepted even beyond the limit, as an *overdraft*.
+That has a bound for each session that has been open since it began, so a client gains little by calling everything
 promised.
 
 The functions that check may write the overdraft. So an operation calls them last before its first write.
@@ -22,6 +23,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB
 from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.base.versions import PROMISES
 from shoalfs.mds.messages import Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash, usage
@@ -29,10 +31,11 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
-# The overdraft limits of one account, for each open session. All nodes must agree on them: they change only with the
+# The overdraft limits of one account, for each session. All nodes must agree on them: they change only with the
 # version of log entries.
 OVERDRAFT_BYTES: Final = 128 * MIB
 OVERDRAFT_FILES: Final = 8_192
+OVERDRAFT_WITH_CREDIT_BYTES: Final = 256 * MIB  # from cluster version 12 on
 
 Pair = tuple[Inode | None, Inode | None]
 """An inode as it is, and as it is to be. None: it does not exist."""
@@ -65,15 +68,19 @@ def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -
     is_promised = is_promised or context.quotas is Quotas.PROMISED
     overdrawn: list[tuple[bytes, Quota]] = []
     for key, quota, what in _beyond(txn, parts[0] if len(parts) == 1 else usage.joined(*parts), context):
-        sessions = records.COUNTERS.require(txn, keys.COUNTERS).sessions
-        fits = (
-            quota.overdraft_bytes <= sessions * OVERDRAFT_BYTES and quota.overdraft_files <= sessions * OVERDRAFT_FILES
-        )
-        if not is_promised or not fits:
+        if not is_promised or not _is_within_bound(txn, context, quota):
             raise PosixError(errno.EDQUOT, f"the quota on the {what} of {usage.named(key)} is used up")
         overdrawn.append((key, quota))
     for key, quota in overdrawn:
         records.QUOTA.store(txn, keys.quota_beside(key), quota)
+
+
+def _is_within_bound(txn: ReadTxn, context: Context, quota: Quota) -> bool:
+    counters = records.COUNTERS.require(txn, keys.COUNTERS)
+    sessions, each_bytes = counters.sessions, OVERDRAFT_BYTES
+    if PROMISES.is_in(context.cluster_version):
+        sessions, each_bytes = counters.next_session - 1 - quota.ended_sessions, OVERDRAFT_WITH_CREDIT_BYTES
+    return quota.overdraft_bytes <= sessions * each_bytes and quota.overdraft_files <= sessions * OVERDRAFT_FILES
 
 
 def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple[bytes, Quota, str]]:
@@ -92,8 +99,16 @@ def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple
                 overdraft_bytes=_overdraft(quota.overdraft_bytes, size_bytes, room_bytes),
                 overdraft_files=_overdraft(quota.overdraft_files, files + directories, room_files),
             )
+            is_within = all(left is None or left >= 0 for left in (room_bytes, room_files))
+            if PROMISES.is_in(context.cluster_version) and (is_within or not _has_overdraft(quota)):
+                counters = records.COUNTERS.require(txn, keys.COUNTERS)
+                overdrawn = replace(overdrawn, ended_sessions=counters.next_session - 1 - counters.sessions)
             found.append((key, overdrawn, "size" if is_large else "files"))
     return found
+
+
+def _has_overdraft(quota: Quota) -> bool:
+    return bool(quota.overdraft_bytes or quota.overdraft_files)
 
 
 def _overdraft(before: int, more: int, left: int | None) -> int:

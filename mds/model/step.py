@@ -8,10 +8,15 @@ import msgspec
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
-from shoalfs.base.versions import COMMIT_TIMES, LINK_STEPS, NEWEST_VERSION
+from shoalfs.base.versions import COMMIT_TIMES, LINK_STEPS, NEWEST_VERSION, PROMISES
 from shoalfs.mds import messages as m
 
-_FEATURES: Final = {int(m.Op.LINK): LINK_STEPS, int(m.Op.SETXATTR): COMMIT_TIMES, int(m.Op.COMMIT_INLINE): COMMIT_TIMES}
+_FEATURES: Final = {
+    int(m.Op.LINK): LINK_STEPS,
+    int(m.Op.SETXATTR): COMMIT_TIMES,
+    int(m.Op.COMMIT_INLINE): COMMIT_TIMES,
+    int(m.Op.COMMIT_EXTENTS): PROMISES,
+}
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }

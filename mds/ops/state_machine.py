@@ -14,7 +14,7 @@ from the others (``stop``). A single node refuses the command and continues (``r
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -28,7 +28,8 @@ from shoalfs.base.errors import (
     wire_code,
 )
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
-from shoalfs.mds.messages import Command, Op, Outcome
+from shoalfs.base.versions import PROMISES
+from shoalfs.mds.messages import Command, CommitInline, Op, Outcome
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model.history import recorder
 from shoalfs.mds.model.history.coverage import History, all_snapshots
@@ -45,7 +46,7 @@ from shoalfs.mds.ops.log_entry import (
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED
-from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.records import Applied, Recorded
 from shoalfs.mds.store.txn import Store
 from shoalfs.mds.store.write_batch import WriteBatch
@@ -53,6 +54,7 @@ from shoalfs.mds.store.write_batch import WriteBatch
 _OPS: Final = {int(op): op for op in Op}
 _FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}
 _DECODERS: Final = {op: msgspec.msgpack.Decoder(row.request) for op, row in OPERATIONS.items()}
+_COMMITS: Final = (Op.COMMIT_INLINE, Op.COMMIT_EXTENTS)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -214,6 +216,8 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     except msgspec.DecodeError as error:
         return _outcome_of(BadMessage(f"{op.name} does not decode: {error}"))
     writes = txn.writes
+    if op in _COMMITS and cast("CommitInline", request).is_promised and PROMISES.is_in(context.cluster_version):
+        context = msgspec.structs.replace(context, quotas=Quotas.PROMISED, is_full=False)
     try:
         if context.is_full and txn.watcher is not None:
             refusals.check_room(txn, request)

@@ -24,7 +24,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Nothing
 from shoalfs.base.snapshot_numbers import DIRECTORY_XATTR, VIEWS_MAX, WAY_OF_ALL, is_shown
-from shoalfs.base.versions import COMMIT_TIMES, INLINE_EXTENTS, LINK_STEPS, WHOLE_FILES
+from shoalfs.base.versions import COMMIT_TIMES, INLINE_EXTENTS, LINK_STEPS, PROMISES, WHOLE_FILES
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
@@ -375,6 +375,10 @@ def takes_whole_files(txn: ReadTxn) -> bool:
 
 def takes_commit_times(txn: ReadTxn) -> bool:
     return COMMIT_TIMES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def takes_promises(txn: ReadTxn) -> bool:
+    return PROMISES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsStat:

@@ -7,9 +7,7 @@ log entry, so the limits change only with the version of entries (:mod:`shoalfs.
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.base.limits import EXTENT_ROWS_MAX
-
-EXTENTS_PER_FILE_MAX: Final = 1 << 22  # 16 TiB of default chunks; EFBIG beyond, as on XFS
+from shoalfs.base.limits import EXTENT_ROWS_MAX, EXTENTS_PER_FILE_MAX
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
 
@@ -208,6 +208,8 @@ def test_a_second_chunkserver_on_the_same_target_is_refused(whole: Cluster):
 
 # --- full targets -----------------------------------------------------------------------------------------------------
 
+COPY = Random(0).randbytes(100_000)
+
 
 def content(number: int) -> bytes:
     return Random(number).randbytes(2 * MIB)
@@ -235,17 +237,18 @@ def check_that_full_is_survived(cluster: Cluster) -> None:
     (point / f"f{len(fitting)}").unlink()
     wait_until(lambda: free_bytes(point) < 4 * MIB, "df shows that it is full")
 
-    fd = os.open(point / "synced", os.O_WRONLY | os.O_CREAT)
-    os.write(fd, DATA)
-    assert failing(os.fsync, fd) == errno.ENOSPC
-    assert failing(os.close, fd) == errno.ENOSPC  # it tried again
-    (point / "synced").unlink()
-    check_that_write_fails_when_memory_is_full(cluster)
+    copies = fill_with_copies(point)
+    fd = os.open(point / "endless", os.O_WRONLY | os.O_CREAT)
+    assert failing(write_on, fd) == errno.ENOSPC  # the write itself, without fsync or close
+    with suppress(OSError):  # it tries the refused bytes again
+        os.close(fd)
+    (point / "endless").unlink()
     (point / "inline").write_bytes(b"small files go to the metadata")
 
     remount(cluster)
     for number in fitting:
         assert (point / f"f{number}").read_bytes() == content(number)
+    assert [path.name for path in copies if path.read_bytes() != COPY] == []
     for number in fitting[::2]:
         (point / f"f{number}").unlink()
     wait_until(lambda: free_bytes(point) > total_bytes // 4, "the space comes back")
@@ -259,18 +262,17 @@ def check_that_full_is_survived(cluster: Cluster) -> None:
     cluster.fsck()
 
 
-def check_that_write_fails_when_memory_is_full(cluster: Cluster) -> None:
-    """What cannot be stored stays in memory, which is bounded: then write(2) is told, without fsync or close."""
-    tables = configuration(cluster, "mount")
-    tables["mount"]["dirty_bytes"] = "8MiB"
-    second = cluster.root / "second"
-    second.mkdir()
-    with running(cluster, "mount-2", tables, "mount", second):
-        fd = os.open(second / "endless", os.O_WRONLY | os.O_CREAT)
-        assert failing(write_on, fd) == errno.ENOSPC
-        assert failing(os.close, fd) == errno.ENOSPC
-        (second / "endless").unlink()
-        cluster.run("umount", second, "--state", cluster.state)
+def fill_with_copies(point: Path) -> list[Path]:
+    """Small files, whose closes do not wait. `mv` would have removed the originals of those that are returned."""
+    (point / "copies").mkdir()
+    copies = [point / f"copies/{number}" for number in range(200)]
+    for number, path in enumerate(copies):
+        try:
+            path.write_bytes(COPY)
+        except OSError as error:
+            assert error.errno == errno.ENOSPC
+            return copies[:number]
+    raise AssertionError("the target was never full")
 
 
 def write_on(fd: int) -> None:

@@ -98,5 +98,13 @@ def test_stored_snapshots_are_read_and_removed(fresh: Cluster):
     fresh.down()
 
 
+def test_a_stored_overdraft_is_still_there(fresh: Cluster):
+    stored.unpack("store-4-log-15", fresh.root)
+    fresh.up()
+    (row,) = json.loads(fresh.run("quota", "list", "--state", fresh.state, "-o", "json"))
+    assert (row["used_bytes"], row["limit_bytes"]) == (35_006, 30_010)
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()

@@ -16,7 +16,7 @@ MORE_PARAMETERS = {"ChunkStore": 10, "NativeOps": 11, "ObjectStore": 9, "Operati
 # The methods of the first six are those of an interface: FUSE, fsspec, the Python API, the leader's requests.
 MORE_METHODS = {"Operations": 42, "ShoalFileSystem": 39, "AsyncClient": 50, "Client": 44, "MountClient": 44}
 MORE_METHODS |= {"MdsService": 36, "Coherence": 34, "Journal": 38, "LeaseTable": 32, "RaftMember": 64, "RaftNode": 36}
-MORE_METHODS |= {"FileData": 75, "LeaseCache": 31, "MetadataCache": 41, "OpenHandles": 32, "StepList": 38}
+MORE_METHODS |= {"FileData": 75, "LeaseCache": 31, "MetadataCache": 41, "OpenHandles": 32}
 MORE_METHODS |= {"ChunkStore": 33, "Connection": 33, "ObjectStore": 36, "Segments": 40, "Target": 45}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 CHECKED = (ast.Module, ast.ClassDef, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)

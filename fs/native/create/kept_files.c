@@ -103,8 +103,8 @@ static PyObject *keep_made(PyObject *module, PyObject *args)
         return NULL;
     makes->kept.start = start;
     makes->kept.is_on = makes->kept.is_behind = true;
-    makes->files.bytes_max = KEPT_BYTES_ALL_MAX;
-    file = malloc(COPIED_FROM + COPY_BYTES + MADE_BYTES_MAX);
+    makes->files.limit_bytes = makes->files.bytes_max = KEPT_BYTES_ALL_MAX;
+    file = calloc(1, COPIED_FROM + COPY_BYTES + MADE_BYTES_MAX);
     if (!file)
         return PyErr_NoMemory();
     file->data = (char *)file + COPIED_FROM + COPY_BYTES;

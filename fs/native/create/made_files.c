@@ -8,12 +8,12 @@
 
 bool made_files_has_room(const struct made_files *files, uint64_t node)
 {
-    return !files->slots[MADE_SLOT(node)] && files->bytes < files->bytes_max;
+    return !files->slots[MADE_SLOT(node)] && files->bytes < files->limit_bytes;
 }
 
 bool made_files_are_crowded(const struct made_files *files)
 {
-    return files->bytes >= files->bytes_max / 4 * 3;
+    return files->bytes >= files->limit_bytes / 4 * 3;
 }
 
 struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length)
@@ -46,7 +46,7 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
         return false;
     if (end > file->room) {
         size_t room = MIN(MAX(end, 2 * file->room), MADE_BYTES_MAX); /* most files get a single write */
-        char *grown = files->bytes + room <= files->bytes_max + file->room ? realloc(file->data, room) : NULL;
+        char *grown = files->bytes + room <= files->limit_bytes + file->room ? realloc(file->data, room) : NULL;
         if (!grown)
             return false;
         file->data = grown;
@@ -55,19 +55,31 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
     }
     memcpy(file->data + file->size, data, size);
     file->size = end;
+    if (file->flushed) {
+        file->flushed = false;
+        TAILQ_REMOVE(&files->closed, file, link);
+        TAILQ_INSERT_TAIL(&files->open, file, link);
+    }
     return true;
 }
 
-void made_files_close(struct made_files *files, struct made_file *file)
+void made_files_flush(struct made_files *files, struct made_file *file)
 {
-    file->closed = true;
+    if (file->flushed)
+        return;
+    file->flushed = true;
     TAILQ_REMOVE(&files->open, file, link);
     TAILQ_INSERT_TAIL(&files->closed, file, link);
 }
 
+bool made_files_is_passed(const struct made_file *file)
+{
+    return file->flushed && TAILQ_NEXT(file, link);
+}
+
 void made_files_remove(struct made_files *files, struct made_file *file)
 {
-    TAILQ_REMOVE(file->closed ? &files->closed : &files->open, file, link);
+    TAILQ_REMOVE(file->flushed ? &files->closed : &files->open, file, link);
     files->slots[MADE_SLOT(file->node)] = NULL;
     files->count--;
     files->bytes -= file->room;

@@ -24,6 +24,7 @@ struct made_file {
     struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
     bool is_mapped; /* as its directory was */
     uint32_t first_uid;
+    bool flushed; /* it is among the closed files: a close has returned since its last write */
     /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;
     uint64_t unique; /* the kernel's number of its CREATE */
@@ -49,6 +50,7 @@ struct made_files {
     struct made_file *slots[MADE_FILES_MAX]; /* by the lowest bits of the number */
     size_t count;
     size_t bytes, bytes_max;
+    size_t limit_bytes; /* what the mount's reservation covers (fs/data/reservation.py); at most bytes_max */
 };
 
 /* Whether the slot for this inode number is free. It is for consecutive numbers, up to MADE_FILES_MAX of them. */
@@ -66,7 +68,11 @@ struct made_file *made_files_find(const struct made_files *files, uint64_t node)
 /* Appends the bytes. False: there are none or too many, or there is no memory; nothing has changed. */
 bool made_files_write(struct made_files *files, struct made_file *file, const void *data, size_t size);
 
-void made_files_close(struct made_files *files, struct made_file *file);
+/* A close returns. The file takes its place behind those that were closed before, until its next write. */
+void made_files_flush(struct made_files *files, struct made_file *file);
+
+/* Whether a change of it would pass another file's close. */
+bool made_files_is_passed(const struct made_file *file);
 
 /* Removes the file, and frees it. */
 void made_files_remove(struct made_files *files, struct made_file *file);

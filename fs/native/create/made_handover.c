@@ -55,12 +55,13 @@ static PyObject *attributes_of(const struct made_file *file)
 
 PyObject *made_tuple(const struct made_file *file)
 {
-    return Py_BuildValue("Ky#KKIIIIINLLy#NL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+    return Py_BuildValue("Ky#KKIIIIINLLy#NLN", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
                          (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
                          (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid,
                          (unsigned int)file->gid, PyBool_FromLong(file->closed), (long long)file->made_ns,
                          (long long)file->written_ns, file->data ? file->data : "", (Py_ssize_t)file->size,
-                         attributes_of(file), (long long)file->directory_ns);
+                         attributes_of(file), (long long)file->directory_ns,
+                         PyBool_FromLong(file->flushed || file->closed));
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
@@ -82,20 +83,38 @@ static bool hand_over(struct makes *makes, PyObject *list, struct made_file *fil
     return true;
 }
 
-/* The entries of a list that are this file or are in this directory, and were created before the given time; at most
- * the given number. */
-static bool hand_over_some(struct makes *makes, PyObject *list, struct made_list *from, uint64_t node, Py_ssize_t limit,
-                           int64_t before_ns)
+static bool is_meant(const struct made_file *file, uint64_t node)
 {
-    struct made_file *file = TAILQ_FIRST(from);
+    return node == ALL_FILES || file->node == node || file->parent == node;
+}
 
-    while (file && PyList_GET_SIZE(list) < limit && file->made_ns < before_ns) {
-        struct made_file *next = TAILQ_NEXT(file, link);
-        bool is_meant = node == ALL_FILES || file->node == node || file->parent == node;
+/* The closed files up to the last that is meant, at most the given number. If open files are taken by their age, a
+ * young one that was closed last waits for its release, which is about to come. */
+static bool hand_over_closed(struct makes *makes, PyObject *list, uint64_t node, Py_ssize_t limit, int64_t before_ns)
+{
+    struct made_file *last = TAILQ_LAST(&makes->files.closed, made_list);
 
-        if (is_meant && !hand_over(makes, list, file))
+    if (last && !last->closed && before_ns && last->made_ns >= before_ns)
+        last = TAILQ_PREV(last, made_list, link);
+    while (last && !is_meant(last, node))
+        last = TAILQ_PREV(last, made_list, link);
+    for (bool is_done = !last; !is_done && PyList_GET_SIZE(list) < limit;) {
+        struct made_file *file = TAILQ_FIRST(&makes->files.closed);
+
+        is_done = file == last;
+        if (!hand_over(makes, list, file))
             return false;
-        file = next;
+    }
+    return true;
+}
+
+/* The open files that are meant, and were created before the given time. */
+static bool hand_over_open(struct makes *makes, PyObject *list, uint64_t node, int64_t before_ns)
+{
+    for (struct made_file *file = TAILQ_FIRST(&makes->files.open), *next; file; file = next) {
+        next = TAILQ_NEXT(file, link);
+        if (is_meant(file, node) && file->made_ns < before_ns && !hand_over(makes, list, file))
+            return false;
     }
     return true;
 }
@@ -104,8 +123,8 @@ static PyObject *take(struct makes *makes, uint64_t node, Py_ssize_t closed_max,
 {
     PyObject *list = PyList_New(0);
 
-    if (list && !(hand_over_some(makes, list, &makes->files.closed, node, closed_max, INT64_MAX) &&
-                  hand_over_some(makes, list, &makes->files.open, node, PY_SSIZE_T_MAX, open_before_ns)))
+    if (list && !(hand_over_closed(makes, list, node, closed_max, open_before_ns) &&
+                  hand_over_open(makes, list, node, open_before_ns)))
         Py_CLEAR(list);
     return list;
 }

@@ -87,7 +87,7 @@ bool set_made(struct session *session, struct request *request)
 
     if (!file || !request_argument(request, &asked, sizeof asked))
         return false;
-    if (request->left_s <= 0 || !may_set(&request->header, file, &asked))
+    if (request->left_s <= 0 || made_files_is_passed(file) || !may_set(&request->header, file, &asked))
         return false;
     if (asked.valid & FATTR_MODE)
         file->set_mode = asked.mode & 07777;
@@ -130,7 +130,7 @@ bool close_made(struct session *session, struct request *request)
         file->closed = true;
         if (!keep_file(&session->makes.kept, file))
             return file->closed = false;
-        made_files_close(&session->makes.files, file);
     }
+    made_files_flush(&session->makes.files, file);
     return reply_with(request, NULL, 0);
 }

@@ -156,7 +156,7 @@ bool make_here(struct session *session, struct request *request)
 void makes_init(struct makes *makes)
 {
     makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
-    makes->files.bytes_max = MADE_BYTES_ALL_MAX;
+    makes->files.limit_bytes = makes->files.bytes_max = MADE_BYTES_ALL_MAX;
     TAILQ_INIT(&makes->files.open);
     TAILQ_INIT(&makes->files.closed);
 }
@@ -304,6 +304,17 @@ static PyObject *give_numbers(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
+static PyObject *limit_made(PyObject *module, PyObject *args)
+{
+    struct made_files *files = &session_of(module)->makes.files;
+    unsigned long long bytes_max;
+
+    if (!PyArg_ParseTuple(args, "K", &bytes_max))
+        return NULL;
+    files->limit_bytes = Py_MIN(bytes_max, files->bytes_max);
+    return PyLong_FromSize_t(Py_MAX(files->limit_bytes, files->bytes));
+}
+
 static PyObject *numbers_left(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct makes *makes = &session_of(module)->makes;
@@ -325,6 +336,7 @@ PyMethodDef makes_methods[] = {
     {"make_no_more", make_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
+    {"limit_made", limit_made, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
     {"made", made, METH_NOARGS, NULL},
     {0},

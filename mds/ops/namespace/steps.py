@@ -2,11 +2,12 @@
 
 All of them are one command, so they are applied once however often they are sent. Each is applied by the function of
 its own operation, with all its checks, or with the same result in a run (`mds/ops/namespace/file_run.py`). The leases
-decide the outcome, so a step is refused only if they were lost, or if the chunks of a new file are not accepted.
+decide the outcome, so a step is refused only if they were lost, or if the chunks of a file are not accepted.
 
 * A step names the inodes that it means. One that comes late never removes a newer file of the same name.
-* What follows a refused step is not tried, because a program may have removed the original of a copy that was refused.
-  Only new files do not depend on each other: a run of them is tried to its end.
+* What follows a refused step is not tried, because a program may have removed the original of a copy that was refused,
+  or marked it as done. Nor is what follows a commit that is done only in part. Before cluster version 12 a run of new
+  files is tried to its end.
 """
 
 import errno
@@ -17,10 +18,12 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import OUTCOME_BYTES_MAX
+from shoalfs.base.versions import PROMISES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
 from shoalfs.mds.model.step import request_of
+from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.file_run import FileRun
@@ -46,6 +49,8 @@ _TEXT_MAX: Final = 100  # characters of a refusal
 _OUTCOMES_BYTES_MAX: Final = OUTCOME_BYTES_MAX // 2
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _CREATE: Final = int(m.Op.CREATE)
+_COMMIT_EXTENTS: Final = int(m.Op.COMMIT_EXTENTS)
+_committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
 _DONE: Final = m.Outcome(0)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -58,7 +63,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     outcomes: list[m.Outcome] = []
     has_name: dict[InodeId, bool] = {}  # of each inode that was changed
     made: dict[InodeId, bool] = {}  # whether each is a directory
-    size_bytes, was_refused = 0, False
+    size_bytes, was_refused, files_go_on = 0, False, not PROMISES.is_in(context.cluster_version)
     run = FileRun(txn, context)
     for step in request.steps:
         if size_bytes > _OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
@@ -68,8 +73,10 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
         size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
             was_refused = True
-            if step.op != _CREATE:
+            if step.op != _CREATE or not files_go_on:
                 break
+        elif step.op == _COMMIT_EXTENTS and _committed(outcome.body).left:
+            break
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]
     run.save()
@@ -96,6 +103,10 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
             return _DONE
         run.save()
         writes = batch.writes
+        if type(request) is m.CommitExtents and request.ino == step.ino:
+            committed = commit_extents(txn, context, request)
+            has_name[step.ino] = bool(committed.inode.nlink)
+            return m.Outcome(0, "", msgspec.Raw(_encode(committed)))
         inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns), step, request)
     except DamagedRecord:
         raise

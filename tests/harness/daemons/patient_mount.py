@@ -13,6 +13,6 @@ from shoalfs.__main__ import main
 NEVER_S = 3_600.0
 
 patch = pytest.MonkeyPatch()
-for timer in ("pending.step_list._PAUSE_S", "pending.deferred_close._PAUSE_S", "data.writeback._PERIOD_S"):
+for timer in ("pending.queue_sender._PAUSE_S", "pending.closed_files._PAUSE_S", "data.writeback._PERIOD_S"):
     patch.setattr(f"shoalfs.fs.{timer}", NEVER_S)
 sys.exit(main(sys.argv[1:]))

@@ -13,10 +13,10 @@ from shoalfs.fs.data import writeback
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
+from shoalfs.fs.data.plain_files import PlainFiles
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
-from shoalfs.fs.pending.deferred_close import DeferredCloses
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.vfs.directory_stream import Listing
 from shoalfs.fs.vfs.vfs import Vfs
@@ -32,7 +32,7 @@ PLACES = {
     "noting": (DirtyRanges, "_write_in_window"),  # half-way through keeping track
     "gathered": (DirtyRanges, "_add"),  # the same, of writes that have returned
     "committing": (Committer, "_commit_backlog"),  # by a close, an fsync, or in the background
-    "closing": (DeferredCloses, "_commit_small_first"),  # many files at a time
+    "closing": (PlainFiles, "store"),  # many files at a time
     "extents": (ExtentFetcher, "committed"),  # a read, and readahead
 }
 

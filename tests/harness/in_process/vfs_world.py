@@ -74,9 +74,9 @@ class Inside:
         self.parts, self.vfs, self.pending = parts, parts.vfs, pending
         self.session, self.cache, self.metadata, self.data_path = core.session, core.cache, core.metadata, core.files
         self.handles, self.releases, self.kernel = core.handles, core.releases, core.kernel
-        self.steps, self.closes, self.commits = pending._steps, pending._closes, pending._commits
+        self.queue, self.closes, self.commits = pending._queue, pending._closes, pending._commits
         self.directories, self.entries, self.recalls = pending._directories, pending._entries, pending._recalls
-        self.new_files, self.sender = self.steps.files, self.steps._sender
+        self.new_files, self.sender = self.queue.files, pending._sender
 
 
 class Client(Inside):

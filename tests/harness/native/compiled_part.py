@@ -23,6 +23,7 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS, Fetched, Inode, SetAttr
 
 MADE_NATIVELY = 1 << 62
 MADE_FILES_MAX = 256
+MADE_BYTES_ALL_MAX = 16 << 20
 _ATTRIBUTES = struct.Struct("=QQQQQQIIIIIIIIII")  # struct fuse_attr
 _SIZE, _MTIME, _CTIME, _TIMES = 1, 4, 5, 3  # its fields; nanoseconds are so many behind the seconds
 
@@ -70,6 +71,7 @@ class MadeFile:
     data: bytes
     attributes: tuple[int | None, ...] | None = None
     directory_ns: int = 0
+    is_flushed: bool = False
 
 
 @dataclass
@@ -101,6 +103,7 @@ class CompiledPart:
     granted: dict[int, "Grant"] = field(default_factory=dict)
     made: dict[int, "MadeFile"] = field(default_factory=dict)
     made_count: int = 0
+    limit_bytes: int = MADE_BYTES_ALL_MAX
     inodes: list[int] = field(default_factory=list)
     take: Callable[[int, bool], None] | None = None
     believed: Callable[[], bool] = lambda: True
@@ -357,7 +360,18 @@ class CompiledPart:
         return len(self.inodes)
 
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
-        return self._hand_over([made for made in self.made.values() if node in (0, made.node, made.parent)])
+        meant = [made for made in self.made.values() if node in (0, made.node, made.parent)]
+        closed = [made for made in self.made.values() if made.is_closed]
+        while closed and closed[-1] not in meant:
+            closed.pop()
+        return self._hand_over(closed + [made for made in meant if not made.is_closed])
+
+    def limit_made(self, bytes_max: int, /) -> int:
+        self.limit_bytes = min(bytes_max, MADE_BYTES_ALL_MAX)
+        return max(self.limit_bytes, self._made_bytes())
+
+    def _made_bytes(self) -> int:
+        return sum(len(made.data) for made in self.made.values())
 
     def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
         closed = [made for made in self.made.values() if made.is_closed][:limit]
@@ -374,7 +388,8 @@ class CompiledPart:
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
         numbers = [] if grant is None or name in grant.names else self.inodes
-        if not numbers or grant.is_over or not self.believes() or len(self.made) >= MADE_FILES_MAX:
+        is_full = len(self.made) >= MADE_FILES_MAX or self._made_bytes() >= self.limit_bytes
+        if not numbers or grant.is_over or not self.believes() or is_full:
             self.give_name(parent, name, appears=True)
             return None
         grant.names.add(name)
@@ -395,6 +410,9 @@ class CompiledPart:
         made = self.made.get(node)
         if made is None or made.is_closed:
             return False
+        if self._made_bytes() + len(data) > self.limit_bytes:
+            self.give(node)
+            return False
         made.data, made.written_ns = made.data + data, time.time_ns()
         return True
 
@@ -402,7 +420,7 @@ class CompiledPart:
         made = self.made.get(node)
         if made is None or made.is_closed:
             return False
-        made.is_closed = True
+        made.is_closed = made.is_flushed = True
         self.made[node] = self.made.pop(node)  # in the order of the closes
         return True
 

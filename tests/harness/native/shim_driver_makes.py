@@ -141,6 +141,7 @@ def check_makes(shim, session) -> None:
     _check_one_file(maker)
     _check_what_is_not_made(maker)
     _check_attributes(maker)
+    _check_order_of_closes(maker)
     _check_directory(maker)
     _check_what_is_concerned(maker)
     _check_bounds(maker)
@@ -211,14 +212,14 @@ def _check_one_file(maker: Maker) -> None:
     for name in (b"security.capability", b"security.selinux"):
         assert maker.ask(GETXATTR, struct.pack("=II", 0, 0) + name + b"\0", node) == (errno.ENODATA, b"")
     assert maker.ask(FLUSH, close_body(handle), node) == (0, b"")
-    assert maker.shim.take_closed(10, 0) == [], "it is open"
+    assert maker.shim.take_closed(10, 1) == [], "its release is about to come"
     assert maker.ask(RELEASE, close_body(handle), node) == (0, b"")
     assert maker.shim.take_closed(0, 0) == []
     (made,) = maker.shim.take_closed(10, 0)
     flags = os.O_RDWR | os.O_CREAT
     assert made == (
         *(DIRECTORY, b"one", node, handle, 0o664, 0o22, flags, OWNER, 100, True),
-        *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns),
+        *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns, True),
     )
     assert maker.shim.take_made(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"
@@ -227,7 +228,7 @@ def _check_one_file(maker: Maker) -> None:
     node, handle, _ = maker.create(b"two", flags=os.O_WRONLY | os.O_EXCL | os.O_TRUNC)
     assert maker.shim.take_closed(10, time.time_ns() - 10**9) == [], "not so old yet"
     (made,) = maker.shim.take_closed(0, time.time_ns() + 10**9)
-    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None, made[10]))
+    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None, made[10], False))
     assert maker.ask(WRITE, write_body(handle, 0, b"x"), node) is None
     assert maker.ask(RELEASE, close_body(handle), node) is None
     assert not maker.concerned
@@ -347,6 +348,19 @@ def _check_attributes(maker: Maker) -> None:
     assert told(SETATTR, set_body(mode=0o100600))[9] == 0o100600
     (made,) = maker.shim.take_closed(10, 0)
     assert Made(*made).attributes[0] == 0o600
+
+
+def _check_order_of_closes(maker: Maker) -> None:
+    """A file takes its place when a close returns, and nothing changes it once another is behind it."""
+    first, second, third = (maker.create(b"in order %d" % number)[:2] for number in range(3))
+    for node, handle in (second, first, third):
+        assert maker.ask(FLUSH, close_body(handle), node) == (0, b"")
+    assert maker.ask(WRITE, write_body(third[1], 0, b"open again"), third[0]) is not None
+    maker.taken.clear()
+    assert maker.ask(SETATTR, set_body(mode=0o100600), second[0]) is None
+    taken = [*maker.taken, *maker.shim.take_made(ALL)]
+    assert [(one[2], one[-1]) for one in taken] == [(second[0], True), (first[0], True), (third[0], False)]
+    maker.taken.clear()
 
 
 def _check_directory(maker: Maker) -> None:
@@ -506,7 +520,7 @@ def _check_history(maker: Maker) -> None:
     files: dict[int, list] = {}  # parent, name, handle, is closed, data
 
     def check(taken: list[tuple]) -> None:
-        for parent, name, node, handle, *_, is_closed, _, _, data, _, _ in taken:
+        for parent, name, node, handle, *_, is_closed, _, _, data, _, _, _ in taken:
             assert files.pop(node) == [parent, name, handle, is_closed, data]
 
     for _ in range(30_000):

@@ -189,14 +189,14 @@ async def test_two_mounts_in_one_directory_are_one_filesystem(tmp_path):
     ):
         await leased(one, two)
         for client in (one, two):
-            make = client.steps.add_file
+            make = client.queue.add_file
 
             def counted(*args, make=make, **options):
                 nonlocal made_here
                 made_here += 1
                 return make(*args, **options)
 
-            client.steps.add_file = counted
+            client.queue.add_file = counted
         for seed in range(SEEDS):
             directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d%d" % seed, 0o755)).ino
             history = History(seed, [one, two], directory)

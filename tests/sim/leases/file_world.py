@@ -357,8 +357,10 @@ class OrderedFileWorld(FileWorld):
         super().__init__(seed, calm_s)
 
     async def closed(self, mount: FileMount, check: Callable[[], None]) -> None:
-        self.counts["closed early"] += bool(mount.steps.rewritten)
-        self.counts["closed as a step"] += bool(mount.steps.writes)
+        self.counts["closed early"] += any(not entry.inodes for entry in mount.queue.entries)
+        self.counts["closed as a step"] += any(
+            e.inodes and e.step.op == m.Op.COMMIT_INLINE for e in mount.queue.entries
+        )
         if self.chance.random() < 0.5:
             self._checks[name := self.new_value(mount)] = check
             await mount.programs.mkdir(ROOT_INODE, name)

@@ -3,7 +3,7 @@ docs/internals/leases.md promises; and the checkers that say so find planted mis
 
 import pytest
 
-from shoalfs.fs.pending.step_list import StepList
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from sim.broken import Broken
 from sim.hunt import hunt
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
@@ -47,7 +47,7 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
 @pytest.mark.long
 @pytest.mark.release
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(StepList, "place", lambda self, ino, batch=0: None)
+    monkeypatch.setattr(ChangeQueue, "place", lambda self, ino, batch=0: None)
     hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS)
 
 

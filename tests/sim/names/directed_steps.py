@@ -47,14 +47,14 @@ async def _take(changer: Changer, directory: Node) -> None:
 
 
 def _has_steps(changer: Changer, count: int) -> None:
-    assert changer.mount.steps.steps == count
+    assert changer.mount.queue.steps == count
 
 
 async def _file_as_step(changer: Changer, directory: Node, name: bytes) -> Node:
     await trio.sleep(0.3)  # until the native extension has the directory, and inode numbers
     file = await changer.create(directory, name, b"data")
     changer.mount.compiled.give()
-    assert file.ino in changer.mount.steps
+    assert file.ino in changer.mount.queue
     return file
 
 

@@ -102,7 +102,7 @@ def a_sync_of_the_directory_does_not_tell(patch: Patch) -> None:
 @mistake
 def a_sync_of_the_directory_leaves_bytes_out(patch: Patch) -> None:
     async def sync_directory(self: Any, handle: Any, directory: Any) -> None:
-        await self._commits.commit_these(self._steps.made_in(directory))
+        await self._commits.commit_these(self._queue.files.made_in(directory))
 
     patch.setattr(PendingChanges, "sync_directory", sync_directory)
 
@@ -147,7 +147,7 @@ def the_compiled_part_goes_on_after_the_lease_was_called_back(patch: Patch) -> N
 def a_new_leader_is_not_told_of_what_the_compiled_part_made(patch: Patch) -> None:
     def unwritten(self: Any) -> Any:
         dirty = (ino for ino in self._cache.writes | self._owed if self._files.is_dirty(ino))
-        return (*dirty, *self._steps.directories)
+        return (*dirty, *self._queue.files.directories)
 
     patch.setattr(WriteRecalls, "_unwritten", unwritten)
     patch.setattr(MetadataCache, "drop_everything", _drops_without_revoking(MetadataCache.drop_everything))

@@ -2,14 +2,16 @@
 history of directed_steps.py must find it."""
 
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
+from shoalfs.fs.pending.batches import Batches
+from shoalfs.fs.pending.cache_listener import CacheListener
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.lost_steps import LostSteps
-from shoalfs.fs.pending.new_file import NewFile
-from shoalfs.fs.pending.step_list import Sender, StepList
 from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
@@ -68,7 +70,7 @@ def steps_are_applied_after_one_was_refused(patch: Patch) -> None:
 @found_by(histories.a_recall_in_the_middle_of_a_list)
 def a_recall_does_not_wait_for_steps(patch: Patch) -> None:
     async def commit_all_in(self: Any, ino: Any) -> bool:
-        await self.commit_these(self._steps.made_in(ino))
+        await self.commit_these(self._queue.files.made_in(ino))
         return True
 
     patch.setattr(Commits, "commit_all_in", commit_all_in)
@@ -98,21 +100,25 @@ def the_lease_of_the_directory_is_enough_for_a_link(patch: Patch) -> None:
 
 @found_by(histories.a_linked_file_is_looked_at_by_its_number)
 def a_link_does_not_count_as_a_change_of_its_file(patch: Patch) -> None:
-    real = StepList.add
-    patch.setattr(StepList, "add", lambda self, step, changed: real(self, step, changed[int(step.op == m.Op.LINK) :]))
+    real = ChangeQueue.add
+    patch.setattr(
+        ChangeQueue, "add", lambda self, step, changed: real(self, step, changed[int(step.op == m.Op.LINK) :])
+    )
 
 
 @found_by(histories.a_look_at_a_file_that_is_a_step)
 def a_file_does_not_count_as_a_change_of_its_directory(patch: Patch) -> None:
-    real = StepList.add
+    real = ChangeQueue.add
     patch.setattr(
-        StepList, "add", lambda self, step, changed: real(self, step, changed[: 1 if step.op == m.Op.CREATE else None])
+        ChangeQueue,
+        "add",
+        lambda self, step, changed: real(self, step, changed[: 1 if step.op == m.Op.CREATE else None]),
     )
 
 
 @found_by(histories.a_removed_file_is_looked_at_by_its_number)
 def a_recall_of_a_file_does_not_wait_for_steps(patch: Patch) -> None:
-    patch.setattr(StepList, "__contains__", lambda self, ino: ino in self._shown and self._shown[ino].is_dir)
+    patch.setattr(ChangeQueue, "__contains__", lambda self, ino: ino in self._shown and self._shown[ino].is_dir)
 
 
 @found_by(histories.a_lease_falls_idle_while_its_steps_are_on_their_way)
@@ -123,35 +129,26 @@ def a_release_overtakes_steps(patch: Patch) -> None:
 
 @found_by(histories.steps_between_closed_files)
 def steps_overtake_closed_files(patch: Patch) -> None:
-    patch.setattr(StepList, "place", lambda self, ino: None)
+    def next_batch(self: Any, steps_max: int) -> Any:
+        ready = [entry for entry in self.entries if entry.step is not None][:steps_max]
+        return [ready] if ready else [], False
+
+    patch.setattr(ChangeQueue, "next_batch", next_batch)
 
 
 @found_by(histories.a_file_is_renamed_to_a_name_that_a_later_step_has_freed)
 def a_new_file_is_renamed_at_its_place(patch: Patch) -> None:
-    patch.setattr(StepList, "has_steps_behind", lambda self, file: False)
+    patch.setattr(ChangeQueue, "may_amend", lambda self, file: not file.is_ready)
 
 
 @found_by(histories.a_file_gets_its_names_before_its_chunks_are_stored)
 def steps_on_a_pending_file_do_not_wait_for_it(patch: Patch) -> None:
-    def ready(self: Any, count_max: int) -> Any:
-        return [entry for entry in self._entries.values() if not isinstance(entry, NewFile) or entry.attempt]
-
-    patch.setattr(StepList, "_ready", ready)
-
-
-@found_by(histories.a_file_that_replaces_another_has_its_bytes)
-def a_pending_file_replaces_another_by_a_step(patch: Patch) -> None:
-    real = LocalNames._may_replace
-    patch.setattr(
-        LocalNames,
-        "_may_replace",
-        lambda self, moved, other: moved.ino in self._steps.files or real(self, moved, other),
-    )
+    steps_overtake_closed_files(patch)
 
 
 @found_by(histories.a_call_goes_to_the_leader_after_a_step_elsewhere)
 def calls_at_the_leader_overtake_steps(patch: Patch) -> None:
-    patch.setattr(LocalNames, "before", _nothing)
+    patch.setattr(CacheListener, "_commit_earlier", _nothing)
 
 
 @found_by(histories.a_sync_of_another_directory)
@@ -161,13 +158,8 @@ def fsync_does_not_wait_for_steps(patch: Patch) -> None:
 
 @found_by(histories.the_reply_to_a_batch_is_lost)
 def a_batch_is_repeated_under_a_new_number(patch: Patch) -> None:
-    real = StepList._fail
-
-    def fail(self: Any, *failure: Any) -> None:
-        self.batches += 1
-        real(self, *failure)
-
-    patch.setattr(StepList, "_fail", fail)
+    real, numbers = Batches.send, count(1)
+    patch.setattr(Batches, "send", lambda self, _, batch: real(self, next(numbers), batch))
 
 
 @found_by(histories.the_leader_changes_amid_steps)
@@ -183,13 +175,16 @@ def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) 
 
 @found_by(histories.a_step_is_refused)
 def what_was_refused_stays_cached(patch: Patch) -> None:
-    patch.setattr(Sender, "lost", lambda self, inodes, *_: self._losses.add(inodes))
+    def lost(self: Any, entries: Any, *_: Any) -> None:
+        self._losses.add({ino for entry in entries for ino in entry.inodes}, len(entries))
+
+    patch.setattr(Batches, "lost", lost)
 
 
 @found_by(histories.a_step_is_refused)
 def only_handles_that_were_open_hear_of_a_loss(patch: Patch) -> None:
     real = LostSteps.add
-    patch.setattr(LostSteps, "add", lambda self, inodes: real(self, ()))
+    patch.setattr(LostSteps, "add", lambda self, inodes, changes: real(self, (), changes))
 
 
 @found_by(histories.the_session_is_lost_amid_steps)

@@ -1,8 +1,7 @@
 """A tree that one program changes, call after call, and what may be seen of it: the model of step_world.py.
 
 The tree has one state after each call. Whoever looks sees a state between the last call that had returned before, and
-the last that had begun. The metadata service goes through the states in their order, and never back; only new files
-that follow one another may come in any order, with the modes and names that they have got meanwhile.
+the last that had begun. The metadata service goes through the states in their order, and never back.
 """
 
 import stat
@@ -33,7 +32,6 @@ class State:
     call: str  # that led to it
     names: dict[tuple[Node, bytes], Node]
     modes: dict[Node, int]  # of all nodes that have a name, and of the top
-    new_file: tuple[Node, bytes] | None = None
 
     def below(self, directory: Node) -> list[Node]:
         return [node for (parent, _), node in self.names.items() if parent is directory]
@@ -68,26 +66,12 @@ class Tree:
     def now(self) -> State:
         return self.states[-1]
 
-    def begin(
-        self,
-        call: str,
-        names: dict[tuple[Node, bytes], Node | None],
-        modes: dict[Node, int],
-        new_file: tuple[Node, bytes] | None = None,
-    ) -> None:
-        """A call begins that makes the names lead there (None: nowhere), and sets the modes. ``new_file``: the name
-        of the new file that it makes, or changes."""
+    def begin(self, call: str, names: dict[tuple[Node, bytes], Node | None], modes: dict[Node, int]) -> None:
+        """A call begins that makes the names lead there (None: nowhere), and sets the modes."""
         after = {name: node for name, node in (self.now.names | names).items() if node is not None}
         modes = self.now.modes | modes
         kept = {node: modes[node] for node in (self.top, *after.values())}
-        self.states.append(State(call, after, kept, new_file))
-
-    def if_new(self, node: Node, name: tuple[Node, bytes]) -> tuple[Node, bytes] | None:
-        """``name``, if the node is a file that was made since the last call of another kind."""
-        for state in reversed(self.states):
-            if state.new_file is None:
-                return None if node in state.modes else name
-        raise AssertionError
+        self.states.append(State(call, after, kept))
 
     def end(self) -> None:
         self.returned = len(self.states) - 1
@@ -124,19 +108,13 @@ class Tree:
 
     def _fits(self, number: int, stored: Stored) -> bool:
         state = self.states[number]
-        if len(stored) < len(state.names):
+        if len(stored) != len(state.names):
             return False
         for (parent, name), node in state.names.items():
             ino, mode = stored.get((parent.ino, name), (None, None))
             if mode != node.kind | state.modes[node] or node.ino not in (None, ino):
                 return False
-        early = set()
-        for later in self.states[number + 1 :]:
-            if later.new_file is None:
-                break
-            if later.new_file not in state.names:
-                early.add((later.new_file[0].ino, later.new_file[1]))
-        return len(stored) == len(state.names) + len(early & stored.keys())
+        return True
 
     def _calls(self, first: int) -> list[str]:
         return [state.call for state in self.states[first:]]

@@ -64,7 +64,7 @@ class StepWorld(FileWorld):
         """Wait a little for a mount that has steps in its list: that lasts only milliseconds."""
         for _ in range(100):
             for mount in self.mounts:
-                if mount.parts and mount.steps.steps and not mount.line.cuts:
+                if mount.parts and mount.queue.steps and not mount.line.cuts:
                     return mount
             await trio.sleep(0.004)
         return None
@@ -284,7 +284,7 @@ class Changer(Looker):
                 await programs.close(number)
             return ino
 
-        self.tree.begin(f"create {directory.ino}/{name}", {(directory, name): node}, {node: 0o644}, (directory, name))
+        self.tree.begin(f"create {directory.ino}/{name}", {(directory, name): node}, {node: 0o644})
         await self._call(write(), node)
         return node
 
@@ -302,19 +302,12 @@ class Changer(Looker):
     async def rename(self, directory: Node, name: bytes, target: Node, new_name: bytes) -> None:
         node, new = self.tree.now.names[directory, name], (target, new_name)
         names = {(directory, name): None, new: node}
-        is_plain = directory is target and new not in self.tree.now.names
-        self.tree.begin(
-            f"rename {directory.ino}/{name} {target.ino}/{new_name}",
-            names,
-            {},
-            self.tree.if_new(node, new) if is_plain else None,
-        )
+        self.tree.begin(f"rename {directory.ino}/{name} {target.ino}/{new_name}", names, {})
         await self._call(self.mount.programs.rename(directory.ino, name, target.ino, new_name))
 
     async def chmod(self, node: Node) -> None:
         mode = 0o700 | (self.tree.now.modes[node] + 1) & 0o77
-        name = next((name for name, one in self.tree.now.names.items() if one is node), None)
-        self.tree.begin(f"chmod {node.ino} {mode:o}", {}, {node: mode}, self.tree.if_new(node, name))
+        self.tree.begin(f"chmod {node.ino} {mode:o}", {}, {node: mode})
         await self._call(self.mount.programs.chmod(node.ino, mode))
 
 

@@ -6,7 +6,7 @@ import stat
 import pytest
 import trio
 
-from shoalfs.fs.pending import step_list
+from shoalfs.fs.pending import queue_sender
 from sim.broken import Broken
 from sim.leases.file_world import CAUSES, play
 from sim.names.directed_steps import DIRECTED, PAUSE_S
@@ -21,7 +21,7 @@ SECONDS = 10.0
 
 @pytest.fixture
 def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(step_list, "_PAUSE_S", PAUSE_S)
+    monkeypatch.setattr(queue_sender, "_PAUSE_S", PAUSE_S)
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=2))
@@ -40,7 +40,7 @@ def test_without_faults_nothing_fails_and_many_calls_are_steps():
 def test_a_slow_program_has_few_batches_and_all_is_committed_soon_without_fsync():
     async def script(world: StepWorld) -> None:
         changer = Changer(world.mounts[0])
-        top, steps = await changer.plant(), changer.mount.steps
+        top, steps = await changer.plant(), changer.mount.sender
         await changer.mount.directories._ask_now(top.ino)
         for number in range(50):
             await changer.create(await changer.mkdir(top, b"%d" % number), b"f", LARGE if number % 3 else b"data")
@@ -77,14 +77,15 @@ def two_files_and_a_directory() -> Tree:
     tree = Tree(Node(stat.S_IFDIR, 1), session=1)
     for ino, name, mode in ((2, b"f", FILE), (3, b"g", FILE), (4, b"d", DIRECTORY)):
         node = Node(stat.S_IFMT(mode), ino)
-        place = (tree.top, name)
-        tree.begin(name.decode(), {place: node}, {node: stat.S_IMODE(mode)}, place if mode == FILE else None)
+        tree.begin(name.decode(), {(tree.top, name): node}, {node: stat.S_IMODE(mode)})
         tree.end()
     return tree
 
 
-def test_files_may_overtake_each_other_and_a_step_nothing():
-    two_files_and_a_directory().check_stored({(1, b"g"): (3, FILE)})
+def test_nothing_may_overtake_a_file():
+    two_files_and_a_directory().check_stored({(1, b"f"): (2, FILE)})
+    with pytest.raises(Broken):
+        two_files_and_a_directory().check_stored({(1, b"g"): (3, FILE)})
     with pytest.raises(Broken):
         two_files_and_a_directory().check_stored({(1, b"g"): (3, FILE), (1, b"d"): (4, DIRECTORY)})
 

@@ -36,11 +36,11 @@ async def _claimed(world):
     for _ in range(200):
         for program in (one, two):
             await program.make(f"fresh{next(world.numbers)}")
-        if one.mount.steps.claimed and two.mount.steps.claimed:
+        if one.mount.queue.files.claimed and two.mount.queue.files.claimed:
             break
     await one.make("a", may_close=False)
     one.mount.compiled.give()
-    assert one.mount.new_files[one.mount.steps.named[world.directory, b"a"]].is_claimed
+    assert one.mount.new_files[one.mount.queue.files.named[world.directory, b"a"]].is_claimed
     await trio.sleep(0.001)  # or the next call would count as beside the create
     return one, two
 

@@ -68,7 +68,7 @@ class SharingProgram(NameProgram):
                 await self.see(self.world.untold.popitem()[0] if self.world.untold else contested)
             elif self.world.is_exact:
                 await self.count(by_listing=draw > 0.98)
-        self.world.counts["claimed"] += bool(self.mount.steps.claimed)
+        self.world.counts["claimed"] += bool(self.mount.queue.files.claimed)
 
     async def _answered(self, call, kind) -> None:
         await super()._answered(call, kind)

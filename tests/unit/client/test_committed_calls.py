@@ -30,7 +30,7 @@ async def client(tmp_path):
 
 
 def uncommitted(client):
-    return list(client.shared.pending._steps.files), client.shared.pending.counts.steps, client.shared.files.dirty_bytes
+    return list(client.shared.pending._queue.files), client.shared.pending.counts.steps, client.shared.files.dirty_bytes
 
 
 @pytest.mark.parametrize("size", [0, 100, 30_000])

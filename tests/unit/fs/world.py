@@ -105,7 +105,7 @@ class Servers:
         )
 
     async def put(
-        self, target, *, chunk, ino, offset_bytes, payload, chunk_hash: bytes, durable, fragment=None, timeout_ms
+        self, target, *, chunk, ino, offset_bytes, payload, chunk_hash: bytes, durable, fragment=None, **_
     ) -> m.Receipt:
         await trio.lowlevel.checkpoint()
         if self.gate is not None:
@@ -395,6 +395,7 @@ class Client:
         self.session = SessionId(session)
         self.map = service.map
         self.voters = 0
+        self.room = m.Room()
         self.gone = False
 
     async def refresh_map(self) -> m.ClusterMap:
@@ -451,6 +452,9 @@ class Client:
         self._service.sequence += 1
         self._service.reserved[self._service.sequence] = self.session
         return self._service.sequence
+
+    async def wait_closed(self, ino: InodeId) -> None:
+        """All closes wait here."""
 
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""

@@ -90,10 +90,11 @@ async def test_new_file_is_created_with_durable_receipts_of_streamed_chunks(is_c
     world = World()
     async with world.running() as mount:
         file = await streamed(world, mount, noise(CHUNK + 5))
-        whole = file.begin_whole()
+        file.begin_close(is_new=True)
+        whole = file.whole()
         if is_cut:
             cut_power(world)
-        assert await Committer.store_wholes([whole], mount.writer.store_many) == [None]
+        await Committer.store_wholes([whole], mount.writer.store_many)
     held = whole.linked()
     assert len(held.extents) == 2
     assert sorted(one.chunk for one in held.receipts) == sorted(2 * [one.chunk for one in held.extents])

@@ -34,7 +34,7 @@ async def sync(one, ino, number):
 
 
 async def tell(one, ino, number):
-    await one.commits.commit(ino)
+    await one.commits.commit_these([ino])
     await one.close(number)
 
 
@@ -49,7 +49,7 @@ async def test_a_new_file_keeps_the_times_that_were_told(cluster, data, commit):
         await trio.sleep(0.02)
         await commit(one, ino, number)
         await trio.sleep(0.02)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         found = [await client.vfs.lookup(ROOT, directory, b"f") for client in (one, two)]
         assert [times(inode) for inode in found] == [times(told)] * 2
         if commit is close:
@@ -60,12 +60,12 @@ async def test_a_new_file_keeps_the_times_that_were_told(cluster, data, commit):
 async def test_a_file_of_which_the_leader_knows_keeps_all_times(cluster, data):
     async with cluster.client() as one:
         ino, number = await one.make(b"f", ROOT_INODE)
-        await one.commits.commit(ino)
+        await one.commits.commit_these([ino])
         await one.vfs.files.write(number, 0, data)
         told = one.vfs.attributes.view(await one.vfs.attributes.getattr(ino))
         await trio.sleep(0.02)
         await one.close(number)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         found = await one.vfs.attributes.getattr(ino)
         assert (*times(found), found.ctime_ns) == (*times(told), told.ctime_ns)
 
@@ -108,7 +108,7 @@ async def test_so_is_a_file_that_the_leader_gets_without_its_content_first(clust
         await one.vfs.files.write(number, 0, data)
         after_ns = time.time_ns()
         await trio.sleep(0.02)
-        await one.commits.commit(ino)
+        await one.commits.commit_these([ino])
         await one.vfs.files.fsync(number)
         assert before_ns <= (await two.vfs.attributes.getattr(ino)).mtime_ns <= after_ns
         await one.close(number)
@@ -147,7 +147,7 @@ async def test_files_are_in_the_order_in_which_they_were_written(cluster):
             await one.close(number)
             await trio.sleep(0.002)
             inos.append(ino)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         times_ns = [(await one.session.read(GETATTR, GetAttr(ino))).body.inode.mtime_ns for ino in inos]
         assert times_ns == sorted(set(times_ns))
 

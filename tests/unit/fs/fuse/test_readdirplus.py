@@ -59,7 +59,7 @@ async def filled(client, count=40):
     names = [b"n" * (1 + number % 9) + b"%03d" % number for number in range(count)]
     for name in names:
         await client.write_file(name, b"")
-    await client.closes.settle()
+    await client.commits.commit_queue()
     return names
 
 

@@ -18,7 +18,7 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
-from shoalfs.fs.pending import deferred_close, step_list
+from shoalfs.fs.pending import closed_files, queue_sender
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
@@ -110,7 +110,7 @@ async def test_an_outcome_outlasts_its_slot_and_several_successors(process):
 
 @pytest.fixture
 def no_timer(monkeypatch):
-    for module in (deferred_close, step_list):
+    for module in (closed_files, queue_sender):
         monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
 
 
@@ -189,8 +189,8 @@ async def test_a_successor_commits_each_change_once(process, no_timer, batch, su
         if batch == "waits for locks":
             session.locks.publish = never_answered
         if batch != "not sent":
-            program.inside.closes.hurry()
-            program.inside.steps._hurry.set()
+            program.inside.closes._hurry_up()
+            program.inside.sender.send_soon()
             await sent.wait()
     for _ in range(2):
         async with process(successor) as started:

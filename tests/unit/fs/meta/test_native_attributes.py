@@ -57,7 +57,7 @@ async def test_absent_attribute_is_answered_natively_afterwards(cluster):
     async with cluster.client() as one:
         await leased(one)
         inos = [await one.write_file(b"%d" % number, b"") for number in range(4)]
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert one.compiled.bare == set()
         assert await refused(one, inos[0], b"security.selinux") == errno.ENODATA
         assert await refused(one, inos[1], ACL_ACCESS) == errno.ENODATA

@@ -11,7 +11,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import step_list
+from shoalfs.fs.pending import queue_sender
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.mds import messages as m
@@ -53,7 +53,7 @@ async def shared(cluster, monkeypatch):
     monkeypatch.setattr(sharing, "CONTENDED_MS", 600_000)
     monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 1e9)
     monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)
-    monkeypatch.setattr(step_list, "_OPEN_S", 600.0)
+    monkeypatch.setattr(queue_sender, "_OPEN_S", 600.0)
     async with cluster.client(ordered_names=True) as one, cluster.client(ordered_names=True) as two:
         await leased(one, two)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o777)).ino
@@ -184,10 +184,10 @@ async def test_a_lookup_beside_a_busy_holder_follows_its_uncommitted_chmod(clust
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.own(directory)
         await one.pending.commit_closed()
-        monkeypatch.setattr(step_list, "_PAUSE_S", 600.0)
+        monkeypatch.setattr(queue_sender, "_PAUSE_S", 600.0)
         await trio.sleep(0.1)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o700))
-        assert directory in one.steps
+        assert directory in one.queue
         with pytest.raises(PosixError) as refused:
             await two.vfs.lookup(m.Credentials(1000, 1000, ()), directory, b"own0")
         assert refused.value.errno == errno.EACCES

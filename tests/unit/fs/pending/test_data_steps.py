@@ -72,9 +72,9 @@ async def test_an_unlock_waits_for_the_step(mounts):
         await two.write_file(b"f", b"old")
         await one.session.locks.set(m.Lock(ROOT_INODE, True, 1, 0, 1, m.LockKind.WRITE, 0))
         await write(one, b"f", OVERWRITE, b"new")
-        assert one.steps.writes == 1
+        assert one.queue.steps == 1
         await FileLocks(one.session.locks, one.vfs.files).released(ROOT_INODE, 0, 1)
-        assert not one.steps.steps
+        assert not one.queue.steps
 
 
 async def test_a_reply_from_before_the_step_does_not_bring_the_old_bytes_back(mounts):
@@ -91,15 +91,15 @@ async def test_a_reply_from_before_the_step_does_not_bring_the_old_bytes_back(mo
 async def test_the_bytes_of_a_lost_step_are_never_read_again(mounts, is_open, theirs):
     """Another mount's commit gets the very data version that the step had."""
     async with mounts() as (one, two):
-        ino = await two.write_file(b"f", b"old")
+        await two.write_file(b"f", b"old")
         number, _ = await one.open(b"f", os.O_RDWR)
         await one.vfs.files.write(number, 0, b"one")
         await (one.vfs.files.flush if is_open else one.close)(number)
-        assert one.steps.writes == 1
+        assert one.queue.steps == 1
         await one.session.mutate(m.Op.END_SESSION, m.EndSession(one.session.session), Nothing)
         if theirs:
             await write(two, b"f", os.O_WRONLY, theirs)
-        await one.pending.wait_closed(ino)
+        await one.commits.commit_queue()
         if is_open:
             with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
                 await one.vfs.files.read(number, 0, 9)
@@ -109,23 +109,24 @@ async def test_the_bytes_of_a_lost_step_are_never_read_again(mounts, is_open, th
         assert await one.vfs.files.read(number, 0, 9) == (theirs or b"old")
 
 
-@pytest.mark.parametrize("why", ["quota", "command without a reply", "chunks"])
+@pytest.mark.parametrize("why", ["quota in an old cluster", "command without a reply", "chunks"])
 async def test_what_may_be_refused_or_overtaken_is_no_step(mounts, why):
     async with mounts() as (one, two):
         await two.write_file(b"f", old := LARGE if why == "chunks" else b"old")
         number, _ = await one.open(b"f", APPEND)
         await one.vfs.files.write(number, len(old), b"new")
-        one.cache.has_quotas = why == "quota"
+        if "quota" in why:
+            one.cache.has_quotas, one.session.room = True, m.Room()
         if "reply" in why:
             slot, seq = await one.session._slots.take()
             one.session._slots.doubtful[slot] = seq
         await one.close(number)
-        assert not one.steps.writes
+        assert not one.queue.steps
         assert await two.read_file(b"f") == old + b"new"
 
 
 async def test_a_bug_in_sending_fails_the_fsync_and_keeps_the_mount_and_its_steps(mounts, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.pending.step_list._AGAIN_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.queue_sender.AGAIN_S", 0.01)
     async with mounts() as (one, two):
         await two.write_file(b"f", b"old")
         number, _ = await one.open(b"f", APPEND)
@@ -137,16 +138,26 @@ async def test_a_bug_in_sending_fails_the_fsync_and_keeps_the_mount_and_its_step
         assert await two.read_file(b"f") == b"oldnew"
 
 
-async def test_steps_that_are_held_up_do_not_spare_an_unlock_the_other_closed_files(mounts, monkeypatch):
-    async def held_up():
-        raise PosixError(errno.ENOSPC)
-
+async def test_a_close_keeps_its_own_bytes_and_a_later_append_does_not_pass_what_came_between(mounts):
     async with mounts() as (one, two):
-        await two.write_file(b"f", b"old")
-        log = await two.write_file(b"log", LARGE)
-        for name in (b"log", b"f"):
-            await write(one, name, APPEND, b"new")
-        with monkeypatch.context() as patch:
-            patch.setattr(one.commits, "commit_steps", held_up)
-            assert (await one.pending.wait_closed(None)).errno == errno.ENOSPC
-        assert not one.data_path.is_dirty(log)
+        ino = await two.write_file(b"log", LARGE)
+        await one.write_file(b"first", b"")
+        await one.commits.commit_queue()
+        take_steps, seen = one.session.take_steps, []
+
+        async def noted(number, commands):
+            reply = await take_steps(number, commands)
+            size_bytes = (await one.session.read(m.GETATTR, m.GetAttr(ino, one.session.session))).body.inode.size_bytes
+            seen.append(([step.op for step in commands[0]], size_bytes - len(LARGE)))
+            return reply
+
+        one.session.take_steps = noted
+        for line in (b"1", b"2"):
+            await write(one, b"log", APPEND, line)
+        await one.vfs.mkdir(ROOT, ROOT_INODE, b"between", 0o755)
+        await write(one, b"log", APPEND, b"3")
+        assert not seen
+        await one.commits.commit_queue()
+        assert await two.read_file(b"log") == LARGE + b"123"
+        assert [size_bytes for ops, size_bytes in seen if m.Op.COMMIT_EXTENTS in ops] == [2, 3]
+        assert [op for ops, _ in seen for op in ops] == [m.Op.COMMIT_EXTENTS, m.Op.MKDIR, m.Op.COMMIT_EXTENTS]

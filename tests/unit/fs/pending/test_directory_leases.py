@@ -60,7 +60,7 @@ async def test_a_small_file_is_one_command(cluster):
         sent = counted(one, each_step=True)
         for number in range(5):
             await one.write_file(b"f%d" % number, b"data", directory)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.CREATE] * 5
         assert "mds.lookup" not in sent
 
@@ -73,7 +73,7 @@ async def test_it_is_told_when_it_is_closed_and_not_before(cluster):
         await one.vfs.files.write(number, 6, b"more")
         assert not changes(sent)
         await one.close(number)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.STEPS]
         async with cluster.client() as two:
             await leased(two)
@@ -84,7 +84,7 @@ async def test_an_empty_file_is_told_when_it_is_closed(cluster):
     async with alone(cluster) as (one, directory):
         sent = counted(one)
         await one.write_file(b"f", b"", directory)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.STEPS]
 
 
@@ -92,7 +92,7 @@ async def test_a_large_file_is_told_with_its_close(cluster):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         sent = counted(one)
         await one.write_file(b"f", b"x" * 100_000, directory)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.STEPS]
         assert await two.read_file(b"f", directory) == b"x" * 100_000
 
@@ -115,7 +115,7 @@ async def test_what_it_is_like_is_what_the_leader_would_have_made(cluster):
         here, number, _ = await one.vfs.create(who, directory, b"f", 0o664, os.O_RDWR | os.O_CREAT, umask=0o22)
         assert not changes(sent)
         await one.close(number)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         there = (await one.session.read(m.GETATTR, m.GetAttr(here.ino))).body.inode
         times = dict.fromkeys(("atime_ns", "mtime_ns", "ctime_ns", "btime_ns", "version"), 0)
         assert msgspec.structs.replace(here, **times) == msgspec.structs.replace(there, **times)
@@ -140,7 +140,7 @@ async def test_a_file_inherits_what_an_uncommitted_step_has_set(cluster):
         await one.own(ROOT_INODE)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2775, gid=7))
-        assert directory in one.steps
+        assert directory in one.queue
         inode, number, _ = await one.vfs.create(ROOT, directory, b"f", 0o644, os.O_RDWR | os.O_CREAT)
         assert inode.gid == 7
         await one.close(number)
@@ -181,7 +181,7 @@ async def test_directory_read_during_a_commit_counts_each_file_once(cluster, mon
             one.cache.drop(inodes=(directory,))
             seen.append(await one.vfs.attributes.getattr(directory))
         let_go.set()
-        await one.closes.settle()
+        await one.commits.commit_queue()
         seen.append(await one.vfs.attributes.getattr(directory))
         assert [each.size_bytes for each in seen] == [before.size_bytes + 1] * 3
 
@@ -216,7 +216,7 @@ async def test_answer_older_than_a_commit_is_not_cached(cluster, ask):
                 return reply  # of what was done before
             one.session.read = read
             await one.close(number)
-            await one.closes.settle()
+            await one.commits.commit_queue()
             return reply
 
         one.cache.drop([(ROOT_INODE, b"d")], [directory])
@@ -482,7 +482,7 @@ async def test_a_pool_that_is_being_removed_takes_no_new_file(cluster, known, si
         if known:
             await one.session.refresh_map()
         ino = await one.write_file(b"f", b"x" * size, directory)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         root = await one.vfs.attributes.getattr(ROOT_INODE)
         assert (await one.vfs.attributes.getattr(ino)).pool == root.pool
         assert await one.read_file(b"f", directory) == b"x" * size

@@ -8,7 +8,7 @@ import trio
 
 from shoalfs.base.errors import DeadlineExceeded
 from shoalfs.base.limits import INLINE_BYTES_DEFAULT
-from shoalfs.fs.pending import step_list
+from shoalfs.fs.pending import change_queue, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_directory_leases import changes, listed, opens_are
@@ -100,20 +100,19 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
 @pytest.mark.parametrize("why", ["too long", "quotas", "an older leader", "many files", "many bytes"])
 async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  # noqa: F811
     one, top = mount
-    assert taken(one, top, b"first") in one.steps
+    assert taken(one, top, b"first") in one.queue
     data = bytes(INLINE_BYTES_DEFAULT + (why == "too long"))
     one.cache.has_quotas = why == "quotas"
     one.session.takes_steps = why != "an older leader"
     if why.startswith("many"):
-        monkeypatch.setattr(step_list, "FILE_STEPS_MAX" if why == "many files" else "FILE_STEPS_BYTES_MAX", 1)
+        monkeypatch.setattr(change_queue, "FILE_STEPS_MAX" if why == "many files" else "FILE_STEPS_BYTES_MAX", 1)
     assert taken(one, top, b"f", data) in one.new_files
     async with cluster.client() as two:
         assert await two.read_file(b"f", top) == data
 
 
-async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount, monkeypatch):
+async def test_it_waits_behind_a_file_whose_chunks_hang_and_closes_then_wait_too(mount, monkeypatch):
     one, top = mount
-    monkeypatch.setattr(step_list, "_HELD_UP_S", 0.0)
     writer, stored = one.data_path._services.writer, trio.Event()
     real = writer._group
 
@@ -123,13 +122,15 @@ async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount
 
     writer._group = late
     slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
-    one.steps._hurry.set()
-    with trio.fail_after(30):
-        while small in one.steps:
-            await trio.sleep(0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.closed_files._HELD_UP_S", 0.01)
+    with trio.move_on_after(0.1):
+        await one.commits.commit_queue()
     assert slow in one.new_files
-    assert one.steps.can_fill(slow), "it was not created empty"
+    assert small in one.queue
+    assert one.closes.is_held_up
     stored.set()
+    await one.commits.commit_queue()
+    assert not one.closes.is_held_up
 
 
 async def test_its_number_is_used_before_the_leader_forgets_the_range(mount):
@@ -195,11 +196,11 @@ async def test_a_link_is_applied_before_the_leader_forgets_the_range_of_its_file
     ino = taken(one, top, b"f")
     await sync(one)
     await one.vfs.link(ROOT, ino, top, b"g")
-    assert ino in one.steps
+    assert ino in one.queue
     for _ in range(2):
         one.session.take_inode_numbers(1 << 20)
         await one.commits.prepare()
-    assert ino not in one.steps
+    assert ino not in one.queue
 
 
 async def test_its_kept_bytes_are_not_read_after_another_client_has_written(cluster, mount):  # noqa: F811
@@ -223,10 +224,10 @@ async def test_beyond_a_bound_its_bytes_come_from_the_leader(mount, monkeypatch,
     assert await one.read_file(b"x1", top) == b"data"
 
 
-async def test_only_files_share_a_request_of_several_commands_and_its_repetition_applies_none_twice(mount, monkeypatch):
+async def test_a_further_command_follows_only_files_and_a_repeated_request_applies_none_twice(mount, monkeypatch):
     one, top = mount
-    monkeypatch.setattr(step_list, "COMMAND_BYTES_MAX", 3_000)
-    monkeypatch.setattr(step_list, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(change_queue, "COMMAND_BYTES_MAX", 3_000)
+    monkeypatch.setattr(queue_sender, "AGAIN_S", 0.0)
     real, sizes = one.session.take_steps, []
 
     async def first_reply_is_lost(number, commands):
@@ -244,5 +245,5 @@ async def test_only_files_share_a_request_of_several_commands_and_its_repetition
     with pytest.raises(DeadlineExceeded):
         await sync(one)
     await sync(one)
-    assert sizes == [[2, 2, 2], [2, 2, 2], [2, 1], [3], [2]]
+    assert sizes == [[2, 2, 2], [2, 2, 2], [2, 3], [2, 1]]
     assert [name for name in await listed(one, top) if b"new" in name] == [b"new %d" % n for n in range(1, 13)]

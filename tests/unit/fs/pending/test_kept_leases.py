@@ -12,7 +12,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import SessionGone
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
-from shoalfs.fs.pending import entry_leases, step_list
+from shoalfs.fs.pending import entry_leases, queue_sender
 from shoalfs.fs.pending.new_file import content_of
 from shoalfs.fs.vfs import directory_loader
 from shoalfs.mds import messages as m
@@ -223,7 +223,7 @@ async def test_steps_that_wait_behind_locks_are_not_sent_under_the_next_session(
         await one.session.mutate(m.Op.END_SESSION, m.EndSession(one.session.session), Nothing)
         await write(two, b"db", os.O_WRONLY, b"two")
         locks.lease_ended(ino)
-        nursery.start_soon(one.pending.wait_closed, ino)
+        nursery.start_soon(one.commits.commit_queue)
         with pytest.raises(SessionGone):
             await locks.publish()
         await leased(one)
@@ -250,7 +250,7 @@ def test_a_create_for_an_fsync_counts_only_durable_receipts(durable):
 
 
 async def test_a_file_with_chunks_replaces_another_by_a_step(mounts, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(step_list, "STEPS_MS", 60_000)
+    monkeypatch.setattr(queue_sender, "_PAUSE_S", 60.0)
     async with mounts() as (one, two):
         await one.close((await synced(one, b"f"))[1])
         sent = counted(one)

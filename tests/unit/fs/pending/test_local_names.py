@@ -12,7 +12,7 @@ import trio
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import directory_leases, entry_leases, step_list
+from shoalfs.fs.pending import change_queue, directory_leases, entry_leases, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.transport.rpc.client_pool import open_network
@@ -27,7 +27,7 @@ USER = m.Credentials(1000, 1001, is_checked=True)
 @pytest.fixture
 async def cluster(tmp_path, monkeypatch):
     """No timer decides anything."""
-    monkeypatch.setattr(step_list, "_PAUSE_S", 3600.0)
+    monkeypatch.setattr(queue_sender, "_PAUSE_S", 3600.0)
     monkeypatch.setattr(directory_leases, "_WITHIN_S", 3600.0)
     monkeypatch.setattr(directory_leases, "_IDLE_S", 3600.0)
     monkeypatch.setattr(entry_leases, "_HELD_S", 3600.0)
@@ -55,7 +55,7 @@ async def sync(client):
 async def at_rest(client, name, directory, data=b"data"):
     """A file that is committed, closed and released."""
     ino = await client.write_file(name, data, directory)
-    await client.closes.settle()
+    await client.commits.commit_queue()
     await client.releases.send_all()
     return ino
 
@@ -90,11 +90,11 @@ async def test_programs_have_seen_what_the_leader_then_has(cluster):
 
 async def test_a_time_that_is_set_on_a_directory_outlasts_the_commit_of_its_files(cluster, monkeypatch):
     async with alone(cluster) as (one, top):
-        monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
+        monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
         inner = (await one.vfs.mkdir(ROOT, top, b"inner", 0o755)).ino
         await one.write_file(b"f", b"data", inner)
         assert (await one.vfs.attributes.setattr(m.SetAttr(ROOT, inner, mtime_ns=9))).mtime_ns == 9
-        assert one.steps.steps == 2
+        assert one.queue.steps == 2
         await sync(one)
         after = await one.vfs.attributes.getattr(inner)
         assert (after.mtime_ns, after.size_bytes) == (9, 1)
@@ -106,7 +106,7 @@ async def test_a_listing_from_before_a_step_does_not_undo_it(cluster):
         old = await one.vfs.attributes.getattr(ino)
         await one.vfs.rename(ROOT, top, b"f", top, b"g", 0)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
-        assert one.steps.steps == 2
+        assert one.queue.steps == 2
         assert one.vfs.attributes.seen(old).mode & 0o777 == 0o600
         await sync(one)
         assert one.vfs.attributes.seen(old).mode & 0o777 == 0o600
@@ -125,7 +125,7 @@ async def test_the_reply_to_a_batch_does_not_undo_a_later_step(cluster):
         await one.vfs.rename(ROOT, top, b"f", top, b"g", 0)
         one.session.take_steps = with_a_step_meanwhile
         await sync(one)
-        assert one.steps.steps == 2
+        assert one.queue.steps == 2
         assert (await one.vfs.attributes.getattr(ino)).mode & 0o777 == 0o600
         assert (await one.vfs.attributes.getattr(top)).nlink == 3
 
@@ -279,39 +279,16 @@ async def test_chunks_are_on_disk_before_a_rename_replaces_a_file(cluster):
         await at_rest(one, b"old", top)
         new = await at_rest(one, b"new", top, b"x" * 100_000)
         await one.vfs.rename(ROOT, top, b"new", top, b"old", 0)
-        assert one.steps.steps == 1
+        assert one.queue.steps == 1
         assert not one.data_path.find(new).needs_fsync
 
 
-async def test_a_file_whose_chunks_hang_holds_up_steps_only_for_a_while(cluster, monkeypatch):
-    monkeypatch.setattr(step_list, "_PAUSE_S", 0.01)
-    monkeypatch.setattr(step_list, "_HELD_UP_S", 0.05)
-    async with alone(cluster) as (one, top):
-        writer, stored = one.data_path._services.writer, trio.Event()
-        real = writer._group
-
-        async def late(*arguments, **options):
-            await stored.wait()
-            return await real(*arguments, **options)
-
-        writer._group = late
-        await one.write_file(b"slow", b"x" * 100_000, top)
-        await one.vfs.mkdir(ROOT, top, b"after", 0o755)
-        await one.write_file(b"small", b"data", top)
-        with trio.fail_after(10):
-            await one.commits.commit_steps()
-        stored.set()
-        await one.closes.settle()
-        async with cluster.client() as two:
-            assert await two.read_file(b"slow", top) == b"x" * 100_000
-
-
 async def test_a_full_list_makes_calls_wait(cluster, monkeypatch):
-    monkeypatch.setattr(step_list, "STEPS_MAX", 3)
+    monkeypatch.setattr(change_queue, "STEPS_MAX", 3)
     async with alone(cluster) as (one, top):
         for number in range(10):
             await one.vfs.mkdir(ROOT, top, b"new%d" % number, 0o755)
-            assert one.steps.steps <= 3
+            assert one.queue.steps <= 3
         assert len([name for name in await listed(one, top) if name.startswith(b"new")]) == 10
 
 
@@ -345,8 +322,8 @@ async def test_leases_of_many_new_directories_are_bounded_and_all_are_given_back
 @pytest.mark.parametrize("ordered_names", [False, True], ids=["durable", "ordered"])
 async def test_closed_files_are_not_created_empty_when_their_directory_is_released(cluster, monkeypatch, ordered_names):
     async with alone(cluster, ordered_names=ordered_names) as (one, top), cluster.client() as two:
-        monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
-        await one.closes.settle()
+        monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
+        await one.commits.commit_queue()
         sent = counted(one, each_step=True)
         for number in range(5):
             await one.write_file(b"f%d" % number, b"data", top)

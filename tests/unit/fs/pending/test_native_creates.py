@@ -11,6 +11,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -34,7 +35,7 @@ async def granted(client, directory):
         while directory not in client.compiled.granted or not client.compiled.inodes:
             await client.own(directory)
             await trio.sleep(0.01)
-    await client.closes.settle()
+    await client.commits.commit_queue()
 
 
 @asynccontextmanager
@@ -68,7 +69,7 @@ async def test_it_is_one_command_soon_after_its_close(cluster):
         for number in range(5):
             make(one, directory, b"f%d" % number)
         await is_taken(one)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.CREATE] * 5
         async with cluster.client() as two:
             await leased(two)
@@ -135,7 +136,7 @@ async def test_more_than_wait_at_a_time_are_all_there(cluster):
                 one.compiled.close(made.node)
         assert one.compiled.made_count == natively + 700
         await is_taken(one)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert set(names) <= set(await listed(one, directory))
         assert await one.read_file(b"many699", directory) == b"many699"
 
@@ -242,19 +243,15 @@ async def test_a_lost_session_takes_its_files_with_it(cluster):
             await one.vfs.files.read(made.handle, 0, 10)
 
 
-async def test_while_commits_fail_closes_wait_for_theirs(cluster):
+async def test_while_commits_fail_closes_wait_for_theirs(cluster, monkeypatch):
     async with alone(cluster) as (one, directory):
-        _, number = await one.make(b"by Python", directory)
-        await one.vfs.files.write(number, 0, b"data")
         make(one, directory, b"f")
-        one.closes.failed(one.handles.file(number).file)
-        with trio.fail_after(5):
-            while one.compiled.granted:
-                await trio.sleep(0.005)
-        assert not one.compiled.made
-        with trio.fail_after(10):
-            while one.closes.is_failing:
-                await trio.sleep(0.05)
+        with monkeypatch.context() as patch:
+            patch.setattr(ClosedFiles, "is_held_up", True)
+            with trio.fail_after(5):
+                while one.compiled.granted:
+                    await trio.sleep(0.005)
+            assert not one.compiled.made
         assert await one.read_file(b"f", directory) == b"data"
         await granted(one, directory)
 

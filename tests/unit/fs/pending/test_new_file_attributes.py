@@ -45,7 +45,7 @@ async def test_attributes_go_with_the_file(cluster, data):
         ino, number = await made_and_set(one, directory, data=data, **SET)
         assert is_set(await one.vfs.attributes.getattr(ino))
         await one.close(number)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.STEPS]
         for client in (one, two):
             inode = await client.vfs.lookup(ROOT, directory, b"f")
@@ -61,7 +61,7 @@ async def test_attributes_are_those_that_were_set_last(cluster):
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, atime_ns=4))
         await one.close(number)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, uid=9))
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.STEPS]
         inode = await one.vfs.attributes.getattr(ino)
         assert (inode.mode, inode.uid, inode.atime_ns, inode.mtime_ns) == (0o100640, 9, 4, 3)
@@ -73,7 +73,7 @@ async def test_what_is_written_later_changes_its_time(cluster):
         await one.vfs.files.write(number, 4, b"more")
         assert (await one.vfs.attributes.getattr(ino)).mtime_ns > 10**18
         await one.close(number)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         inode = await one.vfs.attributes.getattr(ino)
         assert inode.mtime_ns > 10**18
         assert inode.mode == 0o100600
@@ -83,7 +83,7 @@ async def test_what_is_written_later_changes_its_time(cluster):
 async def test_times_outlast_a_commit_that_comes_after_the_intercept_files(cluster, data):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         ino, number = await made_and_set(one, directory, data=data, mtime_ns=3, atime_ns=4)
-        await one.commits.commit(ino)
+        await one.commits.commit_these([ino])
         assert ino not in one.new_files
         await one.vfs.files.fsync(number)
         inode = (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode
@@ -112,7 +112,7 @@ async def test_times_outlast_the_commit_of_what_was_written_during_the_first(clu
 async def test_times_of_what_was_cut_after_they_were_set_are_newer(cluster):
     async with alone(cluster) as (one, directory):
         ino, number = await made_and_set(one, directory, mtime_ns=3)
-        await one.commits.commit(ino)
+        await one.commits.commit_these([ino])
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=2, by_handle=True))
         await one.close(number)
         inode = await one.vfs.attributes.getattr(ino)
@@ -167,7 +167,7 @@ async def test_a_new_file_gets_another_name_without_a_word(cluster):
         assert (await one.vfs.lookup(ROOT, directory, b"g")).ino == ino
         _, again = await one.make(b"f", directory)
         await one.close(again)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.CREATE] * 2
         assert await two.read_file(b"g", directory) == b"data"
         assert await two.read_file(b"f", directory) == b""
@@ -178,7 +178,7 @@ async def test_a_new_file_gets_another_name_without_a_word(cluster):
 async def test_a_name_that_is_taken_or_exchanged_is_the_leaders(cluster, flags):
     async with alone(cluster) as (one, directory):
         await one.write_file(b"g", b"old", directory)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         sent = counted(one)
         await one.write_file(b"f", b"new", directory)
         if flags == 1:
@@ -194,7 +194,7 @@ async def test_a_name_that_is_taken_or_exchanged_is_the_leaders(cluster, flags):
 async def test_one_that_the_leader_may_know_is_renamed_by_him(cluster):
     async with alone(cluster) as (one, directory):
         await one.write_file(b"f", b"data", directory)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         sent = counted(one)
         await one.vfs.rename(ROOT, directory, b"f", directory, b"g", 0)
         assert changes(sent) == [m.Op.RENAME]
@@ -214,7 +214,7 @@ async def test_acl_equal_to_permissions_is_committed_with_the_file(cluster):
         ino, number = await made_and_set(one, directory, mode=0o600)
         await one.vfs.xattrs.set(ROOT, ino, m.ACL_ACCESS, access_list(*PLAIN))
         await one.close(number)
-        await one.closes.settle()
+        await one.commits.commit_queue()
         assert changes(sent) == [m.Op.STEPS]
         inode = await one.vfs.attributes.getattr(ino)
         assert (inode.mode, inode.acl) == (0o100640, b"")

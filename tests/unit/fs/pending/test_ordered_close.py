@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from harness.in_process.file_batches import operations
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
-from shoalfs.fs.pending import deferred_close, directory_leases, step_list
+from shoalfs.fs.pending import closed_files, directory_leases, queue_sender
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import bulk_recalls
@@ -26,7 +27,7 @@ OVERWRITE, APPEND = os.O_WRONLY | os.O_TRUNC, os.O_WRONLY | os.O_APPEND
 @pytest.fixture
 def mounts(tmp_path, monkeypatch):
     """Two mounts. The first commits nothing unless something waits for it."""
-    for module in (deferred_close, step_list):
+    for module in (closed_files, queue_sender):
         monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
 
     @asynccontextmanager
@@ -156,7 +157,7 @@ async def test_a_close_waits_if(mounts, why):
 @pytest.mark.parametrize("later", ["new file", "step", "rename of an earlier file", "call to the leader", "unlock"])
 async def test_a_closed_file_is_committed_before_what_follows(mounts, later):
     async with mounts() as (one, two):
-        ino = await two.write_file(b"f", LARGE)
+        await two.write_file(b"f", LARGE)
         await one.write_file(b"earlier", b"")
         locks, lock = (
             FileLocks(one.session.locks, one.vfs.files),
@@ -164,15 +165,18 @@ async def test_a_closed_file_is_committed_before_what_follows(mounts, later):
         )
         await one.session.locks.set(lock)
         await write(one, b"f", APPEND, b"new")
-        mutate, seen = one.session._leader.call, []
+        mutate, seen, applied = one.session._leader.call, [], []
 
         async def slowly(method, request, *rest):
-            ops = [command.op for command in request.commands] if method is m.MUTATE else []
+            ops = [*operations(request)] if method is m.MUTATE else []
             if m.Op.COMMIT_EXTENTS in ops:
                 await trio.sleep(0.05)
-            elif method is m.SET_LOCK or any(b"later" in bytes(each.body) for each in getattr(request, "commands", ())):
-                seen.append(one.data_path.is_dirty(ino))
-            return await mutate(method, request, *rest)
+                seen.append("closed")
+            if method is m.SET_LOCK or any(b"later" in bytes(each.body) for each in getattr(request, "commands", ())):
+                seen.append("later" if m.Op.COMMIT_EXTENTS in ops or applied else "too soon")
+            reply = await mutate(method, request, *rest)
+            applied.extend(op for op in ops if op == m.Op.COMMIT_EXTENTS)
+            return reply
 
         one.session._leader.call = slowly
         if later == "new file":
@@ -186,7 +190,7 @@ async def test_a_closed_file_is_committed_before_what_follows(mounts, later):
         else:
             await locks.released(ROOT_INODE, 0, 1)
         await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"later")
-        assert seen == [False]
+        assert seen == ["closed", "later"]
 
 
 @pytest.mark.parametrize("change", [{"size_bytes": 1}, {"mode": 0o600}, {"mtime_ns": 5}])
@@ -203,10 +207,10 @@ async def test_a_change_of_a_closed_file_does_not_wait_for_itself(mounts, change
 
 async def test_a_lost_overwrite_leaves_the_old_content_and_fails_the_next_fsync(mounts):
     async with mounts() as (one, two):
-        ino = await two.write_file(b"f", b"old")
+        await two.write_file(b"f", b"old")
         await write(one, b"f", OVERWRITE, b"new")
         await one.session.mutate(m.Op.END_SESSION, m.EndSession(one.session.session), Nothing)
-        await one.pending.wait_closed(ino)
+        await one.commits.commit_queue()
         assert await two.read_file(b"f") == b"old"
         number, _ = await one.open(b"f", os.O_WRONLY)
         with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
@@ -277,21 +281,21 @@ async def test_a_close_during_the_commit_of_the_one_before_neither_waits_nor_is_
         call, arrived, goes_on, ops = one.session._leader.call, trio.Event(), trio.Event(), []
 
         async def held(method, request, *rest):
-            ops.extend(command.op for command in getattr(request, "commands", ()))
+            ops.extend(operations(request) if method is m.MUTATE else ())
             if m.Op.COMMIT_EXTENTS in ops:
                 arrived.set()
                 await goes_on.wait()
             return await call(method, request, *rest)
 
         one.session._leader.call = held
-        nursery.start_soon(one.pending.wait_closed, ino)
+        nursery.start_soon(one.commits.commit_queue)
         await arrived.wait()
         with trio.fail_after(60):
             await write(one, b"log", APPEND, b"2")
         await one.vfs.mkdir(ROOT, ROOT_INODE, b"later", 0o755)
         goes_on.set()
         await one.pending.commit_closed()
-        assert changes(ops) == [m.Op.COMMIT_EXTENTS, m.Op.COMMIT_EXTENTS, m.Op.STEPS]
+        assert changes(ops) == [m.Op.COMMIT_EXTENTS, m.Op.COMMIT_EXTENTS, m.Op.MKDIR]
         assert not one.handles.holders(ino)
         assert await two.read_file(b"log") == LARGE + b"12"
 

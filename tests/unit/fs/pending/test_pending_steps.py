@@ -10,10 +10,10 @@ import trio.testing
 
 from harness.in_process.file_batches import intercept_files
 from shoalfs.base.errors import PeerUnreachable, PosixError
-from shoalfs.fs.pending import step_list
+from shoalfs.fs.pending import change_queue, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.pending.test_deferred_close import shown
+from unit.fs.pending.test_closed_files import shown
 from unit.fs.pending.test_directory_leases import changes
 from unit.fs.pending.test_local_names import alone, cluster, sync  # noqa: F401
 from unit.fs.pending.test_write_leases import counted
@@ -24,9 +24,8 @@ LARGE = b"0123456789" * 10_000
 @pytest.fixture
 async def mount(cluster, monkeypatch):  # noqa: F811
     """No timer sends a file, with or without its content."""
-    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
-    monkeypatch.setattr(step_list, "_HELD_UP_S", 3600.0)
-    monkeypatch.setattr(step_list, "_OPEN_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
+    monkeypatch.setattr(queue_sender, "_OPEN_S", 3600.0)
     monkeypatch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", 3600.0)  # a release waits for the file's steps
     async with alone(cluster) as (one, top):
         await one.write_file(b"first", LARGE, top)  # for chunk numbers
@@ -78,19 +77,20 @@ async def test_its_first_name_is_used_again_at_once(cluster, mount):  # noqa: F8
             assert await two.read_file(name, top) == LARGE + name
 
 
-async def test_it_keeps_its_content_while_its_steps_wait_behind_another_file(mount):
+@pytest.mark.parametrize("data", [b"data", LARGE], ids=["in its inode", "in a chunk"])
+async def test_its_changes_do_not_pass_a_file_that_was_closed_after_it(mount, data):
     one, top = mount
-    ino = await one.write_file(b"f", b"data", top)
-    slow, number = await one.make(b"slow", top)
-    one.steps.place(slow)
-    await one.vfs.link(ROOT, ino, top, b"g")
-    await one.closes.settle()
-    assert ino not in one.new_files
-    assert ino in one.steps
+    ino = await one.write_file(b"f", data, top)
+    await one.write_file(b"later", LARGE, top)
+    sent = counted(one, each_step=True)
+    await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600, mtime_ns=10**18))
+    await one.vfs.rename(ROOT, top, b"f", top, b"g", 0)
     seen = await one.vfs.attributes.getattr(ino)
-    assert (seen.size_bytes, seen.nlink) == (4, 2)
-    assert await one.read_file(b"g", top) == b"data"
-    await one.close(number)
+    assert (seen.size_bytes, seen.mode & 0o777, seen.mtime_ns) == (len(data), 0o600, 10**18)
+    assert not changes(sent)
+    await sync(one)
+    assert changes(sent) == [m.Op.CREATE, m.Op.CREATE, m.Op.SETATTR, m.Op.RENAME]
+    assert shown(await one.vfs.attributes.getattr(ino)) == shown(await at_leader(one, ino)) == shown(seen)
 
 
 @pytest.mark.parametrize("call", ["fsync", "truncate", "write"])
@@ -115,20 +115,20 @@ async def test_it_is_used_again_before_its_steps_are_sent(cluster, mount, call):
         assert await two.read_file(b"f", top) == expected
 
 
-async def test_its_content_follows_its_steps_if_its_chunks_are_refused(cluster, mount, monkeypatch):  # noqa: F811
+async def test_its_steps_wait_while_its_refused_chunks_are_stored_again(cluster, mount, monkeypatch):  # noqa: F811
     one, top = mount
-    real = step_list.step_of
+    real = change_queue.step_of
 
     def spoiled(op, request, *rest):
+        monkeypatch.setattr(change_queue, "step_of", real)
         receipts = tuple(msgspec.structs.replace(r, target_epoch=r.target_epoch - 1) for r in request.receipts)
         return real(op, msgspec.structs.replace(request, receipts=receipts), *rest)
 
-    monkeypatch.setattr(step_list, "step_of", spoiled)
-    sent = counted(one)
+    monkeypatch.setattr(change_queue, "step_of", spoiled)
+    sent = counted(one, each_step=True)
     await linked(one, top)
-    with trio.fail_after(60):
-        assert await one.closes.settle() is None
-    assert changes(sent) == [m.Op.STEPS, m.Op.STEPS, m.Op.COMMIT_EXTENTS]
+    await one.commits.commit_queue()
+    assert changes(sent) == [m.Op.CREATE, m.Op.LINK, m.Op.UNLINK] * 2
     async with cluster.client() as two:
         assert await two.read_file(b"f", top) == LARGE
 
@@ -151,8 +151,8 @@ async def test_an_open_file_that_finds_no_room_fails_no_other_call(mount, monkey
 
     intercept_files(one, monkeypatch, full)
     with pytest.raises(PosixError):
-        await one.commits.commit(stuck)
-    await one.commits.commit(other)
+        await one.commits.commit_these([stuck])
+    await one.commits.commit_these([other])
     await one.vfs.mkdir(ROOT, top, b"after", 0o755)
     with trio.fail_after(60):
         await sync(one)
@@ -170,7 +170,7 @@ async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mou
 
     async def fails(ino):
         with pytest.raises(PeerUnreachable):
-            await one.commits.commit(ino)
+            await one.commits.commit_these([ino])
 
     intercept_files(one, monkeypatch, away)
     with trio.fail_after(60):

@@ -10,12 +10,12 @@ import trio
 from msgspec.structs import replace
 
 from harness.in_process.file_batches import intercept_files
-from shoalfs.base.errors import DeadlineExceeded, PosixError, TargetDown
+from shoalfs.base.errors import DeadlineExceeded, PosixError, ShoalError, TargetDown
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.pending.test_deferred_close import wait_until
-from unit.fs.pending.test_deferred_close_chunks import LARGE, cluster, is_there, nothing_by_itself  # noqa: F401
+from unit.fs.pending.test_closed_chunks import LARGE, cluster, is_there, nothing_by_itself  # noqa: F401
+from unit.fs.pending.test_closed_files import wait_until
 from unit.fs.pending.test_directory_leases import changes
 from unit.fs.pending.test_file_steps import taken
 from unit.fs.pending.test_local_names import alone, sync
@@ -61,7 +61,7 @@ async def test_one_request_commits_all_as_programs_saw_them(cluster, mount, inli
     files, inos = several(one, top, 30)
     seen = await one.vfs.attributes.stat(inos[0])
     assert table.dirty_bytes == sum(map(len, files.values()))
-    assert await one.closes.settle() is None
+    await one.commits.commit_queue()
     assert (changes(sent), table.dirty_bytes) == ([m.Op.STEPS], 0)
     assert not any(map(table.find, inos))
     assert wire.attributes(seen) == wire.attributes((await one.session.read(m.GETATTR, m.GetAttr(inos[0]))).body.inode)
@@ -77,19 +77,19 @@ async def test_one_request_commits_all_as_programs_saw_them(cluster, mount, inli
 
 async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, monkeypatch):
     one, top = mount
-    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.PUT_MANY_BYTES_MAX", 4 * len(LARGE) + 4)
+    monkeypatch.setattr("shoalfs.fs.pending.closed_files.PUT_MANY_BYTES_MAX", 4 * len(LARGE) + 4)
     store = AsyncMock(wraps=one.data_path.writer.store_many)
     monkeypatch.setattr(one.data_path.writer, "store_many", store)
     files, inos = several(one, top, 6)
     assert one.data_path.find(inos[1]), "this one is no longer plain"
-    assert await one.closes.settle() is None
+    await one.commits.commit_queue()
     assert [len(call.args[0]) for call in store.call_args_list if call.args[0]] == [4, 2]
     await is_there(cluster, top, files)
 
 
 async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, monkeypatch):
     one, top = mount
-    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 3)
+    monkeypatch.setattr("shoalfs.fs.pending.closed_files.CLOSED_FILES_MAX", 3)
     monkeypatch.setattr("shoalfs.fs.pending.native_creates._ROOM_S", 0.01)
     make_room, reached, gate = one.vfs._pending.make_room, trio.Event(), trio.Event()
 
@@ -100,14 +100,14 @@ async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, mo
 
     intercept_files(one, monkeypatch, hang)
     taken(one, top, b"before", LARGE)
-    one.closes.hurry()
+    one.closes._hurry_up()
     await reached.wait()
     assert not await make_room(top)
     files, _ = several(one, top)
     assert [await make_room(top), await make_room(top)] == [True, False]
     assert await one.vfs.lookup_or_none(ROOT, top, b"missing") is None
     gate.set()
-    assert await one.closes.settle() is None
+    await one.commits.commit_queue()
     await is_there(cluster, top, files)
 
 
@@ -134,18 +134,18 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     elif moment in ("sent", "stored ahead"):
         intercept_files(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
     if moment == "stored ahead":
-        monkeypatch.setattr("shoalfs.fs.pending.deferred_close.PUT_MANY_BYTES_MAX", len(LARGE))
+        monkeypatch.setattr("shoalfs.fs.pending.closed_files.PUT_MANY_BYTES_MAX", len(LARGE))
         taken(one, top, b"before", LARGE)
-        one.closes.hurry()
+        one.closes._hurry_up()
         await reached.wait()
     files, inos = several(one, top, 6)
     if moment == "stored ahead":
         taken(one, top, b"after", LARGE)
         await wait_until(lambda: table.plain.dirty[inos[-1]].stored)
     elif moment == "committed":
-        await one.closes.settle()
+        await one.commits.commit_queue()
     elif moment != "waiting":
-        one.closes.hurry()
+        one.closes._hurry_up()
         await reached.wait()
     if not (inline and moment == "sent"):  # then the open waits for the reply
         assert await one.read_file(b"f5", top) == files[b"f5"]
@@ -156,7 +156,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
         nursery.start_soon(vfs.rename, ROOT, top, b"f4", top, b"moved", 0)
         await wait_until(lambda: table.plain.dirty.keys().isdisjoint(inos[:3]))
         gate.set()
-    assert await one.closes.settle() is None
+    await one.commits.commit_queue()
     files |= {b"f0": b"new" + files[b"f0"][3:], b"f1": b"new", b"f2": files[b"f2"] + b"new", b"moved": files[b"f4"]}
     del files[b"f3"], files[b"f4"]
     assert {name: await one.read_file(name, top) for name in files} == files
@@ -176,7 +176,7 @@ async def test_files_are_committed_after_a_failure(cluster, mount, inline, monke
             return await mutate([replace(each, receipts=r) for each, r in zip(creates, old, strict=True)])
         if fault == "lost reply":
             await mutate(creates)
-        return [PosixError(errno.EDQUOT) if fault == "full quota" else DeadlineExceeded("no answer")] * len(creates)
+        return [PosixError(errno.EDQUOT) if fault == "full quota" else DeadlineExceeded("no answer")]
 
     with monkeypatch.context() as patch:
         if fault == "no chunkserver":
@@ -185,21 +185,11 @@ async def test_files_are_committed_after_a_failure(cluster, mount, inline, monke
         else:
             intercept_files(one, patch, fail)
         files, inos = several(one, top)
-        assert (await one.closes.settle() is None) == (fault == "old receipts")
-    assert await one.closes.settle() is None
+        with pytest.raises(ShoalError):
+            await one.commits.commit_queue()
+        assert set(inos) == one.new_files.keys()
+    await one.commits.commit_queue()
     assert not any(map(one.handles.holders, inos))
-    await is_there(cluster, top, files)
-
-
-async def test_a_failure_of_storing_ahead_is_not_that_of_the_commit(cluster, mount, monkeypatch):
-    one, top = mount
-    files, _ = several(one, top, 1)
-    plain = [*one.data_path.plain.dirty.values()]
-    with monkeypatch.context() as patch:
-        patch.setattr(one.data_path.writer, "store", away)
-        await one.data_path.plain.store(plain, ())
-    assert isinstance(plain[0].stored, TargetDown)
-    assert await one.closes.settle() is None
     await is_there(cluster, top, files)
 
 
@@ -207,9 +197,9 @@ async def test_chunks_are_on_disk_before_their_files_are_created(mount, monkeypa
     one, top = mount
     table = one.data_path
     monkeypatch.setattr(table.plain, "_created_max", 2)
-    monkeypatch.setattr(table.writer, "_sync_batch", away)
+    monkeypatch.setattr(table.writer._chunks, "sync", away)
     _, inos = several(one, top)
-    await one.closes.settle()
+    await one.commits.commit_queue()
     assert [*table.plain.created] == [*inos[-2:]]
     assert all(stored.is_durable for _, stored in table.plain.created.values())
     number, _ = await one.vfs.files.open(ROOT, inos[-1], os.O_RDONLY)

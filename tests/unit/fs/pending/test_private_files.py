@@ -9,7 +9,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import deferred_close, step_list
+from shoalfs.fs.pending import closed_files, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
@@ -34,12 +34,12 @@ async def test_a_lock_file_takes_no_request(mounts):  # noqa: F811
         assert set(sent) <= {"mds.renew"}
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"lock") is None
         await one.pending.commit_closed()
-        assert not one.steps.files
+        assert not one.queue.files
 
 
 @pytest.mark.parametrize("event", ["lookup", "fsync", "steps", "local wait", "new leader"])
 async def test_another_mount_meets_the_lock_of_a_new_file(tmp_path, monkeypatch, event):
-    for module in (deferred_close, step_list):
+    for module in (closed_files, queue_sender):
         monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
     async with (
         world(tmp_path, chunkservers=1, replicas=1) as cluster,
@@ -73,7 +73,7 @@ async def test_a_new_file_that_is_removed_stays_open(mounts, size):  # noqa: F81
         ino, number = await one.make(b"temporary")
         await one.vfs.files.write(number, 0, b"a" * size)
         await one.vfs.unlink(ROOT, ROOT_INODE, b"temporary")
-        assert one.steps.steps == 1
+        assert one.queue.steps == 1
         assert (await one.vfs.attributes.getattr(ino)).nlink == 0
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"temporary") is None
         await one.vfs.files.write(number, size, b"b")
@@ -144,5 +144,5 @@ async def test_the_extension_does_not_deny_an_attribute_that_a_step_has_set(moun
         with pytest.raises(PosixError):
             await one.vfs.xattrs.get(ROOT, ino, m.ACL_ACCESS)
         await one.metadata.readdir(m.ReadDir(ROOT, ROOT_INODE, 0, 10))
-        assert one.steps.steps
+        assert one.queue.steps
         assert offered == []

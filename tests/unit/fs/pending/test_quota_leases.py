@@ -38,7 +38,7 @@ async def cluster(tmp_path):
 async def directory(client, name, parent=ROOT_INODE):
     """Known to the leader when this returns."""
     made = await client.vfs.mkdir(ROOT, parent, name, 0o777)
-    await client.commits.commit_closed()
+    await client.commits.commit_queue()
     return made.ino
 
 
@@ -86,14 +86,14 @@ async def test_files_on_their_way_when_the_limit_is_reached_are_kept(cluster, mo
         await leased(one)
         parent = await directory(one, b"d")
         await one.own(parent)
-        await one.commits.commit_closed()
+        await one.commits.commit_queue()
         await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
         await one.own(parent)
         limit = (await cluster.quotas.get(b"/d")).usage.inodes + 200
         await cluster.quotas.set(b"/d", m.Limits(files=limit))
         await one.own(parent)
         names = await fill(one, parent)
-        await one.commits.commit_closed()
+        await one.commits.commit_queue()
         status = await cluster.quotas.get(b"/d")
         assert status.usage.inodes - limit == status.quota.overdraft_files > 0
         assert not one.pending.losses
@@ -135,7 +135,7 @@ async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster
         parent = await directory(one, b"d")
         await one.own(parent)
         names = await fill(one, parent, ALICE)
-        await one.commits.commit_closed()
+        await one.commits.commit_queue()
         assert (await cluster.quotas.get(OF_ALICE)).usage.files == len(names) >= 3
         await one.metadata.request_write_lease(parent)
         assert not one.metadata.has_write_lease(parent)
@@ -165,50 +165,33 @@ async def test_rename_and_chown_under_leases_are_refused_at_the_call(cluster):
 
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["in place", "appended"])
-async def test_refused_chunks_are_uploaded_once_and_committed_when_there_is_room(cluster, flags):
-    await cluster.quotas.set(b"/", m.Limits(size_bytes=5 * MIB))
-    data = os.urandom(7 * MIB)
+async def test_a_write_beyond_the_credit_waits_and_fails_itself(cluster, flags):
     async with cluster.client() as one:
-        handle = await refused(one, data, flags)
-        assert (await cluster.quotas.get(b"/")).usage.size_bytes == 4 * MIB
-        stored = await one.metadata.chunk_sequence()
-        for _ in range(3):
-            with pytest.raises(PosixError, match="quota on the size"):
-                await one.vfs.files.fsync(handle)
-        await cluster.quotas.set(b"/", m.Limits(size_bytes=12 * MIB))
-        await one.vfs.files.fsync(handle)
-        assert await one.metadata.chunk_sequence() == stored + 1
+        await leased(one)
+        _, handle = await one.make(b"f", flags=os.O_RDWR | flags)
+        await cluster.quotas.set(b"/", m.Limits(size_bytes=5 * MIB + 100_000))
+        for at in range(5):
+            await one.vfs.files.write(handle, at * MIB, bytes(MIB))
+            assert at or one.data_path.dirty_bytes, "it has not waited"
+        with pytest.raises(PosixError, match="quota on the size"):
+            await one.vfs.files.write(handle, 5 * MIB, bytes(MIB))
         await one.close(handle)
-    async with cluster.client() as other:
-        assert await other.read_file(b"f") == data
+    assert (await cluster.quotas.get(b"/")).usage.size_bytes == 5 * MIB
 
 
-async def refused(one, data, flags=0):
-    """A handle on the file "f", which keeps all but 4 MiB of these bytes because of a quota."""
-    await leased(one)
-    _, handle = await one.make(b"f", flags=os.O_RDWR | flags)
-    await one.vfs.files.write(handle, 0, data[: 4 * MIB])
-    await one.vfs.files.fsync(handle)
-    await one.vfs.files.write(handle, 4 * MIB, data[4 * MIB :])
-    with pytest.raises(PosixError, match="quota on the size"):
-        await one.vfs.files.fsync(handle)
-    return handle
-
-
-async def test_refused_bytes_are_dropped_at_a_recall_and_never_land_on_newer_ones(cluster):
+@pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["in place", "appended"])
+async def test_accepted_bytes_are_kept_when_another_mount_uses_up_the_quota_and_reads_them(cluster, flags):
     await cluster.quotas.set(b"/", m.Limits(size_bytes=5 * MIB))
     async with cluster.client() as one, cluster.client() as other:
-        handle = await refused(one, b"a" * 7 * MIB)
-        theirs, _ = await other.open(b"f", os.O_RDWR)
-        await cluster.quotas.set(b"/", m.Limits(size_bytes=12 * MIB))
-        await other.vfs.files.write(theirs, 4 * MIB, b"newer")
-        await other.close(theirs)
+        await leased(one, other)
+        _, handle = await one.make(b"f", flags=os.O_RDWR | flags)
+        await one.vfs.files.write(handle, 0, data := os.urandom(2 * MIB))
+        await other.write_file(b"filler", bytes(5 * MIB))
+        assert await other.read_file(b"f") == data
         with pytest.raises(PosixError, match="quota on the size"):
-            await one.vfs.files.fsync(handle)
-        assert await one.read_file(b"f") == b"a" * 4 * MIB + b"newer"
-        with trio.fail_after(10):
-            while not (await cluster.leader.call(m.STATUS, m.GetStatus())).body.garbage_chunks:
-                await trio.sleep(0.01)
+            await one.vfs.files.write(handle, 2 * MIB, b"more")
+        await one.close(handle)
+    assert (await cluster.quotas.get(b"/")).quota.overdraft_bytes == 2 * MIB
 
 
 async def test_refused_write_without_a_lease_does_not_land_later(cluster):
@@ -244,7 +227,7 @@ async def test_quota_that_gets_tight_takes_a_lease_that_came_without_names(clust
         await one.own(parent)
         monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
         await one.write_file(b"last", b"", parent)
-        await one.commits.commit_closed()
+        await one.commits.commit_queue()
         with trio.fail_after(10):
             while one.metadata.has_write_lease(beside):
                 await trio.sleep(0.01)
@@ -255,7 +238,7 @@ async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall
     async with cluster.client(ordered_names=True) as one:
         parent = await far_from_its_limit(cluster, one)
         await one.own(parent)
-        await one.commits.commit_closed()
+        await one.commits.commit_queue()
         monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
         for _ in range(200):
             steps = one.pending.counts.steps_made

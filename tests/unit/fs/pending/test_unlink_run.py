@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from shoalfs.fs.pending import step_list
+from shoalfs.fs.pending import change_queue
 from shoalfs.fs.pending.removed_trees import RemovedTrees
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -35,7 +35,7 @@ async def test_run_over_several_batches_is_seen_alike_here_and_elsewhere(cluster
         there = await two.vfs.attributes.getattr(top)
         assert set(await listed(two, top)).isdisjoint(names)
     assert (here.size_bytes, here.mtime_ns, here.ctime_ns) == (there.size_bytes, there.mtime_ns, there.ctime_ns)
-    assert not one.steps.inodes
+    assert not one.queue.inodes
 
 
 async def test_run_takes_only_the_last_name_of_a_closed_and_leased_file(cluster, mount):  # noqa: F811
@@ -69,11 +69,11 @@ async def test_full_list_ends_the_run_and_the_next_unlink_waits_for_room(mount, 
     one, top = mount
     for name in (b"a", b"b"):
         taken(one, top, name)
-    monkeypatch.setattr(step_list, "STEPS_MAX", 3)
+    monkeypatch.setattr(change_queue, "STEPS_MAX", 3)
     assert in_one_run(one, top, b"a", b"b") == [b"a"]
     sent = counted(one)
     await one.vfs.unlink(ROOT, top, b"b")
-    assert (changes(sent), one.steps.steps) == ([m.Op.STEPS], 1)
+    assert (changes(sent), one.queue.steps) == ([m.Op.STEPS], 1)
 
 
 async def test_lease_that_a_close_has_ended_is_requested_again(mount):  # noqa: F811

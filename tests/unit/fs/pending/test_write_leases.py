@@ -139,7 +139,7 @@ async def test_write_back_without_progress_costs_the_session_and_never_lands(clu
         await leased(one, two)
         ino, number = await one.make(b"f")
         await one.vfs.files.write(number, 0, b"kept")
-        session, one.recalls._commit_or_drop = one.session.session, for_ever
+        session, one.recalls._commit_kept = one.session.session, for_ever
         with trio.fail_after(4 * TTL_MS / 1000):
             assert (await two.vfs.attributes.getattr(ino)).size_bytes == 0
         assert one.session.session != session
@@ -164,7 +164,7 @@ async def test_dead_writer_is_waited_for_until_its_session_ends(cluster):
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"lost")
         session = one.session.session
-        one.recalls._commit_or_drop = for_ever
+        one.recalls._commit_kept = for_ever
         one.session.ttl_ms = 1_000_000  # it does not even say that it cannot
         one.session._leader.call = for_ever  # as a process that is stopped
         began = trio.current_time()

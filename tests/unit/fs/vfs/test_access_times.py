@@ -23,7 +23,7 @@ async def cluster(tmp_path):
 async def aged(client, name=b"f", days=90):
     """A file that was last read so long ago: its inode."""
     ino = await client.write_file(name, b"data")
-    await client.closes.settle()
+    await client.commits.commit_queue()
     await client.releases.send_all()  # until the leader knows that it is closed, nobody else is leased it
     await client.releases.settle(ino)
     return await client.vfs.attributes.setattr(m.SetAttr(ROOT, ino, atime_ns=time.time_ns() - int(days * DAY_NS)))

@@ -8,7 +8,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import directory_leases, step_list
+from shoalfs.fs.pending import directory_leases, queue_sender
 from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -36,7 +36,7 @@ async def full(cluster):
         names = [b"%02d" % number for number in range(35)]
         for name in names:
             await one.write_file(name, b"", directory)
-            await one.closes.settle()  # in this order
+            await one.commits.commit_queue()  # in this order
         asked, readdir = [], one.metadata.readdir
 
         async def counted(request):
@@ -167,7 +167,7 @@ async def test_what_is_known_better_since_is_passed_on(cluster):
 @pytest.fixture
 async def listed(cluster, monkeypatch):
     """A mount that has listed a directory with the file `f` once, and the names that it shows now."""
-    monkeypatch.setattr(step_list, "_PAUSE_S", 3600.0)
+    monkeypatch.setattr(queue_sender, "_PAUSE_S", 3600.0)
     monkeypatch.setattr(directory_leases, "_WITHIN_S", 3600.0)
     monkeypatch.setattr(directory_leases, "_IDLE_S", 3600.0)
     async with alone(cluster) as (one, top):
@@ -195,7 +195,7 @@ async def test_a_new_name_is_listed(cluster, listed, how):
     one, directory, names = listed
     if how == "a step":
         await one.vfs.mkdir(ROOT, directory, b"g", 0o755)
-        assert directory in one.steps
+        assert directory in one.queue
     elif how == "a pending file":
         await one.make(b"g", directory)
     elif how == "the extension":
@@ -303,7 +303,7 @@ async def test_names_made_during_a_listing_come_only_after_a_rewind(full, names_
     first = await one.vfs.readdir(number, 0)
     await one.vfs.rename(ROOT, directory, names[0], directory, b"renamed", 0)
     await one.write_file(b"new", b"", directory)
-    await one.closes.settle()
+    await one.commits.commit_queue()
     if names_only:
         page = await one.vfs.listings.get(number).names_after(first[-1].cookie)
         assert (page.eof, page.last) == (True, first[0].cookie + len(names) - 1)

@@ -212,7 +212,7 @@ async def by_a_rename(client, number):
 
 async def by_another_in_its_place(client, number):
     await client.write_file(b"new", b"x")
-    await client.closes.settle()
+    await client.commits.commit_queue()
     await client.vfs.rename(ROOT, ROOT_INODE, b"new", ROOT_INODE, b"f%d" % number, 0)
 
 

@@ -31,7 +31,7 @@ async def filled(client, count=FILES):
     made = []
     for number in range(count):
         made.append(await client.write_file(b"f%d" % number, content(number)))
-    await client.closes.settle()
+    await client.commits.commit_queue()
     await client.releases.send_all()  # until the leader knows that they are closed, nobody else is leased them
     for ino in made:
         await client.releases.settle(ino)

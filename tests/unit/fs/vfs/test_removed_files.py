@@ -37,7 +37,7 @@ async def list_root(client):
 
 
 async def closed(client):
-    await client.closes.settle()
+    await client.commits.commit_queue()
     await client.releases.send_all()
 
 

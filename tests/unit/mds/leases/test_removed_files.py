@@ -60,7 +60,7 @@ async def test_removed_files_leave_no_lease(cluster):
         for number in range(COUNT):
             await one.write_file(b"%d" % number, b"x")
         await one.write_file(b"stays", b"x")
-        await one.closes.settle()
+        await one.commits.commit_queue()
         await one.releases.send_all()
         for number in range(COUNT):
             await two.vfs.lookup(ROOT, ROOT_INODE, b"%d" % number)
@@ -101,7 +101,7 @@ async def test_what_is_removed_and_open_stays_coherent(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await ready(one, two)
         ino = await one.write_file(b"f", b"x")
-        await one.closes.settle()
+        await one.commits.commit_queue()
         await one.releases.send_all()
         handles = [(client, (await client.open(b"f", os.O_RDWR))[0]) for client in (one, two)]
         await one.vfs.unlink(ROOT, ROOT_INODE, b"f")
@@ -123,7 +123,7 @@ async def test_the_leader_hears_of_what_is_used_from_memory(cluster, monkeypatch
     async with cluster.client() as one:
         await ready(one)
         ino = await one.write_file(b"f", b"x")
-        await one.closes.settle()
+        await one.commits.commit_queue()
         await one.vfs.lookup(ROOT, ROOT_INODE, b"f")
         await trio.sleep(1)
         assert told == []

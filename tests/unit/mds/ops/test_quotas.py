@@ -148,7 +148,7 @@ def test_open_file_counts_in_its_quota_after_its_directory_is_gone(md):
 
 def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, monkeypatch):
     monkeypatch.setattr(quota, "OVERDRAFT_FILES", 3)
-    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 10)
+    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 10)
     md.limit(md.d, files=1, size_bytes=5)
     md.local(b"a", b"1234567")
     empty = md.local(b"b")
@@ -171,8 +171,28 @@ def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, mo
     assert md.status(md.d).quota == m.Quota(m.Limits(5, 1), None, None, 1, 1)
 
 
+def test_a_promised_commit_overdraws_a_quota_also_after_other_sessions_have_ended(md, monkeypatch):
+    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 10)
+    ino = md.create(b"f", parent=md.d).ino
+    md.write_inline(ino, 0, b"x")
+    md.limit(md.d, size_bytes=1)
+    other = md.do(m.OpenSession(b"other session 16", "tests"), session=0).session
+
+    def append(data, *, is_promised=True):
+        md.do(m.CommitInline(ino, (m.Patch(0, data),), True, is_promised=is_promised))
+
+    with refused():
+        append(b"x", is_promised=False)
+    append(bytes(15))
+    md.do(m.EndSession(other), session=0)
+    append(bytes(5))
+    with refused():
+        append(b"x")
+    assert md.used(md.d) == (21, 1, 0)
+
+
 def test_promised_file_is_checked_for_its_last_owner_before_anything_is_written(md, monkeypatch):
-    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 0)
+    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 0)
     md.limit(OF_ALICE, size_bytes=3)
     with refused():
         md.local(b"f", b"1234", attributes=m.NewAttributes(uid=ALICE.uid))

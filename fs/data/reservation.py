@@ -1,0 +1,110 @@
+"""Reservation: how many bytes this client may accept before their commit, because no limit can refuse them then. Pure.
+
+A write that it does not cover waits for its own commit, and returns the error.
+
+* **A pool.** Each target keeps a reserve that only promised bytes may use. Half of it is divided among the sessions
+  that write; the other half is for sessions that begin, and for uneven placement. A share bounds all uncommitted bytes
+  of its client. It ends when the leader reports the pool as full, or when a chunk has found no room, until one has.
+* **The metadata store.** Nothing is covered while the leader reports it as full. It takes what was accepted before.
+* **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
+  of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
+  leader accepts (`mds/model/quota.py`).
+* **The number of extents**, of a file that is near its limit.
+
+A leader of 0.5.0 reserves nothing. Then all is covered, and bytes that are refused wait until there is room.
+"""
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from shoalfs.base.ids import InodeId, PoolId
+from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_FILE_MAX, QUOTA_CREDIT_BYTES, reserve_bytes
+from shoalfs.fs.base.interfaces import Metadata
+from shoalfs.fs.data.dirty_throttle import DirtyThrottle
+from shoalfs.mds import messages as m
+
+_ALL: Final = 1 << 62
+
+
+class Reservation:
+    """``aside_bytes``: the part that the native extension may use. ``on_shortage`` has to lower that."""
+
+    def __init__(self, metadata: Metadata, budget: DirtyThrottle) -> None:
+        self.aside_bytes = 0
+        self.on_shortage: Callable[[], None] = lambda: None
+        self._metadata = metadata
+        self._budget = budget
+        self._refused: set[PoolId] = set()
+        self._reserves: dict[PoolId, int] = {}  # in bytes of files, for the map of ``_epoch``
+        self._epoch = -1
+        self._credits: dict[InodeId, int] = {}  # of open files: up to which count of all accepted bytes each lasts
+
+    def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
+        """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
+        of its directory covers the quotas for it."""
+        fits_inode = inode.storage is m.Storage.INLINE and end_bytes <= inode.inline_bytes_max
+        if fits_inode and (is_new or not self._metadata.room.has_quotas):
+            return not self._metadata.room.is_store_full
+        return size_bytes <= self.room_bytes(inode, needs_pool=not fits_inode, needs_credit=not is_new)
+
+    def room_bytes(self, inode: m.Inode, *, needs_pool: bool = True, needs_credit: bool = True) -> int:
+        """How many more bytes may be accepted for the file."""
+        used_bytes = self._budget.used_bytes
+        # Each run of written bytes may split an extent, and so add two. That matters only in the last million.
+        left = EXTENTS_PER_FILE_MAX - inode.extents
+        room_bytes = _ALL if 4 * left > EXTENTS_PER_FILE_MAX else left // 2 * DIRTY_RUN_COST_BYTES - used_bytes
+        if needs_pool:
+            room_bytes = min(room_bytes, self._share_bytes(inode.pool) - used_bytes - self.aside_bytes)
+        if needs_credit:
+            room_bytes = min(room_bytes, self.credit_bytes(inode.ino))
+        return 0 if self._metadata.room.is_store_full else max(0, room_bytes)
+
+    def spare_bytes(self, pools: Collection[PoolId]) -> int:
+        """How many more bytes of new files all these pools have room for."""
+        if not pools or self._metadata.room.is_store_full:
+            return 0
+        return max(0, min(map(self._share_bytes, pools)) - self._budget.used_bytes)
+
+    def _share_bytes(self, pool: PoolId) -> int:
+        room, map_ = self._metadata.room, self._metadata.map
+        if pool in self._refused or pool in room.full_pools:
+            return 0
+        if not room.sharers:
+            return _ALL
+        if self._epoch != map_.epoch:
+            self._epoch, self._reserves = map_.epoch, {one.id: _reserve_bytes(map_, one) for one in map_.pools}
+        return self._reserves.get(pool, 0) // (2 * room.sharers)
+
+    def refused(self, pool: PoolId) -> None:
+        """A chunk has found no room outside of the reserves."""
+        self._refused.add(pool)
+        self.on_shortage()
+
+    def stored(self, pool: PoolId) -> None:
+        """One has found room there."""
+        self._refused.discard(pool)
+
+    # --- quotas ------------------------------------------------------------------------------------------------------
+
+    def credit_bytes(self, ino: InodeId) -> int:
+        """What is left of the file's credit."""
+        if not self._metadata.room.has_quotas:
+            return _ALL
+        return self._credits.get(ino, 0) - self._budget.drained_bytes - self._budget.used_bytes
+
+    def grant(self, ino: InodeId, room_bytes: int | None, drained_bytes: int) -> None:
+        """The file's accounts had this room (None: no limit) when the budget had drained so many bytes, or more."""
+        limit_bytes = QUOTA_CREDIT_BYTES if room_bytes is None else min(room_bytes, QUOTA_CREDIT_BYTES)
+        self._credits[ino] = drained_bytes + limit_bytes
+
+    def end_credits(self, ino: InodeId | None = None) -> None:
+        """Of a file that is closed; None: of all, because a quota was set."""
+        if ino is None:
+            self._credits.clear()
+        else:
+            self._credits.pop(ino, None)
+
+
+def _reserve_bytes(map_: m.ClusterMap, pool: m.Pool) -> int:
+    targets = (one for one in map_.targets if pool.uses(one) and one.state is not m.TargetState.OUT)
+    return sum(reserve_bytes(target.capacity_bytes) for target in targets) * pool.data // pool.replicas

@@ -1,0 +1,121 @@
+"""Batches: sends the batches of the queue to the leader, and corrects the caches after each result."""
+
+import errno
+import logging
+from collections.abc import Collection, Sequence
+from itertools import chain
+
+from msgspec.structs import replace
+
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
+from shoalfs.fs.pending.lost_steps import LostSteps
+from shoalfs.fs.pending.new_file import Entry, NewFile
+from shoalfs.mds import messages as m
+
+log = logging.getLogger("shoal.fs.batches")
+
+
+class Batches:
+    def __init__(self, core: Core, queue: ChangeQueue, losses: LostSteps) -> None:
+        self._session = core.session
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._files = core.files
+        self._handles = core.handles
+        self._pages = core.pages
+        self._releases = core.releases
+        self._records = core.records
+        self._queue = queue
+        self._losses = losses
+
+    @property
+    def steps_max(self) -> int:
+        """Of the next batch."""
+        return min(max(self._session.steps_max, 0) or m.STEPS_TOGETHER_MAX, m.STEPS_TOGETHER_MAX)
+
+    async def send(self, number: int, batch: Batch) -> Sequence[m.Stepped | ShoalError]:
+        """As :meth:`MdsClient.take_steps`."""
+        session, queue = self._session.session, self._queue
+        commands = [[entry.step for entry in entries if entry.step is not None] for entries in batch]
+        await self._session.locks.publish()
+        if self._session.session != session:  # they are lost, and other clients may have had their leases since
+            return [SessionGone()] * len(batch)
+        self._records.sending((entry.number for entry in entries) for entries in batch)
+        with self._cache.asking() as asking:
+            answers, is_granted, leased = await self._session.take_steps(number, commands)
+        applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
+        changed = [ino for answer in applied for ino in answer.changed]
+        shown = list(map(queue.shown, leased))
+        named = [one for one, here in zip(leased, shown, strict=True) if one.nlink and here.nlink]
+        unchanged = {one.ino for one in named if asking.may_learn_inode(one.ino) and self._was_predicted(one)}
+        self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)), unchanged=unchanged)
+        self._cache.learn_inodes(asking, named)
+        if unleased := [ino for ino in changed if self._cache.inode(ino) is None]:
+            self._metadata.replies.invalidate(unleased, ())  # no recall would
+        if kept := self._files.kept_among(changed):
+            kept -= {entry.ino for entries in batch for entry in entries if not entry.inodes}  # they get their outcomes
+            for inode in shown:
+                if inode.ino in kept:
+                    self._files.created(inode)  # so that a reply from before the steps counts as older
+        for answer in () if is_granted else applied:
+            for ino, _ in answer.made:
+                self._cache.drop_write(ino)
+            self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
+            self._metadata.replies.invalidate((), None)
+        return answers
+
+    def _was_predicted(self, stored: m.Inode) -> bool:
+        """Whether complete steps have shown exactly these attributes, apart from what only the leader counts."""
+        queue, ino = self._queue, stored.ino
+        if ino not in queue.inodes or ino in queue.files or ino in queue.files.directories:
+            return False
+        shown = queue.shown(stored)
+        if stored.is_dir:
+            shown = replace(shown, data_version=stored.data_version, next_cookie=stored.next_cookie)
+        return shown == stored
+
+    def created(self, file: NewFile) -> None:
+        """The leader has the file."""
+        ino = file.request.ino
+        if not self._handles.holders(ino):
+            self._cache.drop_write(ino)
+            self._releases.add(ino)
+            return
+        self._handles.registered.add(ino)
+        if self._cache.inode(ino) is None:
+            self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
+        elif not file.has_claim and self._session.takes_commit_times:  # older leaders recall nothing for a lock
+            self._session.locks.delegate(ino)
+
+    def refused(self, request: m.Create, error: ShoalError) -> None:
+        """The leader will never have the file."""
+        ino = request.ino
+        log.error("inode %d: the metadata service rejected its local create, its programs get EIO: %s", ino, error)
+        self._metadata.invalidate_doubtful(request, error)
+        self._cache.drop_write(request.parent)  # the native extension may have attributes that include this file
+        self._cache.drop_write(ino)
+        self._metadata.recalls.drop_answers()
+        self._losses.note((request.parent,), changes=1)
+        self._files.refuse(ino, PosixError(errno.EIO, str(error)))
+
+    def lost(self, entries: Collection[Entry], files: Collection[NewFile], error: ShoalError) -> None:
+        """These entries and pending files will never be committed."""
+        inodes = {ino for entry in entries for ino in entry.inodes or (entry.ino,)}
+        inodes.update(file.request.parent for file in files)
+        count = len(entries) + sum(file.entry is None for file in files)
+        log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
+        self._losses.add(inodes, count)
+        self._metadata.drop_everything()
+        for ino in inodes:
+            self._cache.drop_write(ino)
+        reported = PosixError(errno.EIO, str(error))
+        for file in files:
+            self._files.refuse(file.request.ino, reported)
+        # Another mount's next commit gets the data version that a lost write had here.
+        for ino in {one.ino for one in entries if one.step is not None and one.step.op == m.Op.COMMIT_INLINE}:
+            if (data := self._files.find(ino)) is not None:
+                data.lose_steps(reported, is_open=self._handles.is_held(ino))
+            self._pages.spoiled(ino)
+        self._metadata.replies.invalidate(inodes, ())

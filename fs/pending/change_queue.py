@@ -1,0 +1,316 @@
+"""ChangeQueue: what this mount has changed under write leases and the leader has yet to apply, in the order of the
+calls. Pure.
+
+An entry is **waiting** until it has the step that commits it, then **ready**, and leaves when the leader has applied
+it. Only the ready entries before the first waiting one are sent, so the leader always has a prefix of the calls.
+
+==================================  =========  ========================================================================
+entry                               begins as  if the leader refuses it for now
+==================================  =========  ========================================================================
+a change of names or attributes,    ready      it stays ready
+or a small file with its bytes
+the close of any other file         waiting    it waits again, until its chunks are stored again (`closed_files.py`)
+the creation of a file that is      ready      it leaves, and the call that asked for it gets the error
+still open
+==================================  =========  ========================================================================
+
+The first two are **promised**: their calls have returned. Nothing passes such an entry, and it leaves unapplied only
+together with all behind it, as if the mount had died there. A pending file that is still open is in no order, or an
+open log would hold up all other calls.
+
+**Invariant**: for each inode that an entry changes, and each directory of a pending file, the leader counts this
+session as the holder of the write lease, or will with the step that makes the inode, or the file's name is claimed;
+unless the session is lost. :meth:`ChangeQueue.check` has the others.
+"""
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, STEP_COMMANDS_MAX
+from shoalfs.base.method import Message
+from shoalfs.fs.data.pending_writes import Held
+from shoalfs.fs.meta.step_records import RecordedClose, RecordedFile, RecordedStep, StepRecords
+from shoalfs.fs.pending.new_file import Entry, NewFile
+from shoalfs.fs.pending.pending_files import PendingFiles
+from shoalfs.mds import messages as m
+
+STEPS_MAX: Final = 2_048  # of one mount; beyond, removals wait for room, and other calls go to the leader
+FILE_STEPS_MAX: Final = 1_024  # of these may be files; creates wait at half of it, further files become pending
+FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
+
+_FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
+_BYTES_SOON: Final = (STEP_COMMANDS_MAX - 1) * COMMAND_BYTES_MAX
+_NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
+_CREATE: Final = int(m.Op.CREATE)
+_WITH_BYTES: Final = (_CREATE, int(m.Op.COMMIT_INLINE))
+_NONE: Final = InodeId(0)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+Batch = list[list[Entry]]
+"""The entries of one request, by its commands."""
+
+
+def step_of(op: int, request: Message, ino: InodeId, at_ns: int | None = None, replaced: InodeId = _NONE) -> m.Step:
+    return m.Step(op, msgspec.Raw(_encode(request)), ino, replaced, at_ns)
+
+
+class ChangeQueue:
+    """``added`` is called when there is something to send, with True if it fills a batch. Bounds: STEPS_MAX complete
+    steps, and NEW_FILES_MAX pending files; `closed_files.py` bounds the closes."""
+
+    def __init__(self, records: StepRecords, added: Callable[[bool], None]) -> None:
+        self._records = records
+        self._added = added
+        self._entries: OrderedDict[int, Entry] = OrderedDict()  # by numbers that rise
+        self.entries: Collection[Entry] = self._entries.values()
+        self.last = 0  # of these numbers
+        self.last_rewrite = 0  # that of the last entry with bytes of an older file
+        self.files = PendingFiles()
+        self.steps = 0  # how many of the entries are complete steps
+        self._files = self._files_bytes = 0  # of those, the ones with the bytes of a file
+        # The inodes that complete steps change: by how many, and as the last one has left them.
+        self._changed: dict[InodeId, int] = {}
+        self._shown: dict[InodeId, m.Inode] = {}
+        self.inodes: Collection[InodeId] = self._shown.keys()
+
+    def __contains__(self, ino: object) -> bool:
+        """Whether a complete step changes the inode, or names in it."""
+        return ino in self._shown
+
+    def shown(self, inode: m.Inode) -> m.Inode:
+        """The inode as the steps have left it. Only the leader counts versions, so it keeps the higher one."""
+        shown = self._shown.get(inode.ino, inode)
+        if shown is not inode and (file := self.files.get(inode.ino)) is not None:
+            return file.with_steps(inode, shown)
+        return shown if shown.version >= inode.version else replace(shown, version=inode.version)
+
+    def has(self, entry: Entry) -> bool:
+        return self._entries.get(entry.number) is entry
+
+    def has_up_to(self, number: int) -> bool:
+        """Whether an entry with this number, or a lower one, is still here."""
+        return next(iter(self._entries), number + 1) <= number
+
+    def behind(self, entry: Entry) -> Iterator[Entry]:
+        """From the last one on."""
+        for other in reversed(self._entries.values()):
+            if other.number <= entry.number:
+                return
+            yield other
+
+    def last_step_on(self, inos: Collection[InodeId | None]) -> int:
+        """The number of the last complete step that changes one of the inodes; 0 if there is none."""
+        found = (entry for entry in reversed(self._entries.values()) for ino in entry.inodes if ino in inos)
+        return next(found).number if any(ino in self._shown for ino in inos) else 0
+
+    def needs_number_below(self, ino: int) -> bool:
+        """Whether a step makes, or links, an inode with a lower number."""
+        return any(one.step is not None and one.step.op in _NUMBERED and one.ino < ino for one in self.entries)
+
+    # --- complete steps ----------------------------------------------------------------------------------------------
+
+    @property
+    def room(self) -> int:
+        """For how many more steps."""
+        return max(0, STEPS_MAX - self.steps)
+
+    @property
+    def has_room_for_files(self) -> bool:
+        return self._files < FILE_STEPS_MAX and self._files_bytes < FILE_STEPS_BYTES_MAX
+
+    @property
+    def has_many_files(self) -> bool:
+        """Whether programs should wait before they create more."""
+        return 2 * self._files >= FILE_STEPS_MAX or 2 * self._files_bytes >= FILE_STEPS_BYTES_MAX
+
+    def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
+        """Append a step, with all inodes that it changes as they are afterwards."""
+        assert changed, step
+        self._append(Entry(step.ino, step, tuple([inode.ino for inode in changed])))
+        self._records.put(self.last, RecordedStep(step, tuple(changed)))
+        self.steps += 1
+        if step.op == m.Op.COMMIT_INLINE:
+            self.last_rewrite = self.last
+        if step.op in _WITH_BYTES:
+            self._files += 1
+            self._files_bytes += len(step.body)
+        for inode in changed:
+            self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
+            self._shown[inode.ino] = inode
+            self.files.dated_ns.pop(inode.ino, None)
+        are_many = self._files >= _FILES_SOON and len(self._entries) == self.steps  # else the closes are waited for
+        self._added(self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= _BYTES_SOON or are_many)
+
+    def add_unlinks(self, steps: Sequence[m.Step], files: Iterable[m.Inode], directory: m.Inode) -> None:
+        """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the queue last. Not
+        for a mount that keeps records."""
+        *others, (last_step, last_file) = zip(steps, files, strict=True)
+        entries, changed, shown = self._entries, self._changed, self._shown
+        for number, (step, file) in enumerate(others, self.last + 1):
+            ino = file.ino
+            entries[number] = Entry(ino, step, (ino,), number)
+            changed[ino] = changed.get(ino, 0) + 1
+            shown[ino] = file
+        self.last += len(others)
+        self.steps += len(others)
+        self.add(last_step, (last_file, directory))
+
+    def _append(self, entry: Entry) -> None:
+        entry.number = self.last = self.last + 1
+        self._entries[entry.number] = entry
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    def add_file(self, request: m.Create, directory_ns: int | None, due_s: float) -> None:
+        """Add a pending file that is open. ``request`` has its inode number. ``directory_ns``: the time that it gives
+        its directory; None: it was created under a claim, and the leader dates the directory."""
+        self.last += 1
+        file = NewFile(request, due_s, self.last, has_claim=directory_ns is None)
+        self.files.add(file)
+        self._name(file, directory_ns)
+        self._records.leasing((request.ino,))
+        self._added(False)
+
+    def may_amend(self, file: NewFile) -> bool:
+        """Whether a call may still change how the file is created: it would pass no other call in that way."""
+        return file.entry is None or (file.entry.step is None and next(self.behind(file.entry), None) is None)
+
+    def rename_file(self, ino: InodeId, name: bytes, directory_ns: int | None) -> bool:
+        """Give a pending file a free name in its directory. False: that needs a step or a command of its own."""
+        file = self.files.get(ino)
+        if file is None or file.was_sent or not self.may_amend(file):
+            return False
+        del self.files.named[file.request.parent, file.request.name]
+        file.request = replace(file.request, name=name)
+        self._name(file, directory_ns)
+        return True
+
+    def _name(self, file: NewFile, at_ns: int | None) -> None:
+        self.files.name(file, at_ns)
+        self.record(file)
+        if at_ns is not None and (shown := self._shown.get(file.request.parent)) is not None:
+            self._shown[shown.ino] = self.files.dated(shown, shown.size_bytes)  # also once the file is committed
+
+    def record(self, file: NewFile) -> None:
+        """Must follow each change of the file's request."""
+        self._records.put(file.number, RecordedFile(file.request, file.directory_ns, file.is_promised))
+
+    def add_entry(self, ino: InodeId, *, is_promised: bool = True) -> Entry:
+        """Append a waiting entry for the close of a file, or for the creation of a pending one."""
+        self._append(entry := Entry(ino, is_promised=is_promised))
+        if (file := self.files.get(ino)) is None:
+            assert is_promised, ino
+            self.last_rewrite = self.last
+            self._records.put(entry.number, RecordedClose(ino))
+        else:
+            assert file.entry is None, ino
+            self._records.remove(file.number)
+            file.entry, file.number = entry, entry.number
+            self.record(file)
+        self._added(False)
+        return entry
+
+    def offer(self, entry: Entry, content: Held | m.CommitExtents, *, has_more: bool = False) -> None:
+        """Make a waiting entry ready, with the content of its pending file, or with the commit of its older one.
+        ``has_more``: it waits again after this step."""
+        assert entry.step is None, entry
+        assert self.has(entry), entry
+        if isinstance(content, Held):
+            entry.step = step_of(_CREATE, self.files[entry.ino].sent_with(content), entry.ino)
+            entry.has_receipts = bool(content.receipts)
+        else:
+            entry.step, entry.has_receipts = step_of(m.Op.COMMIT_EXTENTS, content, entry.ino), True
+        entry.has_more = has_more
+
+    def remove(self, entry: Entry) -> None:
+        """The entry is committed, lost, or replaced by a later one. A file that is still pending is open again."""
+        del self._entries[entry.number]
+        if (file := self.files.get(entry.ino)) is not None and file.entry is entry:
+            file.entry = None
+            self.record(file)
+            return
+        self._records.remove(entry.number)
+        if entry.step is None or not entry.inodes:
+            return
+        self.steps -= 1
+        if entry.step.op in _WITH_BYTES:
+            self._files -= 1
+            self._files_bytes -= len(entry.step.body)
+        for ino in entry.inodes:
+            if left := self._changed.pop(ino) - 1:
+                self._changed[ino] = left
+            else:
+                del self._shown[ino]
+
+    def remove_file(self, file: NewFile) -> None:
+        """It is committed, lost, or replaced by a complete step."""
+        self.files.remove(file)
+        self._records.remove(file.number)
+
+    # --- sending -----------------------------------------------------------------------------------------------------
+
+    def next_batch(self, steps_max: int) -> tuple[Batch, bool]:
+        """The ready entries at the beginning, as far as they fit into one request; and whether more are ready.
+
+        The leader applies a command even if it has refused steps of the one before. So another command follows only new
+        files without chunks, which it never refuses."""
+        batch: Batch = []
+        room_bytes, count, may_go_on = 0, 0, True
+        for entry in self._entries.values():
+            if (step := entry.step) is None:
+                break
+            size_bytes = len(step.body) + COMMAND_OVERHEAD_BYTES
+            is_full = size_bytes > room_bytes
+            if count == steps_max or (is_full and not (may_go_on and len(batch) < STEP_COMMANDS_MAX)):
+                return batch, True
+            if is_full:
+                batch.append([])
+                room_bytes = COMMAND_BYTES_MAX - 2 * COMMAND_OVERHEAD_BYTES
+            batch[-1].append(entry)
+            room_bytes, count = room_bytes - size_bytes, count + 1
+            may_go_on = may_go_on and step.op == _CREATE and not entry.has_receipts
+            if entry.has_more:
+                break
+        return batch, False
+
+    def created(self, entry: Entry, inode: m.Inode) -> m.Inode:
+        """The leader has created the entry's pending file. Returns it as later steps leave it."""
+        if inode.ino in self._shown:
+            inode = self._shown[inode.ino] = self.shown(inode)
+        self.remove_file(file := self.files[entry.ino])
+        if (parent := self._shown.get(file.request.parent)) is not None:  # later steps build on a size with the file
+            self._shown[parent.ino] = replace(parent, size_bytes=parent.size_bytes + 1)
+        if entry.has_more:
+            entry.step = None
+            self._records.put(entry.number, RecordedClose(entry.ino))
+        else:
+            self.remove(entry)
+        return inode
+
+    def refused(self, entry: Entry) -> None:
+        """The leader has not applied the step, or only a part of it, and may later."""
+        if not entry.is_promised:
+            self.remove(entry)
+        elif not entry.inodes:
+            entry.step = None
+
+    def check(self) -> None:
+        """Assert that the counts and indexes are those of the entries."""
+        entries = list(self.entries)
+        assert [entry.number for entry in entries] == sorted(self._entries), entries
+        steps = [entry.step for entry in entries if entry.inodes]
+        sizes_bytes = [len(step.body) for step in steps if step is not None and step.op in _WITH_BYTES]
+        assert None not in steps
+        assert (self.steps, self._files, self._files_bytes) == (len(steps), len(sizes_bytes), sum(sizes_bytes))
+        assert self._changed == Counter(ino for entry in entries for ino in entry.inodes)
+        assert self._changed.keys() == self._shown.keys()
+        for ino, file in self.files.items():
+            assert file.entry is None or self._entries[file.number] is file.entry, ino
+            assert ino not in self._shown or file.is_promised, f"a step is ahead of the creation of inode {ino}"
+        assert all(one.is_promised or (one.step is not None and one.ino in self.files) for one in entries)
+        self.files.check()

@@ -1,0 +1,43 @@
+"""Credits: asks the leader for the room that quotas leave a file, and decides whether a write has a reservation
+(`fs/data/reservation.py`)."""
+
+from msgspec.structs import replace
+
+from shoalfs.base.limits import CLOSED_BYTES_MAX
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.mds import messages as m
+
+
+class Credits:
+    def __init__(self, core: Core, queue: ChangeQueue) -> None:
+        self._core = core
+        self._queue = queue
+
+    async def reserve(self, file: FileData, end_bytes: int, size_bytes: int) -> None:
+        """A write under a lease follows. Request a credit for it, if that is missing."""
+        core, reservation = self._core, self._core.files.reservation
+        if reservation.credit_bytes(file.ino) >= size_bytes or self._is_new(file, end_bytes):
+            return
+        drained_bytes = core.files.budget.drained_bytes
+        request = m.LeaseWrite(core.session.session, file.ino, only_credit=True)
+        reply = (await core.metadata.read_in_session(m.LEASE_WRITE, request)).body
+        core.handles.registered.add(file.ino)
+        reservation.grant(file.ino, reply.room_bytes, drained_bytes)
+
+    def is_reserved(self, file: FileData, end_bytes: int, size_bytes: int) -> bool:
+        """Whether a write that ends there may return before its commit, as far as room is concerned."""
+        end_bytes = max(end_bytes, file.size_bytes)
+        is_new = self._is_new(file, end_bytes)
+        return self._core.files.reservation.covers(file.committed_inode, end_bytes, size_bytes, is_new=is_new)
+
+    def _is_new(self, file: FileData, end_bytes: int) -> bool:
+        return file.ino in self._queue.files and max(end_bytes, file.size_bytes) <= CLOSED_BYTES_MAX
+
+    def quota_set(self) -> None:
+        """The leader reports that; the next renewal would, too."""
+        session = self._core.session
+        self._core.handles.end_gathering()
+        session.room = replace(session.room, has_quotas=True)
+        self._core.files.reservation.end_credits()

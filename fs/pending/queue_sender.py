@@ -1,0 +1,316 @@
+"""QueueSender: sends the queue (`fs/pending/change_queue.py`) in batches, and lets calls wait for it.
+
+One batch is in flight at a time, STEPS_MS after the one before, or as soon as a batch is full or a task waits.
+
+* A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
+* An entry that is refused for now holds up all behind it, and is tried again. Tasks that wait for it get the error.
+* With a promised entry that is refused for good, all others are lost, as if the mount had died there.
+"""
+
+import errno
+import logging
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+import msgspec
+import trio
+
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError, from_wire
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NEW_FILE_MS
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.batches import Batches
+from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
+from shoalfs.fs.pending.lost_steps import LostSteps
+from shoalfs.fs.pending.new_file import Entry, NewFile, is_final
+from shoalfs.mds import messages as m
+
+STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
+AGAIN_S: Final = 1.0  # after a failed attempt
+
+log = logging.getLogger("shoal.fs.queue_sender")
+
+_PAUSE_S: Final = STEPS_MS / 1000
+_OPEN_S: Final = NEW_FILE_MS / 1000
+_created: Final = msgspec.msgpack.Decoder(m.Created).decode
+_committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
+
+Result = m.Created | m.Committed | ShoalError
+Listener = Callable[[Result], None]
+"""Gets each outcome of an entry, once the queue has taken it in; and the error with which the entry is lost."""
+
+
+class QueueSender:
+    """:meth:`run` must be running while anything is in the queue. ``on_created`` gets the request of each pending file
+    that the leader has; :attr:`on_hurry` is called when waiting entries are needed soon. :attr:`take_closed` has to
+    add the closes that the native extension has answered, which precede any further entry."""
+
+    def __init__(self, core: Core, on_created: Callable[[m.Create], None]) -> None:
+        self.queue = ChangeQueue(core.records, self._added)
+        self.losses = LostSteps(core.records)
+        self.on_hurry: Callable[[], None] = lambda: None
+        self.take_closed: Callable[[], None] = lambda: None
+        self.listeners: dict[Entry, Listener] = {}  # their owners remove them
+        self.batches = 0
+        self.has_ended = False
+        self.progressed_s = 0.0  # when an entry last left the queue
+        self._batches = Batches(core, self.queue, self.losses)
+        self._records = core.records
+        self._files = core.files
+        self._on_created = on_created
+        self._batch: Batch | None = None  # that was sent and has no reply yet
+        self._failure: tuple[ShoalError, int] | None = None  # the last one, and the number from which it held up
+        self._work = trio.Event()
+        self._hurry = trio.Event()
+        self.progress = trio.Event()  # is set and replaced by :meth:`wake`
+
+    def _added(self, is_urgent: bool) -> None:
+        self._work.set()
+        if is_urgent:
+            self._hurry.set()
+            self.on_hurry()
+
+    def send_soon(self) -> None:
+        """Entries have become ready."""
+        self._hurry.set()
+
+    # --- open files --------------------------------------------------------------------------------------------------
+
+    def add_file(self, request: m.Create, directory_ns: int | None, age_s: float) -> None:
+        """As :meth:`ChangeQueue.add_file`."""
+        self.queue.add_file(request, directory_ns, trio.current_time() + _OPEN_S - age_s)
+
+    def offer_empty(self, entry: Entry, *, has_more: bool = False) -> None:
+        """Let the entry create its file without content."""
+        self._files.keep_date(entry.ino)  # or the leader would date it now, and an mtime never goes back
+        self.queue.offer(entry, NOTHING, has_more=has_more)
+
+    async def create(self, inos: Collection[InodeId]) -> None:
+        """Return when none of these files is pending. Open ones are created without content. One that the leader
+        refuses for good is lost, and calls on it fail. Raises other errors, and as :meth:`wait_committed`."""
+        while files := [file for ino in inos if (file := self.queue.files.get(ino)) is not None]:
+            for result in await self._create(files, NOTHING):
+                if isinstance(result, ShoalError) and not is_final(result):
+                    raise result
+
+    async def create_with(self, ino: InodeId, held: Held) -> m.Created | None:
+        """Create an open, pending file with this content. None: an earlier request has created it. Raises ShoalError;
+        then it may still be created, with that content. Likewise if this is cancelled."""
+        while (file := self.queue.files.get(ino)) is not None:
+            for result in await self._create([file], held):
+                if isinstance(result, ShoalError):
+                    raise result
+                assert isinstance(result, m.Created)
+                return result
+        return None
+
+    async def _create(self, files: Sequence[NewFile], held: Held) -> list[Result]:
+        """Returns the results for those that had no entry."""
+        results: list[Result] = []
+
+        def listen(result: Result) -> None:
+            results.append(result)
+            if isinstance(result, m.Created) and held is NOTHING:
+                self._files.created(result.inode)
+
+        entries = self._add_entries([file for file in files if file.entry is None], held)
+        self.listeners.update(dict.fromkeys(entries, listen))
+        try:
+            await self.wait_committed(max(file.number for file in files))
+        finally:
+            for entry in entries:
+                self.listeners.pop(entry, None)
+        return results
+
+    def _add_entries(self, files: Sequence[NewFile], held: Held) -> list[Entry]:
+        if files:
+            self.take_closed()
+        entries = [self.queue.add_entry(file.request.ino, is_promised=False) for file in files]
+        for entry in entries:
+            if held is NOTHING:
+                self.offer_empty(entry)
+            else:
+                self.queue.offer(entry, held)
+        return entries
+
+    # --- waiting -----------------------------------------------------------------------------------------------------
+
+    async def wait_committed(self, last: int) -> None:
+        """Return when the entries up to this number are on the disks of a quorum, or lost. Raises ShoalError if an
+        attempt to get there fails; the next one follows by itself."""
+        if self.queue.has_up_to(last):
+            await self.until(lambda: not self.queue.has_up_to(last), last)
+
+    async def until(self, is_done: Callable[[], bool], last: int) -> None:
+        """Send the queue at once, until ``is_done``. Raises what holds up the entries up to the number ``last``."""
+        failure = self._failure
+        while not is_done():
+            if self.has_ended:
+                raise PosixError(errno.EIO, "the mount is ending")
+            if self._failure is not failure and self._failure is not None and self._failure[1] <= last:
+                raise self._failure[0]
+            self._added(True)
+            await self.progress.wait()
+
+    def wake(self) -> None:
+        """What tasks wait for may have happened."""
+        progress, self.progress = self.progress, trio.Event()
+        progress.set()
+
+    def fail(self, error: ShoalError, first: int) -> None:
+        """The entries from this number on cannot be applied yet."""
+        self._failure = error, first
+        self.wake()
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether an entry is still there whose last attempt has failed."""
+        return self._failure is not None and self.queue.has_up_to(self._failure[1])
+
+    def remove(self, entry: Entry) -> None:
+        """The first entry was committed by a command of its own."""
+        self.queue.remove(entry)
+        self._records.commit()
+        self.progressed_s = trio.current_time()
+        self.send_soon()
+        self.wake()
+
+    # --- sending -----------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Send batches until cancelled."""
+        queue = self.queue
+        try:
+            while True:
+                await self._work.wait()
+                while queue.entries or queue.files:
+                    if not self._hurry.is_set():
+                        with trio.move_on_after(_PAUSE_S):
+                            await self._hurry.wait()
+                    self._hurry, now_s = trio.Event(), trio.current_time()
+                    self._add_entries([one for one in queue.files.values() if one.is_due(now_s)], NOTHING)
+                    await self._send_batch()
+                self._work, self._hurry = trio.Event(), trio.Event()
+        finally:
+            self.has_ended = True
+            self.wake()
+
+    async def _send_batch(self) -> None:
+        """Send all that fits into one request. Returns when that has a reply, or is lost."""
+        batch, has_more = self.queue.next_batch(self._batches.steps_max)
+        if not batch:
+            await trio.lowlevel.checkpoint()
+            return
+        if has_more:
+            self._hurry.set()
+        self._batch, failure = batch, self._failure
+        self.batches += 1
+        while self._batch is batch:
+            try:
+                answers = await self._batches.send(self.batches, batch)
+            except Exception as fault:  # a bug would end the queue, and the mount with it
+                error = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
+                if not is_final(error):
+                    log.warning("cannot commit changes of names yet: %s", error)
+                    self.fail(error, batch[0][0].number)
+                    await trio.sleep(AGAIN_S)
+                    continue
+                answers = [error] * len(batch)
+            if self._batch is batch:
+                self._batch, failure = None, self._failure
+                self._take_in(batch, answers)
+        if self._failure is not failure and self.is_failing:
+            await trio.sleep(AGAIN_S)
+
+    def _take_in(self, batch: Batch, answers: Sequence[m.Stepped | ShoalError]) -> None:
+        """Steps without an outcome were not tried, and stay ready."""
+        losses = self.losses.count
+        for entries, answer in zip(batch, answers, strict=True):
+            results = (
+                [answer] * len(entries) if isinstance(answer, ShoalError) else map(_result, entries, answer.outcomes)
+            )
+            for entry, result in zip(entries, results, strict=False):
+                if self.losses.count != losses:
+                    break
+                if result is None:
+                    self.queue.remove(entry)
+                elif isinstance(result, ShoalError):
+                    self._refused(entry, result)
+                else:
+                    self._applied(entry, result)
+            if not isinstance(answer, ShoalError) and len(answer.outcomes) < len(entries):
+                self._hurry.set()
+        self.progressed_s = trio.current_time()
+        self._records.commit()
+        self.wake()
+
+    def _applied(self, entry: Entry, result: m.Created | m.Committed) -> None:
+        listener = self.listeners.get(entry)
+        if isinstance(result, m.Created):
+            file = self.queue.files[entry.ino]
+            result = m.Created(self.queue.created(entry, result.inode), created=True)
+            if listener is None:
+                self._files.created(result.inode)
+            self._on_created(file.request)
+            self._batches.created(file)
+        elif result.left:
+            self.queue.refused(entry)
+        else:
+            self.queue.remove(entry)
+        if listener is not None:
+            listener(result)
+
+    def _refused(self, entry: Entry, error: ShoalError) -> None:
+        is_for_good = is_final(error) or (bool(entry.inodes) and not isinstance(error, PosixError))
+        if is_for_good and entry.is_promised:
+            self.lose_all(error)
+            return
+        self.queue.refused(entry)
+        if entry.inodes:
+            log.warning("inode %d: cannot commit a change yet, and later ones wait: %s", entry.ino, error)
+            self.fail(error, entry.number)
+        elif not entry.is_promised:
+            file = self.queue.files[entry.ino]
+            file.due_s = trio.current_time() + AGAIN_S
+            if is_for_good:
+                self.queue.remove_file(file)
+                self._batches.refused(file.request, error)
+            else:
+                log.warning("inode %d: cannot commit its create yet: %s", entry.ino, error)
+        if (listener := self.listeners.get(entry)) is not None:
+            listener(error)
+
+    def lose_all(self, error: ShoalError) -> None:
+        """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
+        session, or with a change of their directory."""
+        queue, self._batch = self.queue, None
+        entries, is_all = list(queue.entries), isinstance(error, SessionGone)
+        files = [one for one in queue.files.values() if is_all or one.entry or one.request.parent in queue]
+        if entries or files:
+            self._batches.lost(entries, files, error)
+        for file in files:
+            queue.remove_file(file)
+        for entry in entries:
+            queue.remove(entry)
+        for entry in entries:
+            if (listener := self.listeners.get(entry)) is not None:
+                listener(error)
+        self._records.commit()
+        self.wake()
+
+
+def _reported(fault: Exception, batch: int) -> PosixError:
+    errno_of("committing steps", f"batch {batch}", fault)  # logs it
+    return PosixError(errno.EIO, "a bug in shoalfs: see the mount's log")
+
+
+def _result(entry: Entry, outcome: m.Outcome) -> Result | None:
+    """None: a complete step was applied."""
+    if outcome.code:
+        return from_wire(outcome.code, outcome.text)
+    assert entry.step is not None
+    if entry.inodes:
+        return None
+    return _created(outcome.body) if entry.step.op == m.Op.CREATE else _committed(outcome.body)

@@ -1,0 +1,64 @@
+"""Reservations: what the leader reports to sessions of the room for changes that return before their commit. Pure.
+
+`fs/data/reservation.py` has the rules by which a client uses that.
+"""
+
+import errno
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import PoolId, SessionId
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, HEARTBEAT_MS, MIB, fill_bytes_max
+from shoalfs.mds import messages as m
+from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.redundancy.target_table import TargetTable
+
+FULL_STORE_BYTES_MAX: Final = 64 * MIB  # of one session's commits while the store is full, whatever they claim
+
+_COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
+
+
+class Reservations:
+    def __init__(self) -> None:
+        self._sharers: set[SessionId] = set()  # may have some that have ended
+        self._full_pools: tuple[PoolId, ...] = ()
+        self._full_until_ms = 0
+        self._overdrawn: Counter[SessionId] = Counter()
+
+    def sharers(self, sessions: SessionTable, renewal: m.Renew) -> int:
+        """Among how many sessions the reserves are divided, with the sender."""
+        if renewal.reserves:
+            self._sharers.add(renewal.session)
+        if len(self._sharers) > sessions.count:
+            self._sharers = set(filter(sessions.knows, self._sharers))
+        return len(self._sharers) + (not renewal.reserves)
+
+    def full_pools(self, index: MapIndex, targets: TargetTable, now_ms: int) -> tuple[PoolId, ...]:
+        """Those in which each group has a full target, at most a heartbeat ago."""
+        if now_ms >= self._full_until_ms:
+            self._full_until_ms, self._full_pools = now_ms + HEARTBEAT_MS, ()
+            if full := {target for target in index.targets if _is_full(targets, index.targets[target])}:
+                with_room = {group.pool for group in index.map.groups if full.isdisjoint(group.targets)}
+                self._full_pools = tuple(pool.id for pool in index.map.pools if pool.id not in with_room)
+        return self._full_pools
+
+    def admit(self, session: SessionId, commands: Sequence[m.Command], is_store_full: Callable[[], bool]) -> None:
+        """A full store takes promised commits. Raises ENOSPC beyond what a client can have promised."""
+        if not (size_bytes := sum(len(command.body) for command in commands if command.op in _COMMITS)):
+            return
+        if not is_store_full():
+            self._overdrawn.clear()
+            return
+        self._overdrawn[session] += size_bytes
+        if self._overdrawn[session] > FULL_STORE_BYTES_MAX:
+            raise PosixError(errno.ENOSPC, "the metadata service has no room for more: see `shoal status`")
+
+
+def _is_full(targets: TargetTable, target: m.Target) -> bool:
+    usage = targets.usage(target.id)
+    if usage is None or usage.failed or target.state in (m.TargetState.DOWN, m.TargetState.OUT):
+        return False
+    return usage.used_bytes + CHUNK_BYTES_DEFAULT > fill_bytes_max(usage.capacity_bytes)
