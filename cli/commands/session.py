@@ -68,6 +68,7 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
             "id": s.session,
             "client": s.client,
             "opens": s.opens,
+            "lost_changes": s.lost,
             "renewed_ms_ago": s.renewed_ms_ago,
             "leases": s.leases,
             "silent": s.is_silent,

@@ -82,6 +82,16 @@ def _way_out(pool: Pool, lacking: int) -> str:
     return f"{more}, or resume a target"
 
 
+def lost_changes(found: MdsStatus) -> list[str]:
+    """Clients that have lost something after the calls had returned."""
+    losers = sorted((session for session in found.sessions if session.lost), key=lambda session: -session.lost)
+    if not losers:
+        return []
+    more = f", and so have {len(losers) - 1} more" if losers[1:] else ""
+    remedy = "its log names the files; write them again, and remount to end this message"
+    return [f"client {losers[0].client} has lost {losers[0].lost} changes that it had accepted{more}: {remedy}"]
+
+
 def full_targets(found: MdsStatus) -> list[str]:
     """Targets that have no free space for copies that they have to make."""
     nodes = {target.id: target.node for target in found.map.targets}
@@ -109,7 +119,7 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
-    lines += waiting_clients(found) + silent_clients(found)
+    lines += lost_changes(found) + waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
 
 

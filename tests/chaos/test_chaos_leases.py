@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, wait_until
+from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.daemons.parts import configuration, running
 from harness.refusals import failing
 from shoalfs.base.limits import SESSION_TTL_MS
@@ -228,7 +228,11 @@ def test_evicted_mount_continues_without_its_uncommitted_writes(cluster: Cluster
     assert (other / "f").read_text() == ""
     (other / "g").write_text("goes on")
     assert (cluster.point / "g").read_text() == "goes on"
-    cluster.umount("other")
+    wait_until(lambda: any("has lost 1 changes" in note for note in cluster.status()["notes"]), "status names the loss")
+    process = cluster._mounts.pop("other")
+    unmounted = shoal("umount", other, "--state", cluster.state)
+    assert (unmounted.returncode, "were lost earlier" in unmounted.stderr) == (1, True), unmounted
+    process.wait(30)
 
 
 @long_lease
