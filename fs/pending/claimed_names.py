@@ -51,7 +51,8 @@ class ClaimedNames:
         """None: the leader has to create the file."""
         if not self.is_shared(request.parent) or len(self._queue.files) >= NEW_FILES_MAX:
             return None
-        await self._commits.prepare()
+        if not await self._commits.prepare():
+            return None
         wanted = m.ClaimedName(request.parent, request.name, self._commits.number())
         claim = m.Claim(request.who, self._session.session, wanted)
         directory, is_valid = await self._claim(claim)

@@ -144,15 +144,18 @@ class Commits:
 
     # --- inode numbers ------------------------------------------------------------------------------------------------
 
-    async def prepare(self) -> None:
+    async def prepare(self) -> bool:
         """Make sure that :meth:`number` has an inode number. The leader takes only those of the last two ranges, so all
-        that has an older one is committed first. Raises ShoalError."""
+        that has an older one is committed first. False: its store is full, so it has to decide. Raises ShoalError."""
+        if self._session.room.is_store_full:
+            return False
         while not self._session.has_inode_numbers:
             async with self._reserving:
                 if not self._session.has_inode_numbers:
                     end = self._session.inode_range  # 0: all that is here is of a previous process
                     await self._commit_below(end - INODE_RANGE_MAX if end else _ALL_NUMBERS)
                     await self._session.reserve_inodes()
+        return True
 
     async def _commit_below(self, first: int) -> None:
         if self._queue.needs_number_below(first):

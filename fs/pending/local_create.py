@@ -53,7 +53,8 @@ class LocalCreates:
         if not self._view.may_make(request):
             return None
         await self._commits.few_files()
-        await self._commits.prepare()
+        if not await self._commits.prepare():
+            return None
         self._native.take(request.parent)  # keeps the order in which files were created
         if not self._view.may_make(request) or (allowed := self._view.allowed(request)) is None:
             return None  # the directory changed while this waited for a number, or the grant decides

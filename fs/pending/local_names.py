@@ -86,7 +86,8 @@ class LocalNames:
         await self._directories.before_create(request.parent)
         if request.parent not in self._cache.writes:
             return None
-        await self._commits.prepare()
+        if not await self._commits.prepare():
+            return None
         parent = self._held(request.parent)
         name = (request.parent, request.name)
         if parent is None or not parent.is_dir or self._cache.name(*name) is not None or not self._entries.has_room:

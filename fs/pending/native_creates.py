@@ -126,7 +126,7 @@ class NativeCreates:
         closes: ClosedFiles,
         sender: QueueSender,
         view: LeasedView,
-        prepare: Callable[[], Awaitable[None]],
+        prepare: Callable[[], Awaitable[bool]],
         adopters: Adopters,
     ) -> None:
         self._is_enabled = native is not None
@@ -266,7 +266,8 @@ class NativeCreates:
         if self._native.numbers_left() >= _NUMBERS_LEFT and self._range == session.inode_range:
             return
         try:
-            await self._prepare()
+            if not await self._prepare():
+                return
         except ShoalError as error:
             log.debug("there are no inode numbers for new files: %s", error)
             return

@@ -279,7 +279,7 @@ def content(number: int) -> bytes:
 def test_a_full_metadata_disk_refuses_files_and_loses_none():
     """What a node does that cannot even write its log: test_chaos_full_metadata.py."""
     require_fuse()
-    with small_disk(64) as disk, Cluster("--nodes", "1", "--close", "commit") as cluster:
+    with small_disk(64) as disk, Cluster("--nodes", "1") as cluster:
         data = cluster.state / "data"
         data.mkdir(parents=True, mode=0o700)
         (data / "mds-1").symlink_to(disk)
@@ -289,6 +289,7 @@ def test_a_full_metadata_disk_refuses_files_and_loses_none():
         filler = disk / "filler"
         filler.write_bytes(bytes(space.f_bavail * space.f_frsize - (2 << 20)))
         wait_until(lambda: cluster.status()["metadata"]["is_full"], "the node has seen it")
+        remount(cluster)  # as after a renewal, until which the node has to take what a mount has accepted
         writer = Writer(cluster.point / "d")
         with cluster.unhung(HUNG_S):
             writer.start()
