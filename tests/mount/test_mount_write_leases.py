@@ -54,6 +54,7 @@ def test_who_writes_alone_asks_nobody(cluster: Cluster, mnt: Path):
             for _ in range(500):
                 file.write(b"x" * 10)
                 os.fstat(file.fileno())
+            os.fsync(file.fileno())
         assert 1 <= requests() - before <= 4, "one to commit it; more if it takes seconds"
         assert (mnt / "f").stat().st_size == 5_000
     finally:
