@@ -36,6 +36,7 @@ DIRECTORY_TIMES: Final = Feature("directory-times", 10)
 COMMIT_TIMES: Final = Feature("commit-times", 11)
 MAPPED_LEASES: Final = Feature("mapped-leases", 11)  # of a connection alone: see `mds/grants/reach.py`
 PROMISES: Final = Feature("promises", 12)
+SILENT_SESSIONS: Final = Feature("silent-sessions", 12)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -49,6 +50,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     DIRECTORY_TIMES,
     COMMIT_TIMES,
     PROMISES,
+    SILENT_SESSIONS,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

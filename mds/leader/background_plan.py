@@ -19,6 +19,7 @@ import msgspec
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import DELETION_DELAY_MS, TRASH_LIST_MAX
 from shoalfs.base.method import Message
+from shoalfs.base.versions import SILENT_SESSIONS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -28,6 +29,7 @@ from shoalfs.mds.model import usage
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
@@ -42,6 +44,7 @@ _MAP_REST_MS_MAX: Final = 900
 _MAP_REST_US_PER_TARGET: Final = 400
 _PLANNED_STEPS: Final = 500  # of the map's planner between two pauses: 2 to 6 ms
 _ORPHANS_PER_ROUND: Final = 4_000
+_MARKED_TOGETHER: Final = 500  # sessions in one pass
 _REAPED_TOGETHER: Final = 100  # in one entry, so that clients and Raft get their turns
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
 _TRIMMED_PER_ROUND: Final = 16  # files, each EXTENT_ROWS_MAX extents at a time
@@ -129,6 +132,7 @@ class BackgroundPlan:
     def one(self) -> Steps:
         """All tasks, in this order."""
         yield from self.expire_sessions()
+        yield from self.mark_silent()
         self.share_leases()
         yield from self.look_at_map()
         yield from self.empty_trash()
@@ -179,6 +183,23 @@ class BackgroundPlan:
             text = f"session {session} expired: it is silent, and was fenced, in another client's way, or out of time"
             yield Proposal(m.Op.END_SESSION, [m.EndSession(session, expired=True)], text, logging.WARNING)
             self._state.session_ended(session)
+
+    def mark_silent(self) -> Steps:
+        """Make the marks in the log agree with the silent sessions. One counts as marked from before the proposal that
+        marks it until the one that removes the mark is applied."""
+        sessions = self._state.sessions
+        if not (due := sorted(sessions.silent ^ sessions.marked)[:_MARKED_TOGETHER]):
+            return
+        with self._store.read() as txn:
+            if not SILENT_SESSIONS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
+                return
+        requests = [m.NoteSilence(session, session in sessions.silent) for session in due]
+        sessions.marked.update(due)
+        term = self._state.term
+        outcomes = yield Proposal(m.Op.NOTE_SILENCE, requests)
+        for request, outcome in zip(requests, outcomes, strict=True):
+            if not (request.is_silent or outcome.code) and self._state.term == term:
+                sessions.marked.discard(request.session)
 
     def note_lost_targets(self) -> Steps:
         with self._store.read() as txn:

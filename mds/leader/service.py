@@ -413,8 +413,8 @@ class MdsService:
         self._state.sessions.note_troubles(request)
         if reports:
             self._writes.restore(txn, request)
-        if not self._coherence.recalls.catch_up(request.session):
-            raise Overloaded("the session has yet to acknowledge the recalls that it has missed")
+        if not self._coherence.recalls.catch_up(request.session) or request.session in self._state.sessions.marked:
+            raise Overloaded("the session was silent: it has missed recalls, or is still marked in the log")
         self._coherence.table.used(request.session, request.used)
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)

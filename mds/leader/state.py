@@ -106,7 +106,7 @@ class LeaderState:
     def lead(self, txn: ReadTxn, term: int, now_ms: int, coherence: Coherence | None = None) -> None:
         """Leadership begins: drop what is known from the last one."""
         sessions = scans.sessions(txn)
-        self.sessions.lead(sessions, now_ms, scans.session_owners(txn))
+        self.sessions.lead(sessions, now_ms, scans.session_owners(txn), scans.silent_sessions(txn))
         self.locks.lead(term, [session for session, _ in sessions])
         self.targets.lead(now_ms)
         self.garbage.clear()

@@ -52,6 +52,7 @@ class SessionTable:
         self.courtesy_ms = courtesy_ms
         self.needs = Needs()
         self.silent: set[SessionId] = set()  # as :meth:`lapse` has found them; not to be changed by others
+        self.marked: set[SessionId] = set()  # may be marked as silent in the log: they must not rely on leases
         self._heard_ms = self._heard_at_ms = 0  # the clock of silence and the real one, when a peer was last heard
         self.slack_ms = 0  # a session that has reported lives so much longer
         self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
@@ -60,18 +61,25 @@ class SessionTable:
         self._unreported: set[SessionId] = set()  # Invariant: those of ``_live`` that are not ``reported``
 
     def lead(
-        self, sessions: Iterable[tuple[SessionId, str]], now_ms: int, owners: Mapping[SessionId, str] | None = None
+        self,
+        sessions: Iterable[tuple[SessionId, str]],
+        now_ms: int,
+        owners: Mapping[SessionId, str] | None = None,
+        silent: Set[SessionId] = frozenset(),
     ) -> None:
-        """Leadership begins: all sessions of the replicated state get a fresh TTL, and have yet to report."""
+        """Leadership begins: all sessions of the replicated state have yet to report, and get a fresh TTL unless they
+        are marked as ``silent`` there."""
         owners = owners or {}
         self.hear(now_ms)
         self._live = {
             sid: _Live(client, now_ms, self._heard_ms, reported=False, owner=owners.get(sid, ""))
-            for sid, client in sessions
+            for sid, client in sorted(sessions, key=lambda session: session[0] not in silent)
         }
+        for session in silent:
+            self._live[session].renewed_ms -= self.ttl_ms
         self._unreported = set(self._live)
         self._holders.clear()
-        self.silent.clear()
+        self.silent, self.marked = set(silent), set(silent)
 
     def hear(self, now_ms: int) -> None:
         """A request of any peer has arrived."""
@@ -90,6 +98,7 @@ class SessionTable:
         live = self._live.pop(session, None)
         self._unreported.discard(session)
         self.silent.discard(session)
+        self.marked.discard(session)
         if live is not None:
             for ino in live.opens:
                 self._drop(ino)

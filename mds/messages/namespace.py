@@ -33,6 +33,11 @@ class EndSession(Message, frozen=True):
     expired: bool = False  # ended by the leader, not by the client
 
 
+class NoteSilence(Message, frozen=True):
+    session: SessionId
+    is_silent: bool
+
+
 class ReserveChunks(Message, frozen=True):
     count: int  # 1..CHUNK_RANGE_MAX
 

@@ -21,6 +21,7 @@ class Op(enum.IntEnum):
     END_SESSION = 2
     RESERVE_CHUNKS = 3
     RESERVE_INODES = 4
+    NOTE_SILENCE = 5
     CREATE = 10
     MKNOD = 11
     MKDIR = 12

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import SCRATCH, SNAPSHOTS, WHOLE_FILES, Feature
+from shoalfs.base.versions import SCRATCH, SILENT_SESSIONS, SNAPSHOTS, WHOLE_FILES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops.access.change_grants import change_grants
@@ -59,6 +59,7 @@ from shoalfs.mds.ops.quota.remove_quota import remove_quota
 from shoalfs.mds.ops.quota.set_quota import set_quota
 from shoalfs.mds.ops.quota.set_scratch import set_scratch
 from shoalfs.mds.ops.session.end_session import end_session
+from shoalfs.mds.ops.session.note_silence import note_silence
 from shoalfs.mds.ops.session.open_session import open_session
 from shoalfs.mds.ops.session.reserve_chunks import reserve_chunks
 from shoalfs.mds.ops.session.reserve_inodes import reserve_inodes
@@ -97,6 +98,7 @@ class Row:
 OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.OPEN_SESSION: Row(m.OpenSession, m.SessionOpened, open_session, m.CLIENTS, NEVER),
     m.Op.END_SESSION: Row(m.EndSession, Nothing, end_session, m.CLIENTS, EITHER),
+    m.Op.NOTE_SILENCE: Row(m.NoteSilence, Nothing, note_silence, LEADER_ONLY, NEVER, SILENT_SESSIONS),
     m.Op.RESERVE_CHUNKS: Row(m.ReserveChunks, m.ChunksReserved, reserve_chunks, m.CLIENTS, ALWAYS),
     m.Op.RESERVE_INODES: Row(m.ReserveInodes, m.InodesReserved, reserve_inodes, m.CLIENTS, ALWAYS),
     m.Op.CREATE: Row(m.Create, m.Created, create, m.CLIENTS, ALWAYS),

@@ -24,6 +24,11 @@ def sessions(txn: ReadTxn) -> list[tuple[SessionId, str]]:
     return [(SessionId(keys.first_field(key)), records.SESSION.decode(key, value).client) for key, value in rows]
 
 
+def silent_sessions(txn: ReadTxn) -> set[SessionId]:
+    rows = txn.range(*keys.all_of(b"S"))
+    return {SessionId(keys.first_field(key)) for key, value in rows if records.SESSION.decode(key, value).is_silent}
+
+
 def reserver_of(txn: ReadTxn, ino: int) -> SessionId | None:
     """The session that may create an inode with this number."""
     for key, value in txn.range(*keys.all_of(b"S")):

@@ -95,6 +95,7 @@ class SessionRow(Message, frozen=True):
     # Inode numbers [first, end) that the session may give to files, the newest range last; at most INODE_RANGES_KEPT.
     inodes: tuple[tuple[int, int], ...] = ()
     owner: str = ""  # the name in the client's certificate, which it needs to use the session; empty: none
+    is_silent: bool = False  # see NOTE_SILENCE
 
 
 class Recorded(Message, frozen=True):
@@ -231,7 +232,7 @@ CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept")
 GARBAGE: Final = Codec(GarbageRow, optional_from="scratch")
 TRASH: Final = Codec(TrashRow)
 RANGE: Final = Codec(RangeRow)
-SESSION: Final = Codec(SessionRow)
+SESSION: Final = Codec(SessionRow, optional_from="is_silent")
 RECORDED: Final = Codec(Recorded)
 FORMAT: Final = Codec(Format)
 MAP_EPOCH: Final = Codec(MapEpoch)

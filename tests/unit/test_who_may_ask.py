@@ -46,6 +46,7 @@ def test_what_only_the_leader_proposes():
     nobody = {op for op, row in OPERATIONS.items() if not row.senders}
     assert nobody == {
         m.Op.NOTE_READS,
+        m.Op.NOTE_SILENCE,
         m.Op.REAP,
         m.Op.TRIM,
         m.Op.ADD_GARBAGE,

@@ -108,15 +108,15 @@ def test_silent_mount_keeps_what_no_other_needs_and_misses_no_change(kind):
 
 
 @pytest.mark.parametrize("need", NEEDS)
-@pytest.mark.parametrize(("after_s", "has_new_leader"), [(0, False), (2 * TTL_S, False), (0, True)])
+@pytest.mark.parametrize(("after_s", "has_new_leader"), [(0, False), (2 * TTL_S, False), (0, True), (2 * TTL_S, True)])
 def test_other_mount_waits_until_the_ttl_is_over_and_no_longer(need, after_s, has_new_leader):
     async def script(world):
         holder = await Holder().begin(world, world.mounts[0])
         holder.mount.line.cut()
         cut_at = trio.current_time()
+        await trio.sleep(after_s)
         if has_new_leader:
             await world.replace_leader()
-        await trio.sleep(after_s)
         assert lives(world, holder.session)
         with trio.fail_at(cut_at + max(TTL_S, after_s) + SLACK_S):
             await need(world, world.mounts[1])
@@ -147,6 +147,21 @@ def test_first_mount_that_returns_from_an_outage_waits_for_the_others(has_new_le
             await trio.sleep(TTL_S * 0.7)
             holder.mount.line.heal()
         await holder.check_unharmed()
+
+    play(OutageWorld, script)
+
+
+def test_new_leader_waits_for_a_mount_that_was_silent_and_has_returned():
+    async def script(world):
+        holder = await Holder().begin(world, world.mounts[0])
+        await holder.mount.hinder("cut", 2 * TTL_S)
+        while not holder.mount.metadata.left_s():
+            await trio.sleep(0.001)
+        holder.mount.line.cut()
+        await world.replace_leader()
+        await read_file(world, world.mounts[1])
+        assert not holder.mount.metadata.left_s()
+        holder.mount.kill()
 
     play(OutageWorld, script)
 
