@@ -135,6 +135,7 @@ class Session:
         self.session: SessionId = opened.session
         self.map: m.ClusterMap = opened.map
         self.voters = cluster.voters
+        self.room = m.Room()
         self._seq = 0
         self._sequences: list[int] = []
 
@@ -167,6 +168,9 @@ class Session:
             got = self.now(m.Op.RESERVE_CHUNKS, m.ReserveChunks(10))
             self._sequences = list(range(got.first_sequence, got.first_sequence + got.count))
         return self._sequences.pop()
+
+    async def wait_closed(self, ino: InodeId) -> None:
+        """No close returns early here."""
 
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""
