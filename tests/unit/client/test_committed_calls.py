@@ -67,7 +67,7 @@ async def test_returned_calls_leave_nothing_uncommitted(client, size):
 
 
 async def test_write_without_room_raises(client, monkeypatch):
-    def full(store, size_bytes):
+    def full(store, size_bytes, *, is_promised=False):
         raise TargetFull("full")
 
     monkeypatch.setattr("shoalfs.chunkserver.store.chunk_store.ChunkStore._require_room", full)

@@ -164,7 +164,7 @@ async def test_a_path_that_is_cached_is_checked_as_any_other(cluster):
 
 
 async def test_writing_many_tells_of_each_file_that_found_no_room(cluster, monkeypatch):
-    def full(store, size_bytes):
+    def full(store, size_bytes, *, is_promised=False):
         raise TargetFull("full")
 
     monkeypatch.setattr("shoalfs.chunkserver.store.chunk_store.ChunkStore._require_room", full)
