@@ -117,6 +117,8 @@ class ClosedFiles:
         new, before = queue.files.get(ino), self._last_of(ino)
         if self.has_all_of(file):
             return True  # a duplicate of its handle
+        if before is not None and new is None and before in self._waiting and before.entry.number == queue.last:
+            return self._extend(before, file)
         renewed = before if before is not None and self._may_renew(before) else None
         may_follow = before is None or len(self._of[ino]) < _CLOSES_MAX
         if new is None:
@@ -139,6 +141,17 @@ class ClosedFiles:
                 queue.remove(entry)
                 entry = None
         self._append(Close(entry or queue.add_entry(ino), written.size_bytes, None, file, written, whole, handles))
+        return True
+
+    def _extend(self, closed: Close, file: FileData) -> bool:
+        """No change has followed this close of an older file, so it takes in what was written since, as for a log."""
+        if file.ino in self._awaited or (written := file.begin_close(is_new=False)) is None:
+            return False
+        file.end_close()
+        more_bytes = written.size_bytes - closed.size_bytes
+        closed.written, closed.size_bytes = written, written.size_bytes
+        self._bytes += more_bytes
+        self._waiting_bytes += more_bytes
         return True
 
     def _last_of(self, ino: InodeId) -> Close | None:

@@ -116,7 +116,7 @@ class Closing:
 
     def released_handles(self, file: FileData) -> int:
         """How many of the handles that count as open are released, and wait for a commit."""
-        return self._closes.handles(file.ino) + self._failed.handles[file]
+        return self._closes.handles(file.ino) + self._failed.handles.get(file, 0)
 
     async def closed_attributes(self, file: FileData) -> m.Inode | None:
         """The times that a program gets of a closed file must not change with its commit. Returns attributes that the

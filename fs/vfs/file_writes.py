@@ -3,8 +3,6 @@
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import trio
 
@@ -20,21 +18,6 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
-
-
-@asynccontextmanager
-async def _in_turn(handle: FileHandle) -> AsyncIterator[None]:
-    """The kernel sends the parts of a large asynchronous or O_DIRECT write without waiting for replies. Appended parts
-    have to land in the order of their arrival."""
-    lock = handle.appending = handle.appending or trio.Lock()
-    try:
-        lock.acquire_nowait()  # without a task switch
-    except trio.WouldBlock:
-        await lock.acquire()
-    try:
-        yield
-    finally:
-        lock.release()
 
 
 class FileWrites:
@@ -59,9 +42,18 @@ class FileWrites:
         is_sync = handle.sync or bool((flags or 0) & os.O_DSYNC)  # O_SYNC includes it
         is_cached = not (handle.append or handle.is_direct)
         if appends:
-            async with _in_turn(handle):
+            # The kernel sends the parts of a large asynchronous or O_DIRECT write without waiting for replies. They
+            # have to land in the order of their arrival.
+            turn = handle.appending = handle.appending or trio.Lock()
+            try:
+                turn.acquire_nowait()  # without a task switch
+            except trio.WouldBlock:
+                await turn.acquire()
+            try:
                 append = self._append_cached if is_cached else self._append_direct
                 await append(handle, offset_bytes, data, is_sync=is_sync)
+            finally:
+                turn.release()
         elif is_cached:
             with self._changing.writing(handle.file.ino, offset_bytes, data):
                 await self._before_write(handle, is_cached=True)
@@ -88,10 +80,8 @@ class FileWrites:
         ino = handle.file.ino
         if (given := self._given.get(ino)) is not None:
             given.outdate(min(landed, before_bytes), landed + length_bytes)
-        if (
-            landed == offset_bytes
-            and self._handles.holders(ino) - self._pending.closing.released_handles(handle.file) <= 1
-        ):
+        open_handles = self._handles.holders(ino) - self._pending.closing.released_handles(handle.file)
+        if landed == offset_bytes and open_handles <= 1:
             return False
         await self._changing.bypassed(ino, before_bytes)
         return True
@@ -144,17 +134,18 @@ class FileWrites:
         if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
                 await self._metadata.request_write_lease(ino)
-            if self._metadata.has_write_lease(ino):
+            if self._metadata.room.has_quotas and self._metadata.has_write_lease(ino):
                 await self._pending.credits.reserve(file, file.size_bytes + len(data), len(data))
             if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
                 await self._metadata.getattr(ino)
             if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
                 if known.version > file.committed_inode.version:
                     file.refresh(known)
-                is_reserved = self._pending.credits.is_reserved(file, file.size_bytes + len(data), len(data))
+                landed = file.size_bytes
+                is_reserved = self._pending.credits.is_reserved(file, landed + len(data), len(data))
                 if is_reserved and not handle.lost and file.append_in_memory(data):
                     self._pending.written(ino)
-                    return file.size_bytes - len(data)
+                    return landed
         handle.check_locks()
         return await file.append(data)
 
