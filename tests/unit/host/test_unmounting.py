@@ -28,7 +28,9 @@ def state(tmp_path):
 
 async def commit_last(state, commit_all, report_all=trio.lowlevel.checkpoint, backlog=lambda: (1,)):
     options = mount.MountOptions(MOUNTED.point, MountTable(), session_file_path=state.session_file(MOUNTED.point))
-    await mount._commit_last(SimpleNamespace(commit_all=commit_all, report_all=report_all, backlog=backlog), options)
+    pending = SimpleNamespace(counts=SimpleNamespace(lost=0))
+    parts = SimpleNamespace(commit_all=commit_all, report_all=report_all, backlog=backlog, pending=pending)
+    await mount._commit_last(parts, options)
 
 
 def unmount(state, monkeypatch) -> None:

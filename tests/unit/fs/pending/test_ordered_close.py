@@ -296,6 +296,7 @@ async def test_a_close_during_the_commit_of_the_one_before_neither_waits_nor_is_
         goes_on.set()
         await one.pending.commit_closed()
         assert changes(ops) == [m.Op.COMMIT_EXTENTS, m.Op.COMMIT_EXTENTS, m.Op.MKDIR]
+        await one.closes.wait_for(ino)
         assert not one.handles.holders(ino)
         assert await two.read_file(b"log") == LARGE + b"12"
 

@@ -30,10 +30,10 @@ async def test_a_mount_sends_short_batches_beside_another(tmp_path, monkeypatch)
         await flood.own(ROOT_INODE)
         directory = (await flood.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         for first in (0, 400):
-            batches = flood.steps.batches
+            batches = flood.sender.batches
             for number in range(first, first + 400):
                 await flood.vfs.symlink(ROOT, directory, b"%d" % number, b"target")
             await flood.pending.commit_closed()
         assert flood.session.steps_max == ITEMS_PER_TURN
-        assert flood.steps.batches - batches >= 400 // ITEMS_PER_TURN
+        assert flood.sender.batches - batches >= 400 // ITEMS_PER_TURN
         assert (await other.vfs.attributes.getattr(directory)).size_bytes == 800

@@ -10,7 +10,7 @@ from harness.in_process.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata,
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import ROOT_INODE as TOP
 from shoalfs.base.limits import OUTCOME_BYTES_MAX
-from shoalfs.base.versions import COMMIT_TIMES, FIRST_VERSION, LINK_STEPS
+from shoalfs.base.versions import COMMIT_TIMES, FIRST_VERSION, LINK_STEPS, NEWEST_VERSION, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -103,7 +103,10 @@ def test_names_that_lead_elsewhere_are_left_alone(md):
     assert names(md) == {b"f", b"g", b"d"}
 
 
-def test_after_a_refused_file_only_the_files_next_to_it_are_tried(md):
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_nothing_is_tried_after_a_refused_file_but_files_next_to_it_in_old_entries(md, monkeypatch, is_upgraded):
+    if not is_upgraded:
+        monkeypatch.setattr("shoalfs.mds.ops.namespace.steps.PROMISES", Feature("later", NEWEST_VERSION + 1))
     original = md.create(b"original").ino
     found = codes(
         md,
@@ -112,8 +115,8 @@ def test_after_a_refused_file_only_the_files_next_to_it_are_tried(md):
         step(m.Unlink(ROOT, TOP, b"original"), original),
         create(b"last", md.first + 2),
     )
-    assert found == [LayoutConflict.code, 0]
-    assert names(md) == {b"original", b"other"}
+    assert found == ([LayoutConflict.code] if is_upgraded else [LayoutConflict.code, 0])
+    assert names(md) == ({b"original"} if is_upgraded else {b"original", b"other"})
 
 
 def test_a_link_is_refused_as_an_unknown_step_until_its_feature_is_on(md):
