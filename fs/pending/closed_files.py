@@ -89,7 +89,7 @@ class ClosedFiles:
     @property
     def is_held_up(self) -> bool:
         """Whether closes should wait for their commits."""
-        if self._has_ended or self._sender.is_failing:
+        if self._has_ended or self._sender.failure is not None:
             return True
         begun_s = next(iter(self._all)).begun_s if self._all else None
         return begun_s is not None and trio.current_time() > max(begun_s, self._sender.progressed_s) + _HELD_UP_S

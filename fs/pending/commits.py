@@ -93,8 +93,8 @@ class Commits:
         return ino in self._closes
 
     @property
-    def is_failing(self) -> bool:
-        return self._sender.is_failing
+    def failure(self) -> ShoalError | None:
+        return self._sender.failure
 
     @property
     def batches(self) -> int:

@@ -165,9 +165,9 @@ class QueueSender:
         self.wake()
 
     @property
-    def is_failing(self) -> bool:
-        """Whether an entry is still there whose last attempt has failed."""
-        return self._failure is not None and self.queue.has_up_to(self._failure[1])
+    def failure(self) -> ShoalError | None:
+        """The error of the last attempt, while the entry that it concerns is still there."""
+        return self._failure[0] if self._failure is not None and self.queue.has_up_to(self._failure[1]) else None
 
     def remove(self, entry: Entry) -> None:
         """The first entry was committed by a command of its own."""
@@ -221,7 +221,7 @@ class QueueSender:
             if self._batch is batch:
                 self._batch, failure = None, self._failure
                 self._take_in(batch, answers)
-        if self._failure is not failure and self.is_failing:
+        if self._failure is not failure and self.failure is not None:
             await trio.sleep(AGAIN_S)
 
     def _take_in(self, batch: Batch, answers: Sequence[m.Stepped | ShoalError]) -> None:

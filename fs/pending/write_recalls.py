@@ -16,10 +16,10 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import ShoalError, TargetDown
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import WRITE_BACK_TTLS
-from shoalfs.fs.data.commit_lock import concerns_one_file
+from shoalfs.fs.data.commit_lock import concerns_one_file, is_lack_of_room
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -129,8 +129,10 @@ class WriteRecalls:
         return m.WrittenBack(done=False, progress=self._progress())
 
     def _progress(self) -> int:
-        """The leader fences a mount at which this stands still. One whose bytes wait for servers is not at fault."""
-        self._waits += self._commits.is_failing or self._files.is_storing() or bool(self._session.outages.lasting())
+        """The leader fences a mount at which this stands still. One that waits for servers, or for room, is not at
+        fault."""
+        is_waiting = self._files.is_storing() or bool(self._session.outages.lasting())
+        self._waits += is_waiting or _is_of_the_cluster(self._commits.failure)
         return self._waits + self._files.progress() + self._commits.batches
 
     def _end_leases(self, ino: InodeId) -> None:
@@ -168,8 +170,8 @@ class WriteRecalls:
         while (file := self._files.find(ino)) is not None and file.kept:
             try:
                 await file.flush(durable=False)
-            except ShoalError:  # it is logged, and the file's programs get it
-                self._waits += 1
+            except ShoalError as error:  # it is logged, and the file's programs get it
+                self._waits += _is_of_the_cluster(error)
                 await trio.sleep(AGAIN_S if file.kept else 0)
             else:
                 break
@@ -271,3 +273,8 @@ class WriteRecalls:
         self._ranges.meet_new_leader()
         self._cache.writes = {*self._unwritten(), *self._cache.writes.intersection(self._queue.inodes)}
         self._owed.clear()
+
+
+def _is_of_the_cluster(error: ShoalError | None) -> bool:
+    """Whether a commit that has failed like this would fail on any other mount, too."""
+    return error is not None and (isinstance(error, TargetDown) or is_lack_of_room(error))
