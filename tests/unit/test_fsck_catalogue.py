@@ -176,7 +176,7 @@ OTHERS = {"chunk without extent", "one copy of two wrong", "target away"}
 
 
 async def fill(path, contents):
-    async with world(path, chunkservers=1, replicas=1) as services, services.client() as client:
+    async with world(path, chunkservers=1, replicas=1, is_ordered=False) as services, services.client() as client:
         for name, data in contents.items():
             await client.write_file(name, data)
 
@@ -195,7 +195,10 @@ async def test_chunks(name, tmp_path):
     shutil.copytree(tmp_path / "target0" / "index", tmp_path / "index.old")
     await fill(tmp_path, later)
     inject(Disk(tmp_path / "target0"))
-    async with world(tmp_path, chunkservers=1, replicas=1) as services, operator_of(services) as network:
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as services,
+        operator_of(services) as network,
+    ):
         operator = Operator(network, LeaderFinder(network, [MDS]))
         report = await check(operator, deep=True, grace_ms=0)
         assert {found.kind for found in report.findings} == kinds
@@ -215,7 +218,10 @@ async def test_chunks(name, tmp_path):
 
 async def test_chunk_without_extent(tmp_path):
     kinds, outcome = CATALOGUE["chunk without extent"]
-    async with world(tmp_path, chunkservers=1, replicas=1) as services, operator_of(services) as network:
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as services,
+        operator_of(services) as network,
+    ):
         operator = Operator(network, LeaderFinder(network, [MDS]))
         await mutate(operator, m.Op.SET_UPKEEP, m.Upkeep(deletions_held=True))  # else it is garbage before it is seen
         async with services.client() as client:
@@ -258,11 +264,11 @@ async def test_one_copy_of_two_wrong(tmp_path, monkeypatch):
     kinds, outcome = CATALOGUE["one copy of two wrong"]
     assert outcome == "repaired"
     data = os.urandom(200_000)
-    async with world(tmp_path) as services, services.client() as client:
+    async with world(tmp_path, is_ordered=False) as services, services.client() as client:
         await client.write_file(b"a", data)
     disk = Disk(tmp_path / "target0")
     disk.flip(disk.data_of(disk.records()[0]) + 5)
-    async with world(tmp_path) as services, operator_of(services) as network:
+    async with world(tmp_path, is_ordered=False) as services, operator_of(services) as network:
         operator = Operator(network, LeaderFinder(network, [MDS]))
         planned = await repair.carry_out(operator, apply=False, deep=True)
         assert {step.finding.kind for step in planned.steps} == kinds

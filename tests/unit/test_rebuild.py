@@ -43,7 +43,7 @@ def headers_of(tmp_path, *numbers, deep=False):
 async def fill(tmp_path):
     """Returns the contents by inode: several chunks, an overwrite in the middle, and a small file."""
     contents = {}
-    async with world(tmp_path) as services, services.client() as client:
+    async with world(tmp_path, is_ordered=False) as services, services.client() as client:
         big = os.urandom(9 * MIB)
         contents[await client.write_file(b"big", big)] = big
         number, _ = await client.open(b"big", os.O_RDWR)
@@ -64,7 +64,7 @@ async def test_files_in_chunks_come_back_with_all_their_bytes(tmp_path):
     made = salvage.rebuild(headers_of(tmp_path, 0, 1), tmp_path / "mds", POOL, Layout(), MEMBERS)
     assert (made.files, made.left_out) == (len(contents), 0)
     async with (
-        world(tmp_path) as services,
+        world(tmp_path, is_ordered=False) as services,
         services.client() as client,
         open_network(services.carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")) as network,
     ):
@@ -85,7 +85,7 @@ async def test_one_of_two_disks_is_enough_and_copies_are_made_again(tmp_path):
     shutil.rmtree(tmp_path / "mds")
     shutil.rmtree(tmp_path / "target1")
     salvage.rebuild(headers_of(tmp_path, 0), tmp_path / "mds", POOL, Layout(), MEMBERS)
-    async with world(tmp_path, chunkservers=1) as services, services.client() as client:
+    async with world(tmp_path, chunkservers=1, is_ordered=False) as services, services.client() as client:
         lost = (await client.vfs.lookup(m.ROOT_CREDENTIALS, ROOT_INODE, b"lost+found")).ino
         for ino, data in contents.items():
             assert await client.read_file(b"#%d" % ino, lost) == data
@@ -102,7 +102,7 @@ async def test_damaged_chunks_are_left_out_when_all_is_read(tmp_path):
 
 
 async def test_a_disk_in_use_is_refused(tmp_path):
-    async with world(tmp_path):
+    async with world(tmp_path, is_ordered=False):
         with pytest.raises(UserError, match="stop it first"):
             headers_of(tmp_path, 0)
         await trio.lowlevel.checkpoint()
@@ -117,7 +117,7 @@ async def fill_fragments(tmp_path):
     """Contents by inode, in a pool of 2+2 on four targets."""
     contents = {}
     async with (
-        world(tmp_path, chunkservers=4) as services,
+        world(tmp_path, chunkservers=4, is_ordered=False) as services,
         services.client() as client,
         open_network(services.carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")) as network,
     ):
@@ -150,7 +150,7 @@ async def test_files_in_fragments_come_back(tmp_path):
     made = salvage.rebuild(headers_of(tmp_path, 3, 1, 0, 2), tmp_path / "mds", POOL, Layout(), MEMBERS)
     assert (made.files, made.left_out) == (len(contents), 0)
     async with (
-        world(tmp_path, chunkservers=4) as services,
+        world(tmp_path, chunkservers=4, is_ordered=False) as services,
         services.client() as client,
         open_network(services.carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")) as network,
     ):
@@ -171,7 +171,7 @@ async def test_any_k_disks_are_enough_and_fragments_are_made_again(tmp_path):
     plain = made.files - len(contents)
     assert (made.left_out, plain) in ((0, 0), (0, -1)), "its only copies may have been on the two that are lost"
     async with (
-        world(tmp_path, chunkservers=4) as services,
+        world(tmp_path, chunkservers=4, is_ordered=False) as services,
         services.client() as client,
         open_network(services.carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")) as network,
     ):

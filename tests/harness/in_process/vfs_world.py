@@ -126,11 +126,13 @@ class Client(Inside):
 
 @dataclass
 class World:
-    """The services; ``client()`` mounts."""
+    """The services; ``client()`` mounts. ``is_ordered``: with the settings of a new cluster, unless it is given others;
+    otherwise with durable names and closes that commit."""
 
     carriers: Carriers
     mds_options: MdsOptions
     nursery: trio.Nursery
+    is_ordered: bool = True
     mds_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     mds_ended: trio.Event = field(default_factory=trio.Event)
 
@@ -159,18 +161,20 @@ class World:
         self,
         *,
         durable_close: bool = False,
-        ordered_names: bool = False,
-        ordered_close: bool = False,
+        ordered_names: bool | None = None,
+        ordered_close: bool | None = None,
         notes_reads: bool | None = None,
         is_active: bool = True,
     ) -> AsyncIterator[Client]:
         """``is_active`` False: the extension neither creates nor loads files."""
+        if ordered_names is None and ordered_close is None:
+            ordered_close = self.is_ordered
         compiled = CompiledPart()
         handles = OpenHandles(native=compiled)
         options = PartOptions(
             durable_close=durable_close,
-            ordered_names=ordered_names or ordered_close,
-            ordered_close=ordered_close,
+            ordered_names=bool(ordered_names or ordered_close),
+            ordered_close=bool(ordered_close),
             notes_reads=notes_reads,
         )
 
@@ -189,13 +193,18 @@ class World:
 
 @asynccontextmanager
 async def world(
-    path: Path, *, chunkservers: int = 2, replicas: int = 2, session_ttl_ms: int = SESSION_TTL_MS
+    path: Path,
+    *,
+    chunkservers: int = 2,
+    replicas: int = 2,
+    session_ttl_ms: int = SESSION_TTL_MS,
+    is_ordered: bool = True,
 ) -> AsyncIterator[World]:
     """One metadata node and chunkservers with one target each, below ``path``."""
     carriers = Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
         options = node_options(str(path / "mds"), MDS, replicas=replicas, session_ttl_ms=session_ttl_ms)
-        ready = World(carriers, options, nursery)
+        ready = World(carriers, options, nursery, is_ordered)
         await ready.start_mds()
         for number in range(chunkservers):
             await ready.start_chunkserver(path, number)

@@ -95,7 +95,10 @@ def tails_stay(monkeypatch):
 
 @asynccontextmanager
 async def logging(path, replicas=1, **options):
-    async with world(path, chunkservers=replicas, replicas=replicas) as cluster, cluster.client() as client:
+    async with (
+        world(path, chunkservers=replicas, replicas=replicas, is_ordered=False) as cluster,
+        cluster.client() as client,
+    ):
         yield cluster, await make_log(client, **options)
 
 

@@ -11,7 +11,7 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 @pytest.fixture
 async def mounts(tmp_path):
     """A writer, a reader, and the sizes to which the reader has extended files."""
-    async with world(tmp_path) as cluster, cluster.client() as one, cluster.client() as two:
+    async with world(tmp_path, is_ordered=False) as cluster, cluster.client() as one, cluster.client() as two:
         sizes = [0]
 
         async def extend(ino, size_bytes):

@@ -15,7 +15,7 @@ from shoalfs.mds.messages import SetAttr
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path) as running:
+    async with world(tmp_path, is_ordered=False) as running:
         yield running
 
 

@@ -24,7 +24,7 @@ from unit.fs.pending.test_write_leases import counted
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=4_000) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=4_000, is_ordered=False) as running:
         yield running
 
 

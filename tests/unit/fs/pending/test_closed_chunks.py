@@ -23,7 +23,7 @@ LARGE = b"0123456789" * 10_000
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=2, replicas=2, session_ttl_ms=TTL_MS) as running:
+    async with world(tmp_path, chunkservers=2, replicas=2, session_ttl_ms=TTL_MS, is_ordered=False) as running:
         yield running
 
 

@@ -93,7 +93,7 @@ async def test_attributes_and_removal_of_an_open_file_are_steps(mounts):  # noqa
 @pytest.mark.parametrize("maker", ["this mount", "another"])
 async def test_another_mount_meets_a_lock_that_took_no_request(tmp_path, maker, event):
     async with (
-        world(tmp_path, chunkservers=1, replicas=1) as cluster,
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
         cluster.client(ordered_close=True) as one,
         cluster.client() as two,
     ):
@@ -145,7 +145,7 @@ async def test_locks_exclude_each_other_while_the_lease_moves(tmp_path, monkeypa
             await trio.sleep(chance.random() * 0.04)
 
     async with (
-        world(tmp_path, chunkservers=1, replicas=1) as cluster,
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
         cluster.client(ordered_close=True) as one,
         cluster.client(ordered_close=True) as two,
     ):

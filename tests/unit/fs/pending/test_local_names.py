@@ -31,7 +31,7 @@ async def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(directory_leases, "_WITHIN_S", 3600.0)
     monkeypatch.setattr(directory_leases, "_IDLE_S", 3600.0)
     monkeypatch.setattr(entry_leases, "_HELD_S", 3600.0)
-    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running:
         yield running
 
 

@@ -24,7 +24,7 @@ TTL_MS = 2_000
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=TTL_MS) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=TTL_MS, is_ordered=False) as running:
         yield running
 
 
@@ -270,7 +270,10 @@ async def test_numbers_are_of_the_newest_range(cluster):
 
 
 async def test_nothing_is_made_where_closes_are_durable(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1) as running, running.client(durable_close=True) as one:
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running,
+        running.client(durable_close=True) as one,
+    ):
         await leased(one)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.own(directory)

@@ -33,7 +33,7 @@ def mounts(tmp_path, monkeypatch):
     @asynccontextmanager
     async def start(both_ordered=False):
         async with (
-            world(tmp_path, chunkservers=1, replicas=1) as cluster,
+            world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
             cluster.client(ordered_close=True) as one,
             cluster.client(ordered_close=both_ordered) as two,
         ):

@@ -19,7 +19,7 @@ LARGE = b"large" * 10_000
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running:
         yield running
 
 

@@ -42,7 +42,7 @@ async def test_another_mount_meets_the_lock_of_a_new_file(tmp_path, monkeypatch,
     for module in (closed_files, queue_sender):
         monkeypatch.setattr(module, "_PAUSE_S", 3600.0)
     async with (
-        world(tmp_path, chunkservers=1, replicas=1) as cluster,
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
         cluster.client(ordered_close=True) as one,
         cluster.client() as two,
     ):

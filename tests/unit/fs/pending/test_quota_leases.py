@@ -27,7 +27,7 @@ MOST = 5_000
 @pytest.fixture
 async def cluster(tmp_path):
     async with (
-        world(tmp_path, chunkservers=1, replicas=1) as running,
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running,
         open_network(running.carriers, Hello(cluster_id=b"", role=m.ADMIN, name="test")) as network,
     ):
         running.leader = LeaderFinder(network, (MDS,), 30_000)

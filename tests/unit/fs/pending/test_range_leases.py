@@ -21,7 +21,7 @@ RECORD = 1_000
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=8_000) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=8_000, is_ordered=False) as running:
         yield running
 
 

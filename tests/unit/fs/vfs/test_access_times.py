@@ -16,7 +16,7 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running:
         yield running
 
 

@@ -23,7 +23,7 @@ PAGE = 10
 @pytest.fixture
 async def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", PAGE)
-    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running:
         yield running
 
 

@@ -19,7 +19,7 @@ from unit.fs.vfs.test_prefetched_files import asked, content, filled, read_all
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path) as running:
+    async with world(tmp_path, is_ordered=False) as running:
         yield running
 
 

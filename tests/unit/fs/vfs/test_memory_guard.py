@@ -18,7 +18,7 @@ MIB = 1 << 20
 
 @pytest.fixture
 async def client(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one:
+    async with world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster, cluster.client() as one:
         yield one
 
 

@@ -24,7 +24,7 @@ NAMES = [b"a", b"b", b"c", b"d"]
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running:
         yield running
 
 

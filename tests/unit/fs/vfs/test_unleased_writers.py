@@ -14,7 +14,11 @@ from unit.fs.meta.test_metadata_cache import leased
 @pytest.mark.parametrize("has_write_lease", [False, True])
 async def test_a_size_from_its_own_commit_reaches_the_kernel(tmp_path, monkeypatch, has_write_lease):
     monkeypatch.setattr(Coherence, "lease_outcomes", lambda self, change, commands, *_: (False,) * len(commands))
-    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one, cluster.client() as two:
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
+        cluster.client() as one,
+        cluster.client() as two,
+    ):
         await leased(one, two)
         ino, number = await one.make(b"f", flags=os.O_RDWR | os.O_SYNC)
         if has_write_lease:

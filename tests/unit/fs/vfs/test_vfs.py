@@ -20,7 +20,7 @@ LARGE = random.Random(1).randbytes(9_000_000)
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path) as running:
+    async with world(tmp_path, is_ordered=False) as running:
         yield running
 
 

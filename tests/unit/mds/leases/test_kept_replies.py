@@ -28,7 +28,7 @@ def test_replies_are_bounded_by_memory_and_age():
 @pytest.mark.parametrize("change", ["write", "uncommitted write", "chmod", "rename", "unlink"])
 async def test_a_third_mount_gets_the_kept_page_until_it_changes(tmp_path, monkeypatch, change):
     async with (
-        world(tmp_path, chunkservers=1, replicas=1) as cluster,
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
         cluster.client() as one,
         cluster.client() as two,
         cluster.client() as three,
@@ -70,7 +70,11 @@ async def test_a_third_mount_gets_the_kept_page_until_it_changes(tmp_path, monke
 
 async def test_a_reply_has_all_kept_batches_up_to_one_that_has_changed(tmp_path, monkeypatch):
     monkeypatch.setattr(bulk_reads, "FETCH_BATCH_MAX", 2)
-    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one, cluster.client() as two:
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as cluster,
+        cluster.client() as one,
+        cluster.client() as two,
+    ):
         await leased(one, two)
         inos = tuple([await one.write_file(b"%d" % number, b"%d" % number) for number in range(5)])
         await one.releases.send_all()

@@ -23,7 +23,7 @@ COUNT = 30
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=2_000) as running:
+    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=2_000, is_ordered=False) as running:
         yield running
 
 
