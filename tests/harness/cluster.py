@@ -129,9 +129,12 @@ class Cluster:
         mountpoint.wait_answers(str(point), COMMAND_S)
         return point
 
-    def umount(self, name: str) -> None:
-        """Take such a mount off in order; returns when its process has ended."""
-        self.run("umount", self.root / name)
+    def umount(self, name: str, *, may_have_lost: bool = False) -> None:
+        """Take such a mount off in order; returns when its process has ended. ``may_have_lost``: the test has made it
+        lose changes, which the command then reports."""
+        done = shoal("umount", self.root / name)
+        has_lost = may_have_lost and "changes were lost earlier" in done.stderr
+        assert done.returncode == int(has_lost), f"shoal umount {name}: {done.returncode}: {done.stderr}"
         assert self._mounts.pop(name).wait(COMMAND_S) == 0
 
     def terminate(self, name: str) -> int:

@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -46,7 +46,7 @@ def faulty_root(
         pytest.skip("this is about shoalfs itself")
     switches = tmp_path_factory.mktemp("switches")
     yield session_cluster.mount("faulty", program=(faulty_mount.__file__, switches)), switches
-    session_cluster.umount("faulty")  # in order, after all that has happened
+    session_cluster.umount("faulty", may_have_lost=True)  # in order, after all that has happened
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_in_a_handler(faults: Faults, mnt: Path):
     for place, call in calls.items():
         with faults.at(place):
             assert failing(call) == errno.EIO, place
-        if place != "packing":  # it was made all the same
+        with suppress(FileExistsError):  # the mkdir was done all the same, unless a GETATTR before it met the fault
             call()
     with faults.at("burst"):
         assert sorted(os.listdir(faults.root)) == ["d", "new"]
