@@ -118,7 +118,9 @@ def a_file_does_not_count_as_a_change_of_its_directory(patch: Patch) -> None:
 
 @found_by(histories.a_removed_file_is_looked_at_by_its_number)
 def a_recall_of_a_file_does_not_wait_for_steps(patch: Patch) -> None:
+    real = ChangeQueue.last_step_on
     patch.setattr(ChangeQueue, "__contains__", lambda self, ino: ino in self._shown and self._shown[ino].is_dir)
+    patch.setattr(ChangeQueue, "last_step_on", lambda self, inos: real(self, [ino for ino in inos if ino in self]))
 
 
 @found_by(histories.a_lease_falls_idle_while_its_steps_are_on_their_way)
