@@ -179,7 +179,7 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
     _close(theirs)
     assert (cluster.point / "dirty").read_text() == "committed"
     assert (other / "dirty").read_text() == "committed", "under its new session it goes on"
-    cluster.umount("other")
+    cluster.umount("other", may_have_lost=True)
 
 
 def test_mount_without_opens_stopped_past_its_lease_is_not_stale(cluster: Cluster):
