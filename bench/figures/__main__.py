@@ -1,4 +1,4 @@
-"""Measures all that docs/reference/performance.md shows, in at most 14 minutes, and writes it there and to the README.
+"""Measures all that docs/reference/performance.md shows, in at most 14 minutes, and writes it there.
 
 It needs root, MooseFS, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
 .shoal/figures. The pages and the picture are written from all results there, so a part can be repeated by its name.
@@ -17,7 +17,7 @@ from bench.peers.report import machine
 
 from harness.programs import ROOT
 
-PAGES = (ROOT / "docs/reference/performance.md", ROOT / "README.md")
+PAGE = ROOT / "docs/reference/performance.md"
 SCALE = ROOT / "docs/reference/scale.md"
 RESULTS = ROOT / ".shoal/figures"
 PARTS = {
@@ -46,8 +46,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"{min(unknown)}: no such part: choose from {', '.join(PARTS)}")
     if not (1 <= arguments.minutes < 1e6 and 1 <= arguments.rounds < 1e6):
         parser.error("--minutes and --rounds must be from 1 to a million")
-    if missing := tables.missing_from("".join(page.read_text() for page in PAGES)):
-        sys.exit(f"{PAGES[0]}: no place for the figures `{missing[0]}`: add {tables.marked(missing[0], '')!r}")
+    if missing := tables.missing_from(PAGE.read_text()):
+        sys.exit(f"{PAGE}: no place for the figures `{missing[0]}`: add {tables.marked(missing[0], '')!r}")
     return arguments
 
 
@@ -75,14 +75,13 @@ def main() -> int:
     parts = [] if arguments.write_only else arguments.parts or PARTS
     failed = [part for part in parts if not measure(part, arguments.rounds, end_s - time.monotonic())]
     if runs := kept_runs():
-        for page in PAGES:
-            page.write_text(tables.updated(page.read_text(), runs))
+        PAGE.write_text(tables.updated(PAGE.read_text(), runs))
         subprocess.run([sys.executable, ROOT / "docs/pictures.py"], check=True)
         for cause, slower in tables.slowdowns(tables.lines_of(runs)).items():
             print(
                 f"with {cause}:", "; ".join(f"{title}: {times:.1f} times" for times, title in slower) or "no slowdown"
             )
-    SCALE.write_text(ceilings.updated(SCALE.read_text(), PAGES[0].read_text()))
+    SCALE.write_text(ceilings.updated(SCALE.read_text(), PAGE.read_text()))
     if failed or not runs:
         print(f"incomplete: repeat with `python -m bench figures {' '.join(failed)}`", file=sys.stderr)
     return int(bool(failed or not runs))
