@@ -18,7 +18,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 12     file types in the rows of listings
 13     snapshots of directories; a commit may replace the inline bytes; a create may date its directory
 14     a commit may have the file's ctime; a step may set an extended attribute
-15     a commit may be promised, or a step; no step is tried after a refused one; overdrafts outlast sessions
+15     promised commits; steps that link chunks; no step after a refused one; marks of silent sessions
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later
