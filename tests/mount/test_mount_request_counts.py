@@ -131,6 +131,7 @@ def test_claimed_files_are_committed_although_nobody_asks_for_them():
     with Cluster() as cluster:
         cluster.up()
         there = cluster.mount("there")
-        directory, before = for_the_team(cluster.point), cluster.status()["inodes"]
+        sync(directory := for_the_team(cluster.point))
+        before = cluster.status()["inodes"]
         create([directory, there / "team"], range(FILES))
         wait_until(lambda: cluster.status()["inodes"] == before + FILES, "the leader has all files", 10)
