@@ -121,6 +121,22 @@ class Network:
             connection = self._least_busy(peer, connection)
         return await connection.call(method, request, payload, timeout_ms=timeout_ms)
 
+    def begin_call(
+        self,
+        address: str,
+        method: Method[Q, A],
+        request: Q,
+        done: Callable[[Reply[A] | ShoalError], None],
+        payload: Payload = b"",
+        *,
+        timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
+    ) -> bool:
+        """As :meth:`Connection.begin_call`. Also False if ``address`` is not connected."""
+        peer = self._peers.get(address)
+        if peer is None or peer.connection is None:
+            return False
+        return peer.connection.begin_call(method, request, done, payload, timeout_ms=timeout_ms)
+
     def _least_busy(self, peer: _Peer, first: Connection) -> Connection:
         """The first connection without a backlog, so that the last ones become idle. If there is none, a further one is
         dialled for later calls."""
@@ -155,6 +171,10 @@ class Network:
             yield bare(link)
 
     async def notify(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self.notify_now(address, method, request, payload)
+
+    def notify_now(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
         """Send a one-way message if ``address`` is connected and not backlogged. Otherwise drop and count it, and dial
         if there is no connection.
 
@@ -167,7 +187,7 @@ class Network:
                 self._dial(peer)
             return
         try:
-            await peer.connection.notify(method, request, payload)
+            peer.connection.notify_now(method, request, payload)
         except PeerUnreachable:
             self.counters["notifications_dropped"] += 1
 

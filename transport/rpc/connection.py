@@ -200,6 +200,31 @@ class Connection:
             raise answer.outcome
         return Reply(answer.outcome, answer.payload)
 
+    def begin_call(
+        self,
+        method: Method[Q, A],
+        request: Q,
+        done: Callable[[Reply[A] | ShoalError], None],
+        payload: Payload = b"",
+        *,
+        timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
+    ) -> bool:
+        """As :meth:`call`, without a task: ``done`` gets the result later. False: nothing was sent."""
+        buffers = buffers_of(payload)
+        if self._ended or not self._session.may_request or (buffers and self._outbox.backlogged):
+            return False
+
+        def answered(answer: Answered | None) -> None:
+            if answer is None:
+                done(DeadlineExceeded(f"{method} to {self._link.name}: no answer within {timeout_ms} ms"))
+            else:
+                outcome = answer.outcome
+                done(outcome if isinstance(outcome, ShoalError) else Reply(outcome, answer.payload))
+
+        request_id = self._ask(method, request, buffers, timeout_ms)
+        self._waiters.expect(request_id, trio.current_time(), timeout_ms / 1000, answered)
+        return True
+
     async def notify(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
         """Send a one-way message, in order with others. Waits while this connection is backlogged.
 
@@ -209,6 +234,9 @@ class Connection:
         await trio.lowlevel.checkpoint_if_cancelled()
         while self.backlogged and self._ended is None:
             await self._outbox.wait_shrunk()
+        self.notify_now(method, request, payload)
+
+    def notify_now(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
         buffers = buffers_of(payload)
         self._send([self._session.notification(method, request, size_of(buffers)), *buffers])
 
@@ -411,7 +439,7 @@ class Connection:
                 prompt = self._prompts.get(event.method.number)
                 if prompt is None or not self._answer_promptly(prompt, event):
                     nursery.start_soon(self._serve_request, event)
-            else:
+            elif (prompt := self._prompts.get(event.method.number)) is None or not self._answer_promptly(prompt, event):
                 await self._notify_in.send(event)
         elif isinstance(event, Late):
             self._want_credit.unpark()
@@ -455,7 +483,7 @@ class Connection:
     def _done(self, asked: Asked, result: Any) -> None:
         """Send the answer of a prompt. Its request counts towards the payload budget until then."""
         self._room.give_back(asked.payload.nbytes)
-        if self._ended is None:
+        if self._ended is None and asked.request_id:
             self._send(self._frame_of(asked, result), answer=True)
 
     def _frame_of(self, asked: Asked, result: Any) -> list[Buffer]:

@@ -17,9 +17,9 @@ from shoalfs.transport.wire.session import Answered
 
 @dataclass(slots=True)
 class _Waiter:
-    """A task that is parked until its call is answered."""
+    """A task that is parked until its call is answered, or a callback."""
 
-    task: trio.lowlevel.Task
+    task: trio.lowlevel.Task | Callable[[Answered | None], None]
     began: float
     timeout_s: float
     answer: Answered | None = None  # set before the task is woken; None then: the deadline has passed
@@ -49,6 +49,11 @@ class Waiters:
         await trio.lowlevel.wait_task_rescheduled(abort)
         return waiter.answer
 
+    def expect(self, request_id: int, began: float, timeout_s: float, done: Callable[[Answered | None], None]) -> None:
+        self._waiting[request_id] = _Waiter(done, began, timeout_s)
+        if began + timeout_s < self._next_expiry:
+            self._expires_sooner.unpark()
+
     def answered(self, answer: Answered, now: float) -> None:
         """An answer that took long shows a queue that moves, in which the other calls wait, too."""
         is_late = now > self._waiting[answer.request_id].began + NOTICE_S
@@ -59,7 +64,10 @@ class Waiters:
     def _wake(self, request_id: int, answer: Answered | None) -> None:
         waiter = self._waiting.pop(request_id)
         waiter.answer = answer
-        trio.lowlevel.reschedule(waiter.task)
+        if isinstance(waiter.task, trio.lowlevel.Task):
+            trio.lowlevel.reschedule(waiter.task)
+        else:
+            waiter.task(answer)
 
     def end(self, error: ShoalError) -> None:
         """No answer will come: all callers get ``error``."""
