@@ -15,6 +15,7 @@ import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.users import run_as
+from harness.waits import sync
 from shoalfs.mds.leader.quota_leases import TIGHT_BYTES
 
 MIB = 1 << 20
@@ -185,6 +186,7 @@ def test_set_changes_only_the_limits_that_it_names(limited, top):
     quota(limited, "set", top, "--size", "10TiB", "--files", "50M", "--soft", "8TiB", "--grace", "12h")
     quota(limited, "set", f"/{top.name}", "--files", "none", "--soft-files", "0")
     (top / "f").touch()
+    sync(top)
     now = told(limited, top)
     limits = [now[key] for key in ("limit_bytes", "limit_files", "soft_limit_bytes", "grace_ms", "state")]
     assert limits == [10 << 40, None, 8 << 40, 12 * 3_600_000, "grace"]
