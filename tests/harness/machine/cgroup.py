@@ -1,4 +1,4 @@
-"""A cgroup that limits memory, below the one of this process where the kernel allows that."""
+"""A cgroup that limits memory or processor time, below the one of this process where the kernel allows that."""
 
 import os
 from collections.abc import Iterator
@@ -25,6 +25,15 @@ class Cgroup:
         if no_swap.exists():
             no_swap.write_text("0")
 
+    def throttle(self, pid: int, percent: int) -> None:
+        """Move the process here, where it gets this much of one processor in every 10 ms."""
+        if self._is_v1:
+            (self.path / "cpu.cfs_period_us").write_text("10000")
+            (self.path / "cpu.cfs_quota_us").write_text(str(100 * percent))
+        else:
+            (self.path / "cpu.max").write_text(f"{100 * percent} 10000")
+        (self.path / "cgroup.procs").write_text(str(pid))
+
     def _counters(self, name: str) -> dict[str, int]:
         return {key: int(value) for key, value in map(str.split, (self.path / name).read_text().splitlines())}
 
@@ -34,30 +43,38 @@ class Cgroup:
         return self._counters("memory.oom_control" if self._is_v1 else "memory.events")["oom_kill"]
 
 
-def _parent() -> tuple[Path, bool] | None:
+def _parent(controller: str) -> tuple[Path, bool] | None:
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, own = line.split(":", 2)
-        if "memory" in controllers.split(","):
-            return _ROOT / "memory" / own.lstrip("/"), True
+        if controller in controllers.split(","):
+            return _ROOT / controller / own.lstrip("/"), True
         # Version 2 limits no children of a cgroup with processes: take the nearest above that limits its children.
         for path in () if controllers else (_ROOT / own.lstrip("/"), *(_ROOT / own.lstrip("/")).parents):
             control = path / "cgroup.subtree_control"
-            if control.exists() and "memory" in control.read_text().split():
+            if control.exists() and controller in control.read_text().split():
                 return path, False
     return None
 
 
 @contextmanager
 def limited(size_bytes: int) -> Iterator[Cgroup | None]:
+    """As :func:`made`, with this much memory."""
+    with made("memory") as group:
+        if group is not None:
+            group.limit(size_bytes)
+        yield group
+
+
+@contextmanager
+def made(controller: str) -> Iterator[Cgroup | None]:
     """None where this process may make none. Its processes must have been ended when the block ends."""
-    found = _parent()
+    found = _parent(controller)
     if found is None or not os.access(found[0], os.W_OK):
         yield None
         return
     group = Cgroup(found[0] / f"shoal-test-{os.getpid()}", is_v1=found[1])
     group.path.mkdir()
     try:
-        group.limit(size_bytes)
         yield group
     finally:
         wait_until(lambda: not (group.path / "cgroup.procs").read_text(), "the cgroup is empty")
