@@ -85,7 +85,7 @@ install_python() {
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
     "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
-    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,*/native/*.py,*/native/*.[ch],transport/*/*.[ch],fs/{engine,native/*}/*.[ch]} | sha256sum | cut -c -64) $ROOT"
+    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,*/native/*.py,*/native/*.[ch],{transport,mds}/*/*.[ch],fs/{engine,native/*}/*.[ch]} | sha256sum | cut -c -64) $ROOT"
     if [ -x "$VENV/bin/shoal" ] && grep -qxF "$wanted $extras" "$stamp" 2>/dev/null; then
         return 0
     fi

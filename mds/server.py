@@ -49,7 +49,7 @@ from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.membership import founders, founding
-from shoalfs.mds.raft.messages import PEER, peer_name
+from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.raft.node import RaftNode, boot_clock
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
@@ -299,7 +299,7 @@ async def _serve(
         checkers = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         checkers.install(service, metadata.leading)
         service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
-        service.add(PEER, raft.handle_peer)
+        raft.install(service)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
         grants = GrantService(store, batcher, state, metadata, service)

@@ -73,7 +73,12 @@ class ThisMachine:
 
     def native_extension(self) -> str:
         try:
-            for name in ("transport.carriers._payloads", "fs.engine._read_engine", "chunkserver.native._chunk_reads"):
+            for name in (
+                "transport.carriers._payloads",
+                "fs.engine._read_engine",
+                "chunkserver.native._chunk_reads",
+                "mds.raft._appender",
+            ):
                 loading.load(f"shoalfs.{name}", object)
             from shoalfs.fs.native import loader  # noqa: F401
         except UserError as error:

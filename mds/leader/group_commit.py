@@ -11,9 +11,10 @@ nor does Raft. With one for each entry, slow syncs would let all wait until thei
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from functools import partial
 from typing import Final, cast
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import NotLeader, Overloaded, PosixError, ShoalError
@@ -29,6 +30,7 @@ from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.raft.interfaces import ReplicatedLog
+from shoalfs.transport.rpc.reactor import Trigger
 
 ENTRIES_IN_FLIGHT_MAX: Final = 2
 REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server that waits longer asks again
@@ -41,8 +43,7 @@ Done = Callable[[int, list[Outcome]], None]
 Failed = Callable[[ShoalError], None]
 
 
-@dataclass(slots=True)
-class _Submission:
+class _Submission(msgspec.Struct):
     """Commands that came together and are answered together, though they may be in more than one entry."""
 
     done: Done
@@ -76,8 +77,7 @@ def _always() -> bool:
     return True
 
 
-@dataclass(eq=False, slots=True)
-class _Waiting:
+class _Waiting(msgspec.Struct, eq=False):
     session: SessionId
     command: Command
     size_bytes: int
@@ -116,7 +116,8 @@ class GroupCommit:
         self._is_quick = is_quick  # of a registration
         self._queue: deque[_Waiting] = deque()
         self._registrations: deque[_Waiting] = deque()
-        self._work = trio.lowlevel.ParkingLot()
+        self._trigger = Trigger(self._propose_queued)  # so the commands of one round share an entry
+        self._in_flight = 0
         self.entries = 0
         self.commands = 0
 
@@ -128,8 +129,8 @@ class GroupCommit:
     async def submit(self, session: SessionId, commands: Sequence[Command]) -> tuple[int, list[Outcome]]:
         """Have the commands committed and applied, in order.
 
-        Returns the index of the entry that held the last one, and their outcomes. Raises what :meth:`begin` and
-        :meth:`ReplicatedLog.propose` raise. Cancelled: the commands may still be applied.
+        Returns the index of the entry that held the last one, and their outcomes. Raises the errors of :meth:`begin`
+        and :meth:`ReplicatedLog.begin_proposal`. Cancelled: the commands may still be applied.
         """
         if not commands:
             await trio.lowlevel.checkpoint()
@@ -174,30 +175,25 @@ class GroupCommit:
         if registers and len(self._registrations) >= REGISTRATIONS_QUEUED_MAX:
             raise Overloaded("too many targets are registering")
         submission = _Submission(done, failed, is_valid, [None] * len(commands), len(commands))
-        waiting = [
-            _Waiting(session, command, len(memoryview(command.body)) + COMMAND_OVERHEAD_BYTES, submission, position)
-            for position, command in enumerate(commands)
-        ]
-        if any(w.size_bytes > COMMAND_BYTES_MAX for w in waiting):
-            raise PosixError(_E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
+        waiting = []
+        for position, command in enumerate(commands):
+            size_bytes = len(command.body) + COMMAND_OVERHEAD_BYTES
+            if size_bytes > COMMAND_BYTES_MAX:
+                raise PosixError(_E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
+            waiting.append(_Waiting(session, command, size_bytes, submission, position))
         (self._registrations if registers else self._queue).extend(waiting)
-        self._work.unpark()
+        if self._in_flight < ENTRIES_IN_FLIGHT_MAX:
+            self._trigger.fire()
 
     async def run(self) -> None:
         """Propose entries until cancelled, ENTRIES_IN_FLIGHT_MAX at a time."""
-        async with trio.open_nursery() as nursery:
-            for _ in range(ENTRIES_IN_FLIGHT_MAX):
-                nursery.start_soon(self._propose_forever)
+        await self._trigger.run()
 
-    async def _propose_forever(self) -> None:
-        while True:
-            while not self.queued:
-                await self._work.park()
-            self._queue.extendleft(reversed(self._next_registrations()))
-            batch = take_batch(self._queue)
-            if self.queued:
-                self._work.unpark()  # more than one entry is waiting: wake the other proposer, too
-            await self._propose(batch)
+    def _propose_queued(self) -> None:
+        while (self._queue or self._registrations) and self._in_flight < ENTRIES_IN_FLIGHT_MAX:
+            if self._registrations:
+                self._queue.extendleft(reversed(self._next_registrations()))
+            self._propose(take_batch(self._queue))
 
     def _next_registrations(self) -> list[_Waiting]:
         taken: list[_Waiting] = []
@@ -207,7 +203,7 @@ class GroupCommit:
                 break
         return taken
 
-    async def _propose(self, batch: list[_Waiting]) -> None:
+    def _propose(self, batch: list[_Waiting]) -> None:
         refused = [w for w in batch if not w.submission.is_valid()]
         if refused:
             batch = [w for w in batch if w not in refused]
@@ -218,12 +214,21 @@ class GroupCommit:
         commands = [(w.session, w.command) for w in batch]
         entry = encode_entry(self._now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
+        self._in_flight += 1
         try:
-            index, outcomes = await self._log.propose(entry, alone=not self.queued)
+            self._log.begin_proposal(entry, partial(self._ended, batch))
         except ShoalError as error:
+            self._ended(batch, error)
+
+    def _ended(self, batch: list[_Waiting], result: tuple[int, list[Outcome]] | ShoalError) -> None:
+        self._in_flight -= 1
+        if self._queue or self._registrations:
+            self._trigger.fire()
+        if isinstance(result, ShoalError):
             for w in batch:
-                w.submission.fail(error)
+                w.submission.fail(result)
             return
+        index, outcomes = result
         assert len(outcomes) == len(batch), (len(outcomes), len(batch))
         self.entries += 1
         self.commands += len(batch)

@@ -4,12 +4,16 @@
 `mds/raft/node.py` implements the first over pysyncobj; tests have a one-node implementation that applies at once.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import Members
+
+Proposed = Callable[[tuple[int, Any] | ShoalError], None]
+"""Gets the index of an entry, and what the state machine returned for it; or the error."""
 
 
 class StateMachine(Protocol):
@@ -39,14 +43,13 @@ class StateMachine(Protocol):
 class ReplicatedLog(Protocol):
     """A log on which a group of nodes agrees."""
 
-    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, Any]:
-        """Append ``entry`` (at most ENTRY_BYTES_MAX), wait until a quorum has it on disk and it is applied here.
+    def begin_proposal(self, entry: bytes, done: Proposed) -> None:
+        """Append ``entry`` (at most ENTRY_BYTES_MAX). ``done`` is called when a quorum has it on disk and it is applied
+        here: in the order of the log, and never from within this call. What it raises ends the node.
 
-        Returns its index, and what the state machine returned. Raises NotLeader if this node does not lead (the entry
-        was not appended), and PeerUnreachable if leadership was lost meanwhile (it may or may not be applied: repeat
-        the same commands at the new leader, they apply at most once). Cancelled: as PeerUnreachable.
-
-        ``alone``: no other entry is about to follow that could share the sync. Then other tasks may get no turn.
+        Raises NotLeader if this node does not lead, and Overloaded; then the entry was not appended. ``done`` gets
+        PeerUnreachable if leadership was lost meanwhile (the entry may or may not be applied: repeat the same commands
+        at the new leader, they apply at most once). It is not called once the node has ended.
         """
 
     def may_serve_reads(self) -> bool:

@@ -5,7 +5,6 @@ records are never cut off; a log that has lost such bytes refuses to open.
 
 The event loop appends in memory, and takes a batch of all that is new. One worker thread writes and syncs it, and the
 loop then records that it is durable. One batch at a time is in flight; what is appended meanwhile is in the next one.
-The loop waits for the disk two milliseconds at most (`process/short_call.py`).
 
 Durable steps, and what a crash between them leaves:
 
@@ -35,15 +34,26 @@ Known limit: damage in the very last batch looks like a torn tail, and is cut of
 import logging
 import os
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from shoalfs.base.errors import StorageFailed, UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import MIB, NODE_MAX
-from shoalfs.mds.raft.journal_files import begin_segment, make_segment, segment_name, write_all, write_room
+from shoalfs.mds.raft.journal_files import (
+    Appender,
+    File,
+    Sync,
+    appender_class,
+    begin_segment,
+    make_segment,
+    segment_name,
+)
 from shoalfs.mds.raft.journal_format import (
     FORMAT_VERSION,
     SEGMENT_HEADER_BYTES,
@@ -87,8 +97,7 @@ class _Segment:
     index_max: int  # the highest index of any entry in it, including void ones
 
 
-@dataclass(frozen=True, slots=True)
-class Batch:
+class Batch(msgspec.Struct, frozen=True):
     """All that was appended since the last batch. Opaque to the caller."""
 
     records: tuple[Record, ...]
@@ -102,7 +111,7 @@ class Batch:
 class Journal:
     """The log of one node, read completely when it is opened. One process at a time.
 
-    ``sync_file`` is fdatasync, except in simulations.
+    ``sync_file`` replaces fdatasync, in simulations. Attributes are for reading only.
     """
 
     def __init__(
@@ -111,22 +120,22 @@ class Journal:
         cluster_id: bytes,
         node: NodeId,
         *,
-        sync_file: Callable[[int], None] = os.fdatasync,
+        sync_file: Sync | None = None,
     ) -> None:
         """Raises JournalRefused, and JournalFailed if its disk cannot be written."""
         self._directory = directory
         self._cluster_id = cluster_id
         self._node = node
         self._sync_file = sync_file
-        self._entries: list[Entry] = []  # the first is the base: applied, without its command; never empty
-        self._bytes = 0  # of the commands in _entries
+        self.entries: list[Entry] = []  # the first is the base: applied, without its command; never empty
+        self._bytes = 0  # of the commands in entries
         self._appended_bytes = 0
-        self._log_id = b""
+        self.log_id = b""  # random; created with the log, and never changed
         self._term = 0
         self._voted_for = 0
-        self._position = 0  # number of the last record appended
-        self._hard_state_position = 0  # number of the last record with a hard state. Invariant: <= _position
-        self._durable_position = 0  # number of the last record that is on disk. Invariant: <= _position
+        self.position = 0  # number of the last record appended
+        self._hard_state_position = 0  # number of the last record with a hard state. Invariant: <= position
+        self.durable_position = 0  # number of the last record that is on disk. Invariant: <= position
         self._durable_index = 0  # Invariant: <= last_index
         self._lowest_cut: int | None = None  # the lowest END since the batch in flight was taken
         self._pending: list[Record] = []
@@ -134,10 +143,10 @@ class Journal:
         self._failed = False
         self._segments: list[_Segment] = []  # oldest first; the last one is written to
         self._salt = 0  # of the last segment
-        self._tail_offset = 0  # where the next batch goes in the last segment; the worker thread's during a write
-        self._room_end = 0  # up to here the last segment has bytes already; the worker thread's as well
+        self._tail_offset = 0  # where the next batch goes in the last segment
+        self._room_end = 0  # up to here the last segment has bytes already, if its disk had room
         self._lock = _lock_directory(directory)
-        self._tail = -1  # the last segment's descriptor
+        self._tail = -1  # the last segment's descriptor; the worker thread's during a write
         try:
             self._open_segments()
         except BaseException:
@@ -147,27 +156,17 @@ class Journal:
 
     # --- its content ----------------------------------------------------------------------------------------
     @property
-    def log_id(self) -> bytes:
-        """A random id that is created with the log and never changes."""
-        return self._log_id
-
-    @property
-    def entries(self) -> list[Entry]:
-        """The base and the entries after it. Read only."""
-        return self._entries
-
-    @property
     def base_index(self) -> int:
         """The log has the entries after this index; of this one only the term is known."""
-        return self._entries[0][1]
+        return self.entries[0][1]
 
     @property
     def last_index(self) -> int:
-        return self._entries[-1][1]
+        return self.entries[-1][1]
 
     @property
     def last_term(self) -> int:
-        return self._entries[-1][2]
+        return self.entries[-1][2]
 
     @property
     def bytes_in_memory(self) -> int:
@@ -188,18 +187,9 @@ class Journal:
         return self._voted_for
 
     @property
-    def position(self) -> int:
-        """The number of records that were ever appended."""
-        return self._position
-
-    @property
     def hard_state_position(self) -> int:
         """The position at which term and vote last changed."""
         return self._hard_state_position
-
-    @property
-    def durable_position(self) -> int:
-        return self._durable_position
 
     @property
     def durable_index(self) -> int:
@@ -209,7 +199,7 @@ class Journal:
     def term_at(self, index: int) -> int | None:
         """The term of an entry, or None if the log does not have it."""
         offset = index - self.base_index
-        return self._entries[offset][2] if 0 <= offset < len(self._entries) else None
+        return self.entries[offset][2] if 0 <= offset < len(self.entries) else None
 
     def check_holds(self, applied: int) -> None:
         """Raises JournalRefused unless the log has the entries after the store's last one."""
@@ -222,13 +212,13 @@ class Journal:
     def slice(self, first: int, count: int) -> list[Entry]:
         offset = first - self.base_index
         assert offset > 0, (first, self.base_index)
-        return self._entries[offset : offset + count]
+        return self.entries[offset : offset + count]
 
     # --- for the event loop ---------------------------------------------------------------------------------
     def append(self, index: int, term: int, command: bytes) -> None:
         assert index == self.last_index + 1, (index, self.last_index)
         assert term >= self.last_term, (term, self.last_term)
-        self._entries.append((command, index, term))
+        self.entries.append((command, index, term))
         self._bytes += len(command)
         self._appended_bytes += len(command)
         self._add(Record(Kind.ENTRY, index, term, command))
@@ -259,30 +249,31 @@ class Journal:
         assert term > self._term or self._voted_for in (0, voted_for), "a vote is never taken back"
         self._term, self._voted_for = term, voted_for
         self._add(Record(Kind.HARD_STATE, voted_for, term))
-        self._hard_state_position = self._position
+        self._hard_state_position = self.position
 
     def take_batch(self) -> Batch | None:
-        """All that is new, for `write` and then for `batch_written`; None if there is nothing."""
+        """All that is new, for `write` or `job_of`, and then for `batch_written`; None if there is nothing."""
         assert self._under_way is None
         if not self._pending:
             return None
-        first_number = self._position - len(self._pending) + 1
+        first_number = self.position - len(self._pending) + 1
         segment = self._next_segment(first_number) if self._tail_offset >= LOG_SEGMENT_BYTES else None
         records = tuple(self._pending)
         self._pending.clear()
         self._lowest_cut = None
         self._taken = self._state()
-        self._segments[-1].index_max = max(
-            [self._segments[-1].index_max, *(r.index for r in records if r.kind is Kind.ENTRY)]
-        )
-        batch = Batch(records, first_number, self._durable_position, self._salt, self.last_index, segment)
+        newest = self._segments[-1]
+        for record in records:
+            if record.index > newest.index_max and record.kind is Kind.ENTRY:
+                newest.index_max = record.index
+        batch = Batch(records, first_number, self.durable_position, self._salt, self.last_index, segment)
         self._under_way = batch
         return batch
 
     def batch_written(self, batch: Batch) -> None:
         assert batch is self._under_way
         self._under_way = None
-        self._durable_position = batch.first_number + len(batch.records) - 1
+        self.durable_position = batch.first_number + len(batch.records) - 1
         # What was cut and appended again since the batch was taken is in the next one.
         lowest = batch.last_index if self._lowest_cut is None else self._lowest_cut
         self._durable_index = min(batch.last_index, lowest)
@@ -302,34 +293,49 @@ class Journal:
         del self._segments[:count]
         base_offset = self._segments[0].end_index - self.base_index
         if paths and base_offset > 0:
-            self._bytes -= sum(len(entry[0]) for entry in self._entries[: base_offset + 1])
-            _, base_index, base_term = self._entries[base_offset]
-            self._entries[: base_offset + 1] = [(b"", base_index, base_term)]
+            self._bytes -= sum(len(entry[0]) for entry in self.entries[: base_offset + 1])
+            _, base_index, base_term = self.entries[base_offset]
+            self.entries[: base_offset + 1] = [(b"", base_index, base_term)]
         return paths
 
-    # --- for the worker thread ------------------------------------------------------------------------------
-    def write(self, batch: Batch) -> None:
-        """Write and sync. Raises JournalFailed."""
+    # --- the disk -------------------------------------------------------------------------------------------
+    def new_appender(self) -> Appender:
+        return appender_class()(self._sync_file)
+
+    def job_of(self, batch: Batch) -> tuple[File, bytes, int, int]:
+        """The arguments with which an Appender writes the batch. Call it once."""
         assert not self._failed
+        file: File = self._tail
+        if batch.segment is not None:
+            file = partial(self._change_segment, self._tail_offset, *batch.segment)
+            self._tail_offset = self._room_end = SEGMENT_HEADER_BYTES
+        data, offset, zero_bytes = encode_batch(batch), self._tail_offset, 0
+        self._tail_offset += len(data)
+        if self._tail_offset > self._room_end and len(data) < _LARGE_BATCH_BYTES:
+            zero_bytes, self._room_end = _ROOM_BYTES, self._tail_offset + _ROOM_BYTES
+        return file, data, offset, zero_bytes
+
+    def _change_segment(self, end_offset: int, path: Path, header: SegmentHeader) -> int:
+        os.ftruncate(self._tail, end_offset)
+        os.close(self._tail)
+        self._tail = -1
+        self._tail = begin_segment(path, header)
+        return self._tail
+
+    def write(self, batch: Batch) -> None:
+        """Write and sync, in this thread. Raises JournalFailed."""
         try:
-            if batch.segment is not None:
-                os.ftruncate(self._tail, self._tail_offset)
-                os.close(self._tail)
-                self._tail = -1
-                self._tail = begin_segment(*batch.segment)
-                self._tail_offset = self._room_end = SEGMENT_HEADER_BYTES
-            data = encode_batch(batch)
-            write_all(self._tail, data, self._tail_offset)
-            if self._tail_offset + len(data) > self._room_end and len(data) < _LARGE_BATCH_BYTES:
-                self._room_end = write_room(self._tail, self._tail_offset + len(data), _ROOM_BYTES)
-            self._sync_file(self._tail)
-            self._tail_offset += len(data)
+            self.new_appender().write(*self.job_of(batch))
         except OSError as error:
-            self._failed = True
-            raise JournalFailed(f"cannot write the log in {self._directory}: {error}") from error
+            raise self.failure(error) from error
+
+    def failure(self, error: OSError) -> JournalFailed:
+        """The error to raise when a write has failed. No other may follow."""
+        self._failed = True
+        return JournalFailed(f"cannot write the log in {self._directory}: {error}")
 
     def abandon_write(self) -> JournalFailed:
-        """The error to raise when the thread has not returned from `write`. It keeps the file, which nothing else
+        """The error to raise when the thread has not returned from a write. It keeps the file, which nothing else
         uses."""
         self._failed = True
         self._tail = -1
@@ -363,7 +369,7 @@ class Journal:
     # --- inside ---------------------------------------------------------------------------------------------
     def _add(self, record: Record) -> None:
         self._pending.append(record)
-        self._position += 1
+        self.position += 1
 
     def _cut(self, index: int, term: int) -> None:
         """End the log with (index, term). This may be before the base while an old segment is read again."""
@@ -371,12 +377,12 @@ class Journal:
         if keep <= 0:
             self._replace_base(index, term)
             return
-        self._bytes -= sum(len(entry[0]) for entry in self._entries[keep:])
-        del self._entries[keep:]
+        self._bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
+        del self.entries[keep:]
 
     def _replace_base(self, index: int, term: int) -> None:
         self._bytes = 0
-        self._entries = [(b"", index, term)]
+        self.entries = [(b"", index, term)]
 
     def _state(self) -> tuple[int, int, int, int]:
         return self.last_index, self.last_term, self._term, self._voted_for
@@ -384,7 +390,7 @@ class Journal:
     def _next_segment(self, first_number: int) -> tuple[Path, SegmentHeader]:
         self._salt = secrets.randbits(64)
         header = SegmentHeader(
-            FORMAT_VERSION, self._node, self._cluster_id, self._log_id, self._salt, first_number, *self._taken
+            FORMAT_VERSION, self._node, self._cluster_id, self.log_id, self._salt, first_number, *self._taken
         )
         path = self._directory / segment_name(first_number)
         self._segments.append(_Segment(path, header.end_index, 0))
@@ -404,9 +410,9 @@ class Journal:
         try:
             self._tail = make_segment(paths[-1], data[: self._tail_offset])
         except OSError as error:
-            raise JournalFailed(f"cannot write the log in {self._directory}: {error}") from error
+            raise self.failure(error) from error
         self._durable_index = self.last_index
-        self._durable_position = self._position
+        self.durable_position = self.position
 
     def _read_segment(self, path: Path, *, is_last: bool) -> bytes:
         data = path.read_bytes()
@@ -444,11 +450,11 @@ class Journal:
             raise JournalRefused(f"{path}: this log is of node {header.node}, not of node {self._node}")
         state = (header.end_index, header.end_term, header.current_term, header.voted_for)
         if not self._segments:
-            self._entries = [(b"", header.end_index, header.end_term)]
+            self.entries = [(b"", header.end_index, header.end_term)]
             self._term, self._voted_for = header.current_term, header.voted_for
-            self._position = header.first_number - 1
-            self._log_id = header.log_id
-        elif header.log_id != self._log_id or header.first_number != self._position + 1 or state != self._state():
+            self.position = header.first_number - 1
+            self.log_id = header.log_id
+        elif header.log_id != self.log_id or header.first_number != self.position + 1 or state != self._state():
             raise JournalRefused(f"{path}: it does not continue the segment before it; one is missing or damaged")
         return header
 
@@ -457,7 +463,7 @@ class Journal:
         if record.kind is Kind.ENTRY:
             if index != self.last_index + 1 or term < self.last_term:
                 raise JournalRefused(f"{path}: entry {index} of term {term} does not follow {self.last_index}")
-            self._entries.append((record.payload, index, term))
+            self.entries.append((record.payload, index, term))
             self._bytes += len(record.payload)
             segment.index_max = max(segment.index_max, index)
         elif record.kind is Kind.HARD_STATE:
@@ -466,7 +472,7 @@ class Journal:
             self._replace_base(index, term)
         else:
             self._cut(index, term)
-        self._position += 1
+        self.position += 1
 
 
 def read_owner(directory: Path) -> SegmentHeader | None:
@@ -499,10 +505,8 @@ def create_journal(directory: Path, cluster_id: bytes, node: NodeId, log_id: byt
 
 
 def encode_batch(batch: Batch) -> bytes:
-    return b"".join(
-        encode_record(record, batch.first_number + nth, batch.synced, batch.salt)
-        for nth, record in enumerate(batch.records)
-    )
+    numbered = enumerate(batch.records, batch.first_number)
+    return b"".join([encode_record(record, number, batch.synced, batch.salt) for number, record in numbered])
 
 
 def _lock_directory(directory: Path) -> int:

@@ -4,12 +4,47 @@
 """
 
 import contextlib
-import errno
 import os
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
+from typing import Protocol, cast
 
 from shoalfs.mds.raft.journal_format import SegmentHeader, encode_header
 from shoalfs.process.new_file import sync_directory
+from shoalfs.transport.native import loading
+
+File = int | Callable[[], int]
+"""A descriptor, or a function that the writing thread calls to get one."""
+Sync = Callable[[int], None]
+
+
+class Appender(Protocol):
+    """`mds/raft/appender.c`. One write at a time, and none after one that has failed."""
+
+    def write(self, file: File, data: bytes, offset: int, zero_bytes: int, /) -> None:
+        """Write the data, then the zeros if the disk has room for them, and sync. Raises OSError."""
+
+    def submit(self, file: File, data: bytes, offset: int, zero_bytes: int, /) -> None:
+        """Leave the same to the thread in :meth:`serve`."""
+
+    def serve(self) -> None:
+        """Do what is submitted until :meth:`stop`. Raises OSError."""
+
+    def stop(self) -> None:
+        """What was submitted is still written."""
+
+    def fileno(self) -> int:
+        """Readable while :meth:`take_written` would return True."""
+
+    def take_written(self) -> bool:
+        """True once for each submitted write, when it is durable."""
+
+
+@cache
+def appender_class() -> Callable[[Sync | None], Appender]:
+    """Its argument replaces fdatasync. Raises UserError."""
+    return cast("Callable[[Sync | None], Appender]", loading.load("shoalfs.mds.raft._appender", object).Appender)
 
 
 def segment_name(first_number: int) -> str:
@@ -27,7 +62,7 @@ def make_segment(path: Path, content: bytes) -> int:
     descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with contextlib.ExitStack() as undo:
         undo.callback(os.close, descriptor)
-        write_all(descriptor, content, 0)
+        _write_all(descriptor, content, 0)
         os.fsync(descriptor)
         temporary.rename(path)
         sync_directory(path.parent)
@@ -35,20 +70,7 @@ def make_segment(path: Path, content: bytes) -> int:
     return descriptor
 
 
-def write_room(descriptor: int, offset: int, size_bytes: int) -> int:
-    """Write zeros from ``offset`` on. Returns where they end: at ``offset`` if the disk is full, because then the space
-    is for the log itself."""
-    try:
-        write_all(descriptor, bytes(size_bytes), offset)
-    except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        os.ftruncate(descriptor, offset)
-        return offset
-    return offset + size_bytes
-
-
-def write_all(descriptor: int, data: bytes, offset: int) -> None:
+def _write_all(descriptor: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
         written = os.pwrite(descriptor, view, offset)

@@ -355,8 +355,9 @@ class RaftMember:
         self._note_matches()
         self._step()
 
-    def receive(self, message: PeerMessage, payload: memoryview, now: float) -> None:
-        """Process a message of another member. Raises BadMessage, and then nothing has changed.
+    def receive(self, message: PeerMessage, payload: memoryview, now: float, *, steps: bool = True) -> None:
+        """Process a message of another member. Raises BadMessage, and then nothing has changed. Unless it ``steps``,
+        what the message has committed is applied by the next `tick`, which serves many messages.
 
         The sender need not be a member that this node knows, because its log may lack the entry that added it.
         """
@@ -384,7 +385,8 @@ class RaftMember:
                 self._elections.on_stand_now(self._core, self.members, sender, body)
             case Dismissed() as body:
                 self._dismissed = body.reason if self.members.get(sender) else ""
-        self._step()
+        if steps:
+            self._step()
 
     def _is_heard(self, message: PeerMessage) -> bool:
         """Whether the sender's messages are accepted. A member that was removed, or came back without its log, is
@@ -611,9 +613,9 @@ class RaftMember:
     def _follow_members(self) -> None:
         voters, me = self.members.voters, self.members.get(self.node)
         self._is_voter = self.node in voters
-        self._other_voters = voters - {self.node}
+        self.other_voters = voters - {self.node}
         self._address = me.peer_address if me else ""
-        self._core.set_voters(self._other_voters)
+        self._core.set_voters(self.other_voters)
         if self.is_leader and self._leading is not None:
             self._leading.follow(self.members)
             self._note_matches()
@@ -633,7 +635,7 @@ class RaftMember:
         others."""
         if self.is_leader and self._leading is not None:
             agreed = self._leading.agreed_index()
-            for peer in self._other_voters:
+            for peer in self.other_voters:
                 self._core.note_match(peer, agreed)
 
     def _consider_giving_up(self) -> None:

@@ -1,8 +1,9 @@
 """The replicated log: `RaftMember` with a clock, a disk thread and connections. Implements ReplicatedLog.
 
-The member is stepped from one thread. After each step, `_settle` passes on results to their proposers, messages to the
-senders' queues, and new records to the LogWriter. A proposal waits for no timer: append, sync in a thread, apply,
-answer. What is proposed during a sync is in the next one.
+The member is stepped from one thread, and an entry takes no task. Proposals and messages only change the member's
+memory, and fire a trigger. That begins the write, applies what is committed, and in `_settle` passes results to their
+proposers and messages to the network: once for all that came in a round, and never within a caller. What is proposed
+during a sync is in the next one.
 
 If the disk or the state machine fails, the exception leaves `run`, and the process ends; the group goes on without it.
 """
@@ -13,7 +14,6 @@ import random
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -25,25 +25,27 @@ from shoalfs.base.errors import (
     NotLeader,
     Overloaded,
     PeerUnreachable,
+    ShoalError,
     UserError,
 )
 from shoalfs.base.ids import NodeId
-from shoalfs.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QUEUED_MAX
+from shoalfs.base.limits import NODE_MAX, PROPOSALS_QUEUED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.group_clock import GroupClock
-from shoalfs.mds.raft.interfaces import StateMachine
+from shoalfs.mds.raft.interfaces import Proposed, StateMachine
 from shoalfs.mds.raft.journal import Journal
 from shoalfs.mds.raft.log_writer import LogWriter
-from shoalfs.mds.raft.member import Outgoing, RaftMember
-from shoalfs.mds.raft.messages import PEER, PeerMessage, peer_name
+from shoalfs.mds.raft.member import RaftMember
+from shoalfs.mds.raft.messages import PEER, Appended, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
-from shoalfs.transport.rpc.service import Call
+from shoalfs.transport.rpc.reactor import Trigger
+from shoalfs.transport.rpc.service import Call, Done, Service
 
 log: Final = logging.getLogger("shoal.mds.raft")
 
@@ -60,7 +62,7 @@ _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and 
 class PeerNetwork(Protocol):
     """What this module needs of :class:`~shoalfs.transport.rpc.client_pool.Network`."""
 
-    async def notify(
+    def notify_now(
         self, address: str, method: Method[Any, Any], request: Any, payload: Sequence[bytes] = ()
     ) -> None: ...
 
@@ -70,25 +72,27 @@ def boot_clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-@dataclass(slots=True)
 class _Waiter:
-    done: trio.Event = field(default_factory=trio.Event)
-    applied: bool = False
-    result: Any = None
+    """A task's wait for its proposal."""
 
+    def __init__(self) -> None:
+        self._ended = trio.Event()
 
-@dataclass(slots=True)
-class _Outbox:
-    """Messages that wait for one node's connection: at most PEER_QUEUE_MAX. Raft tolerates the loss of further ones."""
+    def done(self, result: tuple[int, Any] | ShoalError) -> None:
+        self._result = result
+        self._ended.set()
 
-    queue: deque[Outgoing] = field(default_factory=deque)
-    filled: trio.Event = field(default_factory=trio.Event)
+    async def result(self) -> tuple[int, Any]:
+        await self._ended.wait()
+        if isinstance(self._result, ShoalError):
+            raise self._result
+        return self._result
 
 
 class RaftNode:
     """One member of the metadata group. ReplicatedLog says what its calls promise.
 
-    ``service.add(PEER, node.handle_peer)`` and ``await nursery.start(node.run)`` start it. The caller closes the
+    ``node.install(service)`` and ``await nursery.start(node.run)`` start it. The caller closes the
     journal, after ``run`` has ended.
     """
 
@@ -118,18 +122,18 @@ class RaftNode:
         self._group_clock = GroupClock()
         self._leads_since = -math.inf
         self._guard = RaftMember(node, members, journal, machine, times, self._clock(), random.random)
-        self._outboxes: dict[NodeId, _Outbox] = {}  # at most NODE_MAX
         self._strangers: dict[NodeId, str] = {}  # addresses of nodes that only other members know as members yet
-        self._nursery: trio.Nursery | None = None
-        self._waiting: dict[tuple[int, int], _Waiter] = {}  # (index, term) -> its proposer
-        self._leading_term = 0  # Invariant: every key of _waiting is of this term
+        self._waiting: dict[tuple[int, int], Proposed] = {}  # (index, term) -> its proposer
+        self._leading_term = 0  # as of the last step
         self._serves_reads_until = -math.inf  # as of the last step
         self._round_at = -math.inf  # when followers were last asked for a read; inf: they are about to be
         self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
         self._readers: deque[tuple[float, trio.Event]] = deque()  # at the barrier, and since when
         self._tick_at = math.inf
         self._writer = LogWriter(journal, self._clock, self._synced)
-        self._unsent = trio.Event()
+        self._trigger = Trigger(self._advance)
+        self._has_unsent = False
+        self._must_step = False  # for a message
         self._reports = Reports(self._guard, journal, self._group_clock, self._clock())
         self.counters: Counter[str] = Counter()
         self.syncs = self._writer.syncs
@@ -139,35 +143,20 @@ class RaftNode:
     def node(self) -> NodeId:
         return self._guard.node
 
-    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, Any]:
-        """See ReplicatedLog.
-
-        Also raises Overloaded: too many entries wait, or the store's checkpoint is far behind.
-        """
+    def begin_proposal(self, entry: bytes, done: Proposed) -> None:
+        """See ReplicatedLog. Overloaded: too many entries wait, or the store's checkpoint is far behind."""
         if not self._guard.is_leader:
-            await trio.lowlevel.checkpoint()
             raise NotLeader(self.leader_address())
         if len(self._waiting) >= PROPOSALS_QUEUED_MAX:
             raise Overloaded("too many entries wait for the group")
-        return await self._applied(self._guard.propose(entry, self._clock()), alone=alone)
+        self._waiting[self._guard.propose(entry, self._clock())] = done
+        self._send_soon()
 
-    async def _applied(self, key: tuple[int, int], *, alone: bool = False) -> tuple[int, Any]:
-        """Wait until the entry (index, term), just appended, is applied. Raises PeerUnreachable."""
-        waiter = self._waiting[key] = _Waiter()
-        try:
-            if self._guard.followers:
-                self._unsent.set()  # wakes the flush loop after all tasks that are about to propose now
-            if alone and not self._guard.followers:
-                self._writer.sync_briefly()
-            else:
-                self._writer.wake()
-            if not waiter.applied:
-                await waiter.done.wait()
-        finally:
-            self._waiting.pop(key, None)
-        if not waiter.applied:
-            raise PeerUnreachable("leadership was lost before the entry was applied here")
-        return key[0], waiter.result
+    async def propose(self, entry: bytes) -> tuple[int, Any]:
+        """As :meth:`begin_proposal`, for a task. Cancelled: the entry may still be applied."""
+        await trio.lowlevel.checkpoint()
+        self.begin_proposal(entry, (waiter := _Waiter()).done)
+        return await waiter.result()
 
     def may_serve_reads(self) -> bool:
         return self._clock() < self._serves_reads_until
@@ -197,8 +186,8 @@ class RaftNode:
             self._readers.popleft()[1].set()
         # One round at a time. If its messages get lost, heartbeats replace them.
         if self._readers and confirmed_at >= self._round_at:
-            self._round_at = math.inf  # the flush loop sends it, once for all readers of this turn
-            self._unsent.set()
+            self._round_at = math.inf  # the trigger sends it, once for all readers of this round
+            self._send_soon()
 
     def leader_address(self) -> str:
         leader = self._guard.leader
@@ -219,10 +208,7 @@ class RaftNode:
 
     def time_ns(self) -> int:
         """The time of day for entries that this node proposes, see `GroupClock.time_ns`."""
-        return self._group_clock.time_ns(self._wall_ns(), self._other_voters(), self._leads_since, self._clock())
-
-    def _other_voters(self) -> frozenset[NodeId]:
-        return self._guard.members.voters - {self.node}
+        return self._group_clock.time_ns(self._wall_ns(), self._guard.other_voters, self._leads_since, self._clock())
 
     def status(self) -> RaftStatus:
         guard = self._guard
@@ -251,9 +237,10 @@ class RaftNode:
         if not self._guard.is_leader:
             await trio.lowlevel.checkpoint()
             raise NotLeader(self.leader_address())
-        key = self._guard.propose_members(change, self._clock())
-        self._settle()
-        await self._applied(key)
+        self._waiting[self._guard.propose_members(change, self._clock())] = (waiter := _Waiter()).done
+        self._serves_reads_until = self._guard.serves_reads_until(self._clock())
+        self._send_soon()
+        await waiter.result()
         return self._guard.members
 
     async def settled_members(self) -> Members:
@@ -272,7 +259,8 @@ class RaftNode:
             raise NotLeader(self.leader_address())
         term = self._guard.term
         self._guard.hand_over(node, self._clock())
-        self._settle()
+        self._serves_reads_until = self._guard.serves_reads_until(self._clock())
+        self._trigger.fire()
         while self._guard.is_leader and self._guard.term == term:
             if not self._guard.is_handing_over:
                 raise DeadlineExceeded(
@@ -306,74 +294,66 @@ class RaftNode:
         )
 
     # --- peers ----------------------------------------------------------------------------------------------
-    async def handle_peer(self, call: Call, message: PeerMessage, payload: memoryview) -> Nothing:
+    def install(self, service: Service) -> None:
+        def prompt(call: Call, message: PeerMessage, payload: memoryview, done: Done[Nothing]) -> bool:
+            self._receive(call, message, payload)
+            done(Nothing())
+            return True
+
+        async def handle(call: Call, message: PeerMessage, payload: memoryview) -> Nothing:
+            self._receive(call, message, payload)
+            return Nothing()
+
+        service.add(PEER, handle, prompt)
+
+    def _receive(self, call: Call, message: PeerMessage, payload: memoryview) -> None:
         """Process a message of another member. Invalid ones are counted and dropped."""
+        guard, now = self._guard, self._clock()
         if call.peer.name != peer_name(message.sender):
             self.counters["peer_messages_forged"] += 1
-            return Nothing()
+            return
         if message.address and 0 < message.sender <= NODE_MAX:
             self._strangers[message.sender] = message.address
-        if message.clock_ns and message.sender in self._guard.members.voters:
-            self._group_clock.heard(message.sender, message.clock_ns - self._wall_ns(), self._clock())
+        if message.clock_ns and message.sender in guard.other_voters:
+            self._group_clock.heard(message.sender, message.clock_ns - self._wall_ns(), now)
         try:
-            self._guard.receive(message, payload, self._clock())
+            guard.receive(message, payload, now, steps=False)
         except BadMessage as error:
             self.counters["peer_messages_bad"] += 1
             log.warning("message of %s dropped: %s", call.peer.name, error)
-        self._settle()
-        return Nothing()
+        if not guard.is_leader:
+            self._serves_reads_until = -math.inf
+        may_apply = guard.applied_index < self._journal.durable_index
+        self._must_step |= may_apply or type(message.body) is not Appended or guard.is_handing_over
+        self._trigger.fire()
 
     # --- tasks ----------------------------------------------------------------------------------------------
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take part in the group until cancelled. Raises JournalFailed, what the state machine raises, and UserError if
         this node does not belong to the group any more."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._tick_loop)
-                nursery.start_soon(self._writer.run)
-                nursery.start_soon(self._flush_loop)
-                nursery.start_soon(self._compact_loop)
-                nursery.start_soon(self._backlog_loop)
-                nursery.start_soon(self._members_loop)
-                self._nursery = nursery
-                task_status.started()
-        finally:
-            for waiter in self._waiting.values():
-                waiter.done.set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._tick_loop)
+            nursery.start_soon(self._writer.run)
+            nursery.start_soon(self._trigger.run)
+            nursery.start_soon(self._compact_loop)
+            nursery.start_soon(self._backlog_loop)
+            nursery.start_soon(self._members_loop)
+            task_status.started()
 
     async def _tick_loop(self) -> None:
-        try:
-            while True:
-                now = self._clock()
-                self._guard.tick(now)
-                self._settle()
-                if not self._leading_term or self._waiting:
-                    pause_s = _TICK_SECONDS
-                elif len(self.members.members) > 1 or self._journal.position > self._journal.durable_position:
-                    pause_s = _RESTING_TICK_SECONDS
-                else:
-                    pause_s = until_next_period(_LONE_TICK_SECONDS)
-                self._tick_at = now + pause_s
-                self._writer.tick(pause_s)
-                await trio.sleep(pause_s)
-        finally:
-            self._writer.end_ticks()
-
-    def _synced(self) -> None:
-        self._guard.synced(self._clock())
-        self._settle()
-
-    async def _flush_loop(self) -> None:
-        """Runs after all tasks that propose in this round of the scheduler, so that their entries are sent together."""
         while True:
-            await self._unsent.wait()
-            self._unsent = trio.Event()
             now = self._clock()
-            if self._round_at == math.inf:
-                self._round_at = now
-                self._guard.ask_round(now)
-            self._guard.flush(now)
+            self._guard.tick(now)
             self._settle()
+            if not self._leading_term or self._waiting:
+                pause_s = _TICK_SECONDS
+            elif len(self.members.members) > 1 or self._journal.position > self._journal.durable_position:
+                pause_s = _RESTING_TICK_SECONDS
+            else:
+                pause_s = until_next_period(_LONE_TICK_SECONDS)
+            self._tick_at = now + pause_s
+            self._writer.tick(pause_s)
+            await trio.sleep(pause_s)
 
     async def _compact_loop(self) -> None:
         while True:
@@ -391,7 +371,7 @@ class RaftNode:
             await self._unloaded.wait()
             self._unloaded = trio.Event()
             await self._backlog.load(self._guard.backlog)
-            self._unsent.set()
+            self._send_soon()
 
     async def _members_loop(self) -> None:
         """Make learners voters once they have caught up, and bind members to their logs. End this node if it cannot be
@@ -418,29 +398,41 @@ class RaftNode:
         member = self._guard.members.get(node)
         return self._strangers.get(node) if member is None else member.peer_address
 
-    async def _send_loop(self, node: NodeId, outbox: _Outbox) -> None:
-        while True:
-            if not outbox.queue:
-                outbox.filled = trio.Event()
-                await outbox.filled.wait()
-            message, payload = outbox.queue.popleft()
-            address = self._address_of(node)
-            if address is not None:
-                timed = msgspec.structs.replace(message, clock_ns=self._wall_ns())
-                await self._network.notify(address, PEER, timed, payload)
+    # --- steps ----------------------------------------------------------------------------------------------
+    def _send_soon(self) -> None:
+        self._has_unsent = True
+        self._trigger.fire()
+
+    def _advance(self) -> None:
+        guard, now = self._guard, self._clock()
+        self._writer.wake()  # first, so that the disk works meanwhile
+        if self._must_step:
+            self._must_step = False
+            guard.tick(now)
+        if self._round_at == math.inf:
+            self._round_at = now
+            guard.ask_round(now)
+        if self._has_unsent:
+            self._has_unsent = False
+            guard.flush(now)
+        self._settle()
+
+    def _synced(self) -> None:
+        self._guard.synced(self._clock())
+        self._settle()
 
     def _settle(self) -> None:
         """Pass on what a step of the member has left."""
         guard = self._guard
         self._serves_reads_until = guard.serves_reads_until(self._clock())
+        for message, payload in guard.take_outgoing():
+            if (address := self._address_of(message.receiver)) is not None:
+                timed = msgspec.structs.replace(message, clock_ns=self._wall_ns())
+                self._network.notify_now(address, PEER, timed, payload)
         for applied in guard.take_applied():
-            waiter = self._waiting.get((applied.index, applied.term))
-            if waiter is not None:
-                waiter.applied, waiter.result = True, applied.result
-                waiter.done.set()
-        for outgoing in guard.take_outgoing():
-            self._post(outgoing)
-        if self.term_as_leader() != self._leading_term:
+            if (done := self._waiting.pop((applied.index, applied.term), None)) is not None:
+                done((applied.index, applied.result))
+        if self.term_as_leader() != self._leading_term or (self._waiting and not self._leading_term):
             self._leadership_changed()
         self._reports.look_behind()
         if self._journal.position > self._journal.durable_position:
@@ -452,25 +444,10 @@ class RaftNode:
         if self._readers:
             self._serve_readers()
 
-    def _post(self, outgoing: Outgoing) -> None:
-        node = outgoing.message.receiver
-        outbox = self._outboxes.get(node)
-        if outbox is None:
-            if self._nursery is None:
-                return  # not running yet: lost
-            outbox = self._outboxes[node] = _Outbox()
-            self._nursery.start_soon(self._send_loop, node, outbox)
-        if len(outbox.queue) >= PEER_QUEUE_MAX:
-            self.counters["peer_messages_overflowed"] += 1
-            return
-        outbox.queue.append(outgoing)
-        outbox.filled.set()
-
     def _leadership_changed(self) -> None:
         self._leading_term, self._leads_since = self.term_as_leader(), self._clock()
-        for (_, term), waiter in self._waiting.items():
-            if term != self._leading_term:
-                waiter.done.set()
+        for key in [key for key in self._waiting if key[1] != self._leading_term]:
+            self._waiting.pop(key)(PeerUnreachable("leadership was lost before the entry was applied here"))
         if self._leading_term:
             log.info("node %d leads in term %d", self.node, self._leading_term)
         else:

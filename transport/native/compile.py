@@ -75,8 +75,9 @@ MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
 READ_ENGINE = Extension("fs/engine", "_read_engine")
 PAYLOADS = Extension("transport/carriers", "_payloads")
+APPENDER = Extension("mds/raft", "_appender")
 VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
-EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS)
+EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS, APPENDER)
 
 
 def for_this_machine() -> tuple[Extension, ...]:

@@ -31,6 +31,7 @@ from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
+from shoalfs.mds.raft.interfaces import Proposed
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Call, Service
@@ -74,17 +75,19 @@ class Group:
             self._truth()
         return self.machine.applied_index, outcomes
 
-    async def propose(self, entry: bytes) -> tuple[int, Any]:
-        """Applied after a while, in the order in which they were proposed."""
-        waiting = _Waiting(entry, trio.current_time() + self.chance.choice((0.0005, 0.002, 0.02)))
-        self._in_flight.append(waiting)
-        while (self._in_flight and self._in_flight[0] is not waiting) or trio.current_time() < waiting.due:
+    def append(self, entry: bytes) -> _Waiting:
+        self._in_flight.append(_Waiting(entry, trio.current_time() + self.chance.choice((0.0005, 0.002, 0.02))))
+        return self._in_flight[-1]
+
+    async def commit(self, waiting: _Waiting, done: Proposed) -> None:
+        """Applied after a while, in the order in which they were appended."""
+        while not waiting.lost.is_set():
+            if self._in_flight[0] is waiting and trio.current_time() >= waiting.due:
+                done(self.apply(self._in_flight.popleft().entry))
+                return
             with trio.move_on_after(0.0005):
                 await waiting.lost.wait()
-            if waiting.lost.is_set():
-                raise PeerUnreachable("leadership was lost")
-        self._in_flight.popleft()
-        return self.apply(entry)
+        done(PeerUnreachable("leadership was lost"))
 
     def depose(self) -> None:
         """The leader is none any more. What it had proposed is applied, up to some point, before the next one leads."""
@@ -104,13 +107,15 @@ class Group:
 class Log:
     """What one node sees of the group."""
 
+    nursery: trio.Nursery
+
     def __init__(self, group: Group, node: int) -> None:
         self._group, self.node = group, node
 
-    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, Any]:
+    def begin_proposal(self, entry: bytes, done: Proposed) -> None:
         if not self.may_serve_reads():
             raise NotLeader(self.leader_address())
-        return await self._group.propose(entry)
+        self.nursery.start_soon(self._group.commit, self._group.append(entry), done)
 
     def may_serve_reads(self) -> bool:
         return self._group.leader == self.node
@@ -146,6 +151,7 @@ async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_stat
     rounds = BackgroundPlan(group.store, state, clock, grace_ms=1_000_000_000, out_ms=1_000_000_000)
     duties = BackgroundJobs(rounds, log, batcher, state)
     async with trio.open_nursery() as nursery:
+        log.nursery = nursery
         nursery.start_soon(metadata.run)
         nursery.start_soon(batcher.run)
         nursery.start_soon(duties.run)

@@ -20,21 +20,22 @@ SESSION = SessionId(5)
 class HeldLog:
     """A replicated log that applies an entry when the test says so; the outcome of a command is its slot."""
 
-    def __init__(self) -> None:
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
         self.entries: list[list[Command]] = []
         self.stamps: list[int] = []
         self.gate = trio.Semaphore(0)
         self.fail: Exception | None = None
 
-    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, list[Outcome]]:
+    def begin_proposal(self, entry: bytes, done) -> None:
         decoded = decode_entry(entry)
         self.entries.append([command for _, command in decoded.commands])
         self.stamps.append(decoded.now_ns)
-        index = len(self.entries)
+        self._nursery.start_soon(self._apply, len(self.entries), done)
+
+    async def _apply(self, index: int, done) -> None:
         await self.gate.acquire()
-        if self.fail is not None:
-            raise self.fail
-        return index, [Outcome(0, str(command.slot)) for _, command in decoded.commands]
+        done(self.fail or (index, [Outcome(0, str(command.slot)) for command in self.entries[index - 1]]))
 
 
 def command(slot: int, size_bytes: int = 1) -> Command:
@@ -43,7 +44,7 @@ def command(slot: int, size_bytes: int = 1) -> Command:
 
 @pytest.fixture
 async def held(nursery):
-    log = HeldLog()
+    log = HeldLog(nursery)
     batcher = GroupCommit(log, lambda: 42)
     nursery.start_soon(batcher.run)
     await trio.testing.wait_all_tasks_blocked()
@@ -74,7 +75,7 @@ async def test_registrations_go_one_in_an_entry_and_delay_no_client(held):
 
 
 async def test_quick_registrations_share_an_entry_that_a_slow_one_ends(nursery):
-    log = HeldLog()
+    log = HeldLog(nursery)
     batcher = GroupCommit(log, lambda: 42, is_quick=lambda command: command.slot != 20)
     for slot in range(40):
         batcher.begin(0, [msgspec.structs.replace(command(slot), op=Op.REGISTER_TARGET)], lambda *_: None, pytest.fail)
@@ -152,3 +153,33 @@ async def test_failed_proposal_fails_its_own_commands_only(held):
     log.gate.release()
     _, outcomes = await batcher.submit(SESSION, [command(2)])
     assert outcomes[0].text == "2"
+
+
+async def test_refused_proposals_leave_room_for_later_ones(held, monkeypatch):
+    def refuse(entry, done):
+        raise Overloaded("leadership is being handed over")
+
+    log, batcher = held
+    with monkeypatch.context() as patch:
+        patch.setattr(log, "begin_proposal", refuse)
+        for slot in range(ENTRIES_IN_FLIGHT_MAX + 1):
+            with pytest.raises(Overloaded):
+                await batcher.submit(SESSION, [command(slot)])
+    log.gate.release()
+    assert (await batcher.submit(SESSION, [command(9)]))[0] == 1
+
+
+async def test_command_that_an_answer_begins_follows_all_answers_of_that_entry(held):
+    log, batcher = held
+    answered = []
+
+    def done(index, outcomes):
+        if index == 1:
+            batcher.begin(SESSION, [command(2 + len(answered))], done, pytest.fail)
+        answered.append((index, outcomes[0].text))
+
+    for slot in range(2):
+        batcher.begin(SESSION, [command(slot)], done, pytest.fail)
+        log.gate.release()
+    await trio.testing.wait_all_tasks_blocked()
+    assert answered == [(1, "0"), (1, "1"), (2, "2"), (2, "3")]

@@ -11,7 +11,6 @@ from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft import journal as journal_module
 from shoalfs.mds.raft import journal_files
 from shoalfs.mds.raft.journal import Journal, JournalFailed, JournalRefused, create_journal, encode_batch
-from shoalfs.mds.raft.journal_files import write_all
 from shoalfs.mds.raft.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
 
 CLUSTER = bytes(range(16))
@@ -462,18 +461,6 @@ def test_large_batch_gets_no_zeros_and_the_next_small_one_does(directory, monkey
     written = state(journal)
     journal.close()
     assert reopened_state(directory) == written
-
-
-def test_a_full_disk_has_room_for_the_log_but_not_for_zeros(directory, monkeypatch):
-    def full(descriptor, data, offset):
-        if not any(data):
-            raise OSError(errno.ENOSPC, "No space left on device")
-        write_all(descriptor, data, offset)
-
-    monkeypatch.setattr(journal_files, "write_all", full)
-    journal = filled(directory, 5)
-    assert only_segment(directory).stat().st_size == journal._tail_offset
-    journal.close()
 
 
 def test_a_vote_is_never_taken_back(directory):

@@ -1,18 +1,18 @@
 """One node of the replicated log over a real journal: propose, restart, kill, and the disk's failure."""
 
 import errno
+import os
 import shutil
 import threading
 from collections.abc import Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import Any
 
 import pytest
 import trio
 import trio.testing
 
-from shoalfs.base.errors import NotLeader, PeerUnreachable
+from shoalfs.base.errors import DamagedRecord, NotLeader
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import log_writer
@@ -56,13 +56,13 @@ class Recorder:
 
 
 class NoNetwork:
-    async def notify(self, address: str, method: Any, request: Any, payload: Any = ()) -> None:
+    def notify_now(self, address: str, method: Any, request: Any, payload: Any = ()) -> None:
         raise AssertionError("a single node talks to nobody")
 
 
 @asynccontextmanager
-async def running(directory, machine):
-    journal = Journal(directory, CLUSTER, ME)
+async def running(directory, machine, sync_file=None):
+    journal = Journal(directory, CLUSTER, ME, sync_file=sync_file)
     try:
         raft = RaftNode(ME, MEMBERS, journal, machine, NoNetwork())
         async with trio.open_nursery() as nursery:
@@ -97,31 +97,22 @@ async def test_propose_returns_index_and_result(directory):
     assert (status.leader, status.term, status.commit_index, status.applied_index) == (1, 1, 3, 3)
 
 
-@pytest.mark.parametrize("alone", [False, True])
-async def test_nothing_is_applied_before_it_is_on_disk(directory, monkeypatch, alone):
+async def test_nothing_is_applied_before_it_is_on_disk(directory):
     """While the disk is busy nothing is applied; all that was proposed meanwhile rides on the next sync."""
-    machine = Recorder()
-    gate = trio.Event()
-    writes = []
-    async with running(directory, machine) as raft:
-        real, token = raft._journal.write, trio.lowlevel.current_trio_token()
-
-        def slow(batch):
-            writes.append(len(batch.records))
-            trio.from_thread.run(gate.wait, trio_token=token)
-            real(batch)
-
-        monkeypatch.setattr(raft._journal, "write", slow)
-        async with trio.open_nursery() as nursery:
-            for n in range(10):
-                nursery.start_soon(partial(raft.propose, alone=alone), b"%d" % n)
+    machine, gate, syncs, results = Recorder(), threading.Event(), [], []
+    gate.set()
+    async with running(directory, machine, lambda _descriptor: syncs.append(gate.wait(60))) as raft:
+        gate.clear()
+        syncs.clear()
+        for n in range(10):
+            raft.begin_proposal(b"%d" % n, results.append)
             await trio.testing.wait_all_tasks_blocked()
-            assert machine.commands == []
-            assert raft.status().commit_index == 1
-            gate.set()
-    assert sorted(machine.commands) == [b"%d" % n for n in range(10)]
-    assert sum(writes) == 10
-    assert len(writes) <= 2
+        assert (machine.commands, results, raft.status().commit_index) == ([], [], 1)
+        gate.set()
+        while len(results) < 10:
+            await trio.sleep(0.001)
+    assert results == [(2 + n, b"%d" % n) for n in range(10)]
+    assert len(syncs) == 2
 
 
 async def test_restart_replays_from_the_applied_index(directory):
@@ -276,18 +267,33 @@ def test_a_store_of_another_moment_is_refused(directory):
     journal.close()
 
 
-async def test_a_lone_entry_is_synced_by_its_proposer_whose_failed_sync_ends_the_node(directory, monkeypatch):
-    def full(_descriptor: int) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr("shoalfs.mds.raft.log_writer._SHORT_SYNC_SECONDS", 60)
+async def test_a_write_that_the_kernel_refuses_ends_the_node(directory):
     machine = Recorder()
-    with pytest.RaisesGroup(JournalFailed, flatten_subgroups=True):
+    with pytest.RaisesGroup(pytest.RaisesExc(JournalFailed, match="No space left"), flatten_subgroups=True):
         async with running(directory, machine) as raft:
-            await trio.testing.wait_all_tasks_blocked()
-            with trio.testing.assert_no_checkpoints():
-                assert await raft.propose(b"one", alone=True) == (2, b"ONE")
-            raft._journal._sync_file = full
-            with pytest.raises(PeerUnreachable):
-                await raft.propose(b"two", alone=True)
+            await raft.propose(b"one")
+            os.dup2(full := os.open("/dev/full", os.O_WRONLY), raft._journal._tail)
+            os.close(full)
+            await raft.propose(b"two")
     assert machine.commands == [b"one"]
+
+
+async def test_an_exception_of_a_proposer_ends_the_node(directory):
+    def done(_result):
+        raise DamagedRecord("damaged", b"key")
+
+    with pytest.RaisesGroup(DamagedRecord, flatten_subgroups=True):
+        async with running(directory, Recorder()) as raft:
+            raft.begin_proposal(b"one", done)
+            await trio.sleep_forever()
+
+
+async def test_the_thread_begins_new_segments(directory, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.raft.journal.LOG_SEGMENT_BYTES", 300)
+    entries = [b"%d" % n for n in range(20)]
+    async with running(directory, Recorder()) as raft:
+        for entry in entries:
+            await raft.propose(entry)
+    assert len(list(directory.glob("*.log"))) > 3
+    async with running(directory, again := Recorder()):
+        assert again.commands == entries

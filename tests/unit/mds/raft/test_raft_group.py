@@ -76,7 +76,7 @@ class Group:
                 self.machines[node] = Machine()
                 raft = RaftNode(node, self.members, journal, self.machines[node], network, times=self.times)
                 service = self.services[node] = Service()
-                service.add(PEER, raft.handle_peer)
+                raft.install(service)
                 await nursery.start(serve, carriers, self.members.get(node).peer_address, service, hello)
                 await nursery.start(raft.run)
                 self.nodes[node] = raft
