@@ -121,8 +121,8 @@ class Requests:
     def sending(self, session: SessionId, commands: Sequence[Command]) -> None:
         if session != self._session:
             return  # they will be refused
-        request = current()
         for command in commands:
+            request = Request(0) if command.op == Op.STEPS else current()  # steps are of earlier calls
             op = APPEND if request.is_appending() else command.op
             sent = _Sent(command.seq, request.unique if op == APPEND or op in _ONCE else 0, op)
             self._sent[command.slot] = sent

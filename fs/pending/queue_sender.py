@@ -1,6 +1,7 @@
 """QueueSender: sends the queue (`fs/pending/change_queue.py`) in batches, and lets calls wait for it.
 
-One batch is in flight at a time, STEPS_MS after the one before, or as soon as a batch is full or a task waits.
+One batch is in flight at a time, STEPS_MS after the one before, or as soon as a batch is full or a task waits. A task
+that finds none in flight makes the first attempt itself, so the reply wakes it directly.
 
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * An entry that is refused for now holds up all behind it, and is tried again. Tasks that wait for it get the error.
@@ -61,6 +62,9 @@ class QueueSender:
         self._files = core.files
         self._on_created = on_created
         self._batch: Batch | None = None  # that was sent and has no reply yet
+        self._is_sending = False  # a task is in :meth:`_attempt`
+        self._must_pause = False  # the last attempt has failed
+        self._fault: Exception | None = None  # that another task has met; :meth:`run` raises it
         self._failure: tuple[ShoalError, int] | None = None  # the last one, and the number from which it held up
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -140,12 +144,33 @@ class QueueSender:
     async def wait_committed(self, last: int) -> None:
         """Return when the entries up to this number are on the disks of a quorum, or lost. Raises ShoalError if an
         attempt to get there fails; the next one follows by itself."""
-        if self.queue.has_up_to(last):
-            await self.until(lambda: not self.queue.has_up_to(last), last)
+        queue, failure = self.queue, self._failure
+        if queue.has_up_to(last) and not (self._batch or self._is_sending or self._must_pause or self.has_ended):
+            await self._send_own(last)
+        if queue.has_up_to(last):
+            await self._until(lambda: not queue.has_up_to(last), last, failure)
+
+    async def _send_own(self, last: int) -> None:
+        """One attempt, if a batch has all entries up to this number. Failed or cancelled: :meth:`run` repeats it."""
+        batch, has_more = self.queue.next_batch(self._batches.steps_max)
+        if not batch or (batch[-1][-1].number < last and sum(map(len, batch)) < len(self.queue.entries)):
+            return
+        self._begin(batch, has_more=has_more)
+        try:
+            await self._attempt(batch)
+        except Exception as fault:  # the queue may be inconsistent, so this must end more than one request
+            self._fault, self._must_pause = fault, True
+            raise
+        finally:
+            if self._batch or self._must_pause:
+                self._added(True)
 
     async def until(self, is_done: Callable[[], bool], last: int) -> None:
         """Send the queue at once, until ``is_done``. Raises what holds up the entries up to the number ``last``."""
-        failure = self._failure
+        await self._until(is_done, last, self._failure)
+
+    async def _until(self, is_done: Callable[[], bool], last: int, failure: object) -> None:
+        """``failure``: the last one before the call."""
         while not is_done():
             if self.has_ended:
                 raise PosixError(errno.EIO, "the mount is ending")
@@ -185,11 +210,11 @@ class QueueSender:
         try:
             while True:
                 await self._work.wait()
-                while queue.entries or queue.files:
+                while queue.entries or queue.files or self._must_pause:
                     if not self._hurry.is_set():
                         with trio.move_on_after(_PAUSE_S):
                             await self._hurry.wait()
-                    self._hurry, now_s = trio.Event(), trio.current_time()
+                    now_s = trio.current_time()
                     self._add_entries([one for one in queue.files.values() if one.is_due(now_s)], NOTHING)
                     await self._send_batch()
                 self._work, self._hurry = trio.Event(), trio.Event()
@@ -199,30 +224,48 @@ class QueueSender:
 
     async def _send_batch(self) -> None:
         """Send all that fits into one request. Returns when that has a reply, or is lost."""
-        batch, has_more = self.queue.next_batch(self._batches.steps_max)
-        if not batch:
-            await trio.lowlevel.checkpoint()
-            return
+        while self._is_sending:
+            await self.progress.wait()
+        if self._fault is not None:
+            raise self._fault
+        if not (self._batch or self._must_pause):
+            self._hurry = trio.Event()
+            batch, has_more = self.queue.next_batch(self._batches.steps_max)
+            if not batch:
+                await trio.lowlevel.checkpoint()
+                return
+            self._begin(batch, has_more=has_more)
+        while self._batch or self._must_pause:
+            if self._must_pause:
+                await trio.sleep(AGAIN_S)
+                self._must_pause = False
+            if self._batch:
+                await self._attempt(self._batch)
+
+    def _begin(self, batch: Batch, *, has_more: bool) -> None:
+        self._batch = batch
+        self.batches += 1
         if has_more:
             self._hurry.set()
-        self._batch, failure = batch, self._failure
-        self.batches += 1
-        while self._batch is batch:
-            try:
-                answers = await self._batches.send(self.batches, batch)
-            except Exception as fault:  # a bug would end the queue, and the mount with it
-                error = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
-                if not is_final(error):
-                    log.warning("cannot commit changes of names yet: %s", error)
-                    self.fail(error, batch[0][0].number)
-                    await trio.sleep(AGAIN_S)
-                    continue
-                answers = [error] * len(batch)
-            if self._batch is batch:
-                self._batch, failure = None, self._failure
-                self._take_in(batch, answers)
-        if self._failure is not failure and self.failure is not None:
-            await trio.sleep(AGAIN_S)
+
+    async def _attempt(self, batch: Batch) -> None:
+        self._is_sending = True
+        try:
+            answers = await self._batches.send(self.batches, batch)
+        except Exception as fault:  # a bug would end the queue, and the mount with it
+            error = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
+            if not is_final(error):
+                log.warning("cannot commit changes of names yet: %s", error)
+                self._failure, self._must_pause = (error, batch[0][0].number), True
+                return
+            answers = [error] * len(batch)
+        finally:
+            self._is_sending = False
+            self.wake()
+        if self._batch is batch:
+            self._batch, failure = None, self._failure
+            self._take_in(batch, answers)
+            self._must_pause = self._failure is not failure and self.failure is not None
 
     def _take_in(self, batch: Batch, answers: Sequence[m.Stepped | ShoalError]) -> None:
         """Steps without an outcome were not tried, and stay ready."""
@@ -244,7 +287,6 @@ class QueueSender:
                 self._hurry.set()
         self.progressed_s = trio.current_time()
         self._records.commit()
-        self.wake()
 
     def _applied(self, entry: Entry, result: m.Created | m.Committed) -> None:
         listener = self.listeners.get(entry)

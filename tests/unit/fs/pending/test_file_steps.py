@@ -247,3 +247,24 @@ async def test_a_further_command_follows_only_files_and_a_repeated_request_appli
     await sync(one)
     assert sizes == [[2, 2, 2], [2, 2, 2], [2, 3], [2, 1]]
     assert [name for name in await listed(one, top) if b"new" in name] == [b"new %d" % n for n in range(1, 13)]
+
+
+async def test_a_sync_sends_its_batch_itself_and_the_queue_repeats_it_after_a_cancellation(mount):
+    one, top = mount
+    real, me, attempts = one.session.take_steps, trio.lowlevel.current_task(), []
+
+    async def cancelled_before_the_reply(number, commands):
+        attempts.append((number, trio.lowlevel.current_task() is me))
+        reply = await real(number, commands)
+        scope.cancel()
+        await trio.lowlevel.checkpoint()
+        return reply
+
+    one.session.take_steps = cancelled_before_the_reply
+    with trio.CancelScope() as scope:
+        taken(one, top, b"f")
+        await one.pending.commit_closed()
+    assert scope.cancelled_caught
+    await sync(one)
+    assert attempts == [(attempts[0][0], True), (attempts[0][0], False)]
+    assert await one.read_file(b"f", top) == b"data"
