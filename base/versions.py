@@ -37,6 +37,7 @@ COMMIT_TIMES: Final = Feature("commit-times", 11)
 MAPPED_LEASES: Final = Feature("mapped-leases", 11)  # of a connection alone: see `mds/grants/reach.py`
 PROMISES: Final = Feature("promises", 12)
 SILENT_SESSIONS: Final = Feature("silent-sessions", 12)
+PARTIAL_LEASES: Final = Feature("partial-leases", 12)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -51,6 +52,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     COMMIT_TIMES,
     PROMISES,
     SILENT_SESSIONS,
+    PARTIAL_LEASES,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -110,7 +110,7 @@ class GroupCommit:
         is_quick: Callable[[Command], bool] = lambda _: False,
     ) -> None:
         self._log = log
-        self._now_ns = now_ns
+        self.now_ns = now_ns
         self.is_full = is_full  # whether this node's store is; decides for all nodes while it leads
         self._cluster_version = cluster_version
         self._is_quick = is_quick  # of a registration
@@ -212,7 +212,7 @@ class GroupCommit:
             if not batch:
                 return
         commands = [(w.session, w.command) for w in batch]
-        entry = encode_entry(self._now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
+        entry = encode_entry(self.now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
         self._in_flight += 1
         try:

@@ -33,6 +33,10 @@ class EndSession(Message, frozen=True):
     expired: bool = False  # ended by the leader, not by the client
 
 
+class DateDirectory(Message, frozen=True):
+    ino: InodeId
+
+
 class NoteSilence(Message, frozen=True):
     session: SessionId
     is_silent: bool

@@ -37,6 +37,7 @@ class Op(enum.IntEnum):
     NOTE_READS = 23
     STEPS = 24
     PUT_FILE = 25
+    DATE_DIRECTORY = 26
     COMMIT_INLINE = 30
     COMMIT_EXTENTS = 31
     ALLOCATE = 32

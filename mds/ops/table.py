@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import SCRATCH, SILENT_SESSIONS, SNAPSHOTS, WHOLE_FILES, Feature
+from shoalfs.base.versions import PARTIAL_LEASES, SCRATCH, SILENT_SESSIONS, SNAPSHOTS, WHOLE_FILES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops.access.change_grants import change_grants
@@ -36,6 +36,7 @@ from shoalfs.mds.ops.history.schedules import note_backup, set_schedule
 from shoalfs.mds.ops.history.snapshots import confirm_snapshot, create_snapshot, remove_snapshot, sweep_snapshot
 from shoalfs.mds.ops.namespace.apply_repair import apply_repair
 from shoalfs.mds.ops.namespace.create import create
+from shoalfs.mds.ops.namespace.date_directory import date_directory
 from shoalfs.mds.ops.namespace.evict_file import evict_file
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.mkdir import mkdir
@@ -110,6 +111,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.RMDIR: Row(m.Rmdir, m.Unlinked, rmdir, m.CLIENTS, ALWAYS),
     m.Op.RENAME: Row(m.Rename, m.Renamed, rename, m.CLIENTS, ALWAYS),
     m.Op.SETATTR: Row(m.SetAttr, m.Entry, setattr_, m.CLIENTS, ALWAYS),
+    m.Op.DATE_DIRECTORY: Row(m.DateDirectory, Nothing, date_directory, LEADER_ONLY, NEVER, PARTIAL_LEASES),
     m.Op.SETXATTR: Row(m.SetXattr, m.Entry, setxattr, m.CLIENTS, ALWAYS),
     m.Op.REMOVEXATTR: Row(m.RemoveXattr, m.Entry, removexattr, m.CLIENTS, ALWAYS),
     m.Op.TMPFILE: Row(m.Tmpfile, m.Entry, tmpfile, m.CLIENTS, ALWAYS),

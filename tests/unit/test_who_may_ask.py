@@ -47,6 +47,7 @@ def test_what_only_the_leader_proposes():
     assert nobody == {
         m.Op.NOTE_READS,
         m.Op.NOTE_SILENCE,
+        m.Op.DATE_DIRECTORY,
         m.Op.REAP,
         m.Op.TRIM,
         m.Op.ADD_GARBAGE,
