@@ -139,22 +139,22 @@ def run(
     readiness: Readiness,
     settings: Settings | None = None,
     *,
-    has_short_timers: bool = False,
+    is_metadata_node: bool = False,
 ) -> None:
     """Run ``serve(task_status=...)`` until it returns or a signal ends it.
 
     When ``serve`` has started, ``readiness`` reports that. ``settings`` None: the process has no metrics, and nothing
-    to reload. ``has_short_timers``: the loop should not stop for a tenth of a second. Raises what ``serve`` raises, and
-    UserError if the metrics cannot be served.
+    to reload. ``is_metadata_node``: the loop should not stop for a tenth of a second, and most of its work needs no
+    task. Raises what ``serve`` raises, and UserError if the metrics cannot be served.
     """
     import trio
 
     _take_descriptors()
-    _collect_seldom(in_short_pauses=has_short_timers)
+    _collect_seldom(in_short_pauses=is_metadata_node)
     with ExitStack() as stack:
         if settings is not None:
             stack.enter_context(settings.followed_by(lambda new: log_format.choose(new.log.level, new.log.format)))
-        trio.run(_supervise, serve, readiness, settings)
+        trio.run(_supervise, serve, readiness, settings, is_metadata_node)
 
 
 def _take_descriptors() -> None:
@@ -179,9 +179,15 @@ def _collect_seldom(*, in_short_pauses: bool = False) -> None:
     gc.set_threshold(_YOUNG_OBJECTS, *((1, 150) if in_short_pauses else (20, 20)))
 
 
-async def _supervise(serve: Callable[..., Awaitable[Any]], readiness: Readiness, settings: Settings | None) -> None:
+async def _supervise(
+    serve: Callable[..., Awaitable[Any]], readiness: Readiness, settings: Settings | None, lingers: bool
+) -> None:
     import trio
 
+    if lingers:
+        from shoalfs.transport.rpc import reactor
+
+        reactor.current().linger()
     async with trio.open_nursery() as nursery:
 
         async def served(*, task_status: "trio.TaskStatus[Any]") -> None:

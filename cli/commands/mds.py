@@ -67,7 +67,7 @@ def run(
     if options.machine is not None and others and not Path(options.data_dir, STORE).exists():
         serve = partial(_join_and_run, others, options.listen, options, carriers)
     reuse_large_buffers()
-    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, is_metadata_node=True)
 
 
 @app.command()
@@ -100,7 +100,7 @@ def join(
     carriers = carriers_of(chosen)
     serve = partial(_join_and_run, asked, address, options, carriers)
     reuse_large_buffers()
-    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, is_metadata_node=True)
 
 
 @app.command()

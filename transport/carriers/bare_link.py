@@ -1,4 +1,4 @@
-"""Takes a link apart, for native code that goes on with its connection (transport/native/stream.h)."""
+"""Takes a link apart, for native code that goes on with its connection: a stream, or the poller."""
 
 import socket
 from typing import NamedTuple
@@ -24,14 +24,24 @@ class Bare(NamedTuple):
 def bare(link: Link) -> Bare | None:
     """What a link is made of. None: only Python can move its bytes, or it holds some that it has received.
     Nothing may be left to send. Once a stream has adopted it, the link may only be closed. Raises Overloaded."""
+    if isinstance(link, Dialled | Accepted) and isinstance(link._path, VerbsLink):
+        channel = link._path.offer_channel()
+        return None if channel is None else Bare(link._sock, None, channel)
+    parts = socket_parts(link)
+    return None if parts is None or parts.cipher else Bare(parts.sock, parts.session)
+
+
+class SocketParts(NamedTuple):
+    """``cipher`` is received, and not decrypted yet."""
+
+    sock: socket.socket
+    session: object
+    cipher: bytes
+
+
+def socket_parts(link: Link) -> SocketParts | None:
+    """None: its bytes do not go through a socket."""
     if isinstance(link, Dialled | Accepted):
-        if isinstance(link._path, VerbsLink):
-            channel = link._path.offer_channel()
-            return None if channel is None else Bare(link._sock, None, channel)
         link = link._path
-    session = None
-    if isinstance(link, TlsLink):
-        if (parts := link.parts()) is None:
-            return None
-        link, session = parts
-    return Bare(link._sock, session) if isinstance(link, SocketLink) else None
+    below, session, cipher = link.parts() if isinstance(link, TlsLink) else (link, None, b"")
+    return SocketParts(below._sock, session, cipher) if isinstance(below, SocketLink) else None

@@ -1,15 +1,15 @@
 /*
- * Jobs that hash, copy, send or receive a large payload without the interpreter, in a thread of their own or the
- * caller's. A job parses and decides nothing: it ends early when its socket is quiet, and Python goes on from there.
+ * Jobs that hash or copy a large payload, or move it over an RDMA channel, without the interpreter, in a thread of
+ * their own or the caller's. A job decides nothing: it ends early when its peer is quiet, and Python goes on.
  *
- * A job holds its buffers and its session until it is freed. Between its start and the join only its thread changes it.
+ * A job holds its buffers and its channel until it is freed. Between its start and the join only its thread changes it.
  */
 #include <Python.h>
-#include <poll.h>
 #include <stdatomic.h>
 #include <sys/eventfd.h>
-#include <sys/socket.h>
 
+#include "poller.h"
+#include "socket.h"
 #include "tls_context.h"
 #include "tls_records.h"
 #include "transport/native/channel.h"
@@ -17,28 +17,20 @@
 #include "transport/native/constants.h"
 #include "transport/native/stream.h"
 #include "transport/native/threads.h"
-
-#define PORTION_BYTES (128u << 10) /* of plain text at a time; it stays in the processor's cache */
-#define STACK_BYTES (256u << 10)
-#define QUIET_MS 50 /* a slow peer keeps no thread */
-#define TURN_MS 400 /* so that Python sees that the peer is alive */
+#include "transport/wire/wire.h"
 
 struct job {
-    int kind, socket;
+    int kind;
     int wake; /* an eventfd: the thread writes to it at its end, and Python to make it end */
     pid_t process;
     pthread_t thread;
     bool has_thread;
     atomic_bool is_stopped;
-    int64_t until_ms;
-    PyObject *owner; /* of the session or the channel */
-    struct session *session; /* NULL: no TLS, or the job is joined */
-    struct channel *channel; /* instead of the socket, over RDMA */
+    PyObject *owner; /* of the channel */
+    struct channel *channel;
 
     size_t done_bytes;
-    struct window rest; /* in ``scratch``: the hashes, or cipher text that is not sent or not decrypted */
-    int error;
-    const char *tls_failure;
+    struct window hashes; /* in ``scratch`` */
 
     char *scratch;
     Py_ssize_t count;
@@ -51,8 +43,8 @@ static void add_hash(struct job *job, const char *block, size_t size)
 {
     uint64_t canonical = htobe64(checksum_of(block, size));
 
-    memcpy(job->rest.at + job->rest.left, &canonical, sizeof canonical);
-    job->rest.left += sizeof canonical;
+    memcpy(job->hashes.at + job->hashes.left, &canonical, sizeof canonical);
+    job->hashes.left += sizeof canonical;
 }
 
 /* An empty buffer ends a chunk. A block that lies in several buffers is joined at the start of ``scratch``. */
@@ -60,7 +52,7 @@ static void hash_all(struct job *job)
 {
     size_t joined = 0;
 
-    job->rest = (struct window){job->scratch + BLOCK_BYTES, 0};
+    job->hashes = (struct window){job->scratch + BLOCK_BYTES, 0};
     for (Py_ssize_t i = 0; i < job->count; i++) {
         bool is_last = i + 1 == job->count || !job->buffers[i + 1].len;
 
@@ -88,59 +80,6 @@ static void gather(struct job *job)
     }
 }
 
-/* Sends or receives some bytes, and returns how many. 0: the job has to end. */
-static size_t move_some(struct job *job, char *at, size_t size)
-{
-    struct pollfd watched[] = {{job->socket, job->kind == JOB_SEND ? POLLOUT : POLLIN, 0}, {job->wake, POLLIN, 0}};
-
-    while (!job->is_stopped && stream_now_ms() < job->until_ms) {
-        ssize_t count = job->kind == JOB_SEND ? send(job->socket, at, size, MSG_DONTWAIT | MSG_NOSIGNAL)
-                                              : recv(job->socket, at, size, MSG_DONTWAIT);
-
-        if (count >= 0)
-            return count;
-        if (errno != EAGAIN && errno != EINTR)
-            job->error = errno;
-        if (job->error || poll(watched, 2, QUIET_MS) <= 0)
-            break;
-    }
-    return 0;
-}
-
-/* These three return whether the job may go on with the next buffer. */
-static bool move_all(struct job *job, struct window *bytes)
-{
-    for (size_t count; bytes->left && (count = move_some(job, bytes->at, bytes->left));)
-        advance(bytes, count);
-    return !bytes->left;
-}
-
-static bool send_encrypted(struct job *job, struct window *plain)
-{
-    while (plain->left) {
-        struct window cipher = {job->scratch, CIPHER_BYTES_MAX(PORTION_BYTES)};
-
-        if ((job->tls_failure = session_encrypt(job->session, plain, Py_MIN(plain->left, PORTION_BYTES), &cipher)))
-            return false;
-        job->rest = (struct window){job->scratch, cipher.at - job->scratch};
-        if (!move_all(job, &job->rest))
-            return false;
-    }
-    return true;
-}
-
-static bool receive_encrypted(struct job *job, struct window *plain)
-{
-    for (bool has_ended = false;;) {
-        job->tls_failure = session_decrypt(job->session, &job->rest, plain, &has_ended);
-        if (job->tls_failure || has_ended || !plain->left)
-            return !plain->left;
-        job->rest = (struct window){job->scratch, move_some(job, job->scratch, PORTION_BYTES)};
-        if (!job->rest.left)
-            return false;
-    }
-}
-
 /* The channel keeps a failure for Python's next call. */
 static void move_over_channel(struct job *job)
 {
@@ -153,34 +92,12 @@ static void move_over_channel(struct job *job)
     }
     job->done_bytes = parts.bytes;
     job->channel->move(job->channel, job->kind == JOB_SEND ? SENDING : RECEIVING, &parts,
-                       (struct turn){&job->is_stopped, job->wake, QUIET_MS, job->until_ms});
+                       (struct turn){&job->is_stopped, job->wake, QUIET_MS, stream_now_ms() + TURN_MS});
     job->done_bytes -= parts.bytes;
 }
 
-static void move_buffers(struct job *job)
-{
-    bool goes_on = true;
-
-    job->until_ms = stream_now_ms() + TURN_MS;
-    if (job->channel) {
-        move_over_channel(job);
-        return;
-    }
-    for (Py_ssize_t i = 0; goes_on && i < job->count; i++) {
-        struct window plain = {job->buffers[i].buf, job->buffers[i].len};
-
-        if (!job->session)
-            goes_on = move_all(job, &plain);
-        else if (job->kind == JOB_SEND)
-            goes_on = send_encrypted(job, &plain);
-        else
-            goes_on = receive_encrypted(job, &plain);
-        job->done_bytes += job->buffers[i].len - plain.left;
-    }
-}
-
 static void (*const run[])(struct job *) = {
-    [JOB_HASH] = hash_all, [JOB_SEND] = move_buffers, [JOB_RECEIVE] = move_buffers, [JOB_GATHER] = gather};
+    [JOB_HASH] = hash_all, [JOB_SEND] = move_over_channel, [JOB_RECEIVE] = move_over_channel, [JOB_GATHER] = gather};
 
 static void *work(void *argument)
 {
@@ -205,16 +122,12 @@ static bool join(struct job *job)
         pthread_join(job->thread, NULL);
         job->has_thread = false;
     }
-    if (job->session)
-        session_release(job->session);
-    job->session = NULL;
     return true;
 }
 
 static void job_free(struct job *job)
 {
     assert(!job->has_thread);
-    assert(!job->session);
     while (job->count)
         PyBuffer_Release(&job->buffers[--job->count]);
     Py_XDECREF(job->owner);
@@ -251,8 +164,8 @@ static struct job *job_new(int kind, PyObject *buffers)
         }
         hashes_bytes += checksum_hashes_bytes(next->len);
     }
-    job->scratch = malloc(kind == JOB_HASH ? BLOCK_BYTES + hashes_bytes : CIPHER_BYTES_MAX(PORTION_BYTES));
-    job->rest.at = job->scratch;
+    job->scratch = malloc(kind == JOB_HASH ? BLOCK_BYTES + hashes_bytes : 1);
+    job->hashes.at = job->scratch;
     if (job->scratch)
         return job;
     job_free(job);
@@ -262,14 +175,13 @@ static struct job *job_new(int kind, PyObject *buffers)
 static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
     PyObject *buffers, *owner, *capsule;
-    struct session *session = NULL;
-    int kind, socket, wake;
+    int kind, wake;
     struct job *job;
 
-    if (!PyArg_ParseTuple(arguments, "iO!iOi", &kind, &PyTuple_Type, &buffers, &socket, &owner, &wake) ||
-        (owner != Py_None && !channel_in(owner) && !as_session(owner, &session)))
+    if (!PyArg_ParseTuple(arguments, "iO!Oi", &kind, &PyTuple_Type, &buffers, &owner, &wake))
         return NULL;
-    if (kind < JOB_HASH || kind > JOB_GATHER || (kind == JOB_GATHER && !PyTuple_GET_SIZE(buffers)))
+    if (kind < JOB_HASH || kind > JOB_GATHER || (kind == JOB_GATHER && !PyTuple_GET_SIZE(buffers)) ||
+        ((kind == JOB_SEND || kind == JOB_RECEIVE) && !channel_in(owner)))
         return PyErr_Format(PyExc_ValueError, "there is no job of kind %d", kind);
     if (!(job = job_new(kind, buffers)))
         return NULL;
@@ -278,12 +190,8 @@ static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
         job_free(job);
         return NULL;
     }
-    job->socket = socket;
     job->wake = wake;
     job->channel = channel_in(owner);
-    job->session = session;
-    if (session)
-        session_hold(session);
     job->owner = Py_NewRef(owner);
     if (wake < 0) {
         Py_BEGIN_ALLOW_THREADS
@@ -305,9 +213,8 @@ static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *capsule)
     if (!job)
         return NULL;
     if (!join(job))
-        return Py_BuildValue("iys", 0, "", "the connection belongs to the parent process");
-    return Py_BuildValue("ny#z", job->done_bytes, job->rest.at, job->rest.left,
-                         job->error ? strerror(job->error) : job->tls_failure);
+        return Py_BuildValue("iy", 0, "");
+    return Py_BuildValue("ny#", job->done_bytes, job->hashes.at, job->hashes.left);
 }
 
 static PyMethodDef methods[] = {
@@ -327,5 +234,10 @@ static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_paylo
 
 PyMODINIT_FUNC PyInit__payloads(void)
 {
-    return records_prepare() ? PyModule_Create(&definition) : PyErr_NoMemory();
+    PyObject *module = records_prepare() ? PyModule_Create(&definition) : PyErr_NoMemory();
+
+    if (module && (PyModule_AddType(module, &wire_type) || PyModule_AddType(module, &poller_type) ||
+                   PyModule_AddType(module, &socket_type)))
+        Py_CLEAR(module);
+    return module;
 }

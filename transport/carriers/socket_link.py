@@ -1,7 +1,6 @@
 """A link over a connected stream socket, for the unix and the tcp carrier.
 
-It calls recv_into and sendmsg on the non-blocking socket itself: receiving through a stream object costs a copy of the
-payload and about 6 us more per round trip. Native threads move large payloads.
+It carries the handshake and the hello. Native code then goes on with its socket (bare_link.py).
 """
 
 import os
@@ -13,7 +12,7 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PeerUnreachable
-from shoalfs.transport.native.payloads import BUFFERS_MAX, Kind, Result, is_job, run_job, stop_jobs
+from shoalfs.transport.native.payloads import BUFFERS_MAX
 from shoalfs.transport.wire.link import LinkInfo, size_of, stall_limit, unsent_part
 
 TCP_USER_TIMEOUT_MS: Final = 20_000  # bytes that the peer does not take for so long break the connection (tcp(7))
@@ -47,8 +46,6 @@ class SocketLink:
         await trio.lowlevel.checkpoint()
 
     async def receive_into(self, view: memoryview) -> int:
-        if is_job(len(view)) and self._meet is None and (count := (await self.move(Kind.RECEIVE, [view])).done_bytes):
-            return count
         if not self._emptied:
             await trio.lowlevel.checkpoint()
         while True:
@@ -68,9 +65,6 @@ class SocketLink:
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._unsent
-        if is_job(sum(map(len, buffers))):
-            self._unsent = list(buffers)
-            return False
         return self._send(buffers)
 
     def _send(self, buffers: Sequence[Buffer]) -> bool:
@@ -87,24 +81,13 @@ class SocketLink:
         while self._unsent:
             with stall_limit(self):
                 await trio.lowlevel.wait_writable(self._sock)
-            if is_job(size_of(self._unsent)) and (sent := (await self.move(Kind.SEND, self._unsent)).done_bytes):
-                self._unsent = unsent_part(self._unsent, sent)
-            else:
-                self._send(self._unsent)
+            self._send(self._unsent)
 
     def allow_pauses(self, allowed: bool) -> None:
         if self._sock.family != socket.AF_UNIX:
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if allowed else TCP_USER_TIMEOUT_MS)
 
-    async def move(self, kind: Kind, buffers: Sequence[Buffer], session: object = None) -> Result:
-        """Send or fill the buffers in a job, as far as that gets; with a ``session``, over TLS."""
-        result = await run_job(kind, buffers[:BUFFERS_MAX], self._sock.fileno(), session)
-        if result.failure:
-            raise PeerUnreachable(f"{self._name}: {result.failure}")
-        return result
-
     def close(self) -> None:
-        stop_jobs(self._sock.fileno())
         trio.lowlevel.notify_closing(self._sock)
         self._sock.close()
 

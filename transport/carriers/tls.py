@@ -2,7 +2,7 @@
 
 A peer is accepted if the cluster's authority has signed its certificate. The dialler also checks that the listener's
 certificate has the name or IP address that it dialled. A session (tls_session.py) does no I/O, so the link below moves
-the bytes, and they are decrypted into the caller's buffer. Native threads move large payloads.
+the bytes of the handshake and the hello. Native code then goes on with the session (bare_link.py).
 """
 
 import logging
@@ -20,17 +20,12 @@ from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.base.user_files import read_up_to, refuse_wide
-from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, PeerCertificate, Settings
-from shoalfs.transport.native.payloads import JOB_BYTES_MIN, Kind, is_job
-from shoalfs.transport.wire.link import Link, LinkInfo, size_of, unsent_part
+from shoalfs.transport.wire.link import Link, LinkInfo
 
 log: Final = logging.getLogger("shoal.transport.tls")
 PEM_BYTES_MAX: Final = 4 * MIB
-_PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
-_RECEIVED_BYTES_MIN: Final = 32 * KIB
-
-assert _PORTION_BYTES < JOB_BYTES_MIN  # a job of the link below would wait for a whole portion
+_RECEIVED_BYTES: Final = 16 * KIB  # at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,8 +211,7 @@ class TlsLink:
         self._has_received = False
         self._has_ended = False
         self._unused = memoryview(b"")  # received, and not decrypted yet
-        self._cipher = memoryview(bytearray(_PORTION_BYTES))
-        self._plain: list[Buffer] = []  # taken by send_now, not encrypted yet
+        self._cipher = memoryview(bytearray(_RECEIVED_BYTES))
 
     @property
     def name(self) -> str:
@@ -259,68 +253,26 @@ class TlsLink:
             if count or self._has_ended:
                 self._has_received = True
                 return count
-            if (below := self._below_for_job(len(view))) is not None:
-                count, rest, _ = await below.move(Kind.RECEIVE, [view], self._session.native)
-                self._unused = memoryview(rest)
-                if count:
-                    return count
-            room = self._cipher[: max(len(view), _RECEIVED_BYTES_MIN)]  # what follows may be for a job
-            self._unused = room[: await self._below.receive_into(room)]
+            self._unused = self._cipher[: await self._below.receive_into(self._cipher)]
             self._has_ended = not self._unused
         return 0
 
-    def _below_for_job(self, size_bytes: int) -> SocketLink | None:
-        """The link below, if a job should move so many bytes."""
-        is_worth = is_job(size_bytes) and self._has_received
-        return self._below if is_worth and isinstance(self._below, SocketLink) else None
-
-    def parts(self) -> tuple[Link, object] | None:
-        """The link below and the native session. None: cipher text is waiting here."""
-        return None if self._unused else (self._below, self._session.native)
+    def parts(self) -> tuple[Link, object, bytes]:
+        """The link below, the native session, and what is received and not decrypted yet."""
+        return self._below, self._session.native, bytes(self._unused)
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
-        assert not self._plain
-        if (size_bytes := size_of(buffers)) <= _PORTION_BYTES:
-            return self._below.send_now([self._encrypted(memoryview(one).cast("B")) for one in buffers if len(one)])
-        self._plain = list(buffers)
-        return self._below_for_job(size_bytes) is None and self._encrypt()
+        return self._below.send_now([self._encrypted(memoryview(one).cast("B")) for one in buffers if len(one)])
 
     async def drain(self) -> None:
         await self._below.drain()
-        while self._plain:
-            if not await self._send_in_job():
-                self._encrypt()
-            await self._below.drain()
 
     def allow_pauses(self, allowed: bool) -> None:
         self._below.allow_pauses(allowed)
 
-    async def _send_in_job(self) -> bool:
-        """False: nothing was sent."""
-        if (below := self._below_for_job(sum(map(len, self._plain)))) is None:
-            return False
-        count, rest, _ = await below.move(Kind.SEND, self._plain, self._session.native)
-        self._plain = unsent_part(self._plain, count)
-        if rest:
-            below.send_now([rest])
-        return count > 0
-
     def close(self) -> None:
         self._below.close()
         self._cipher = self._unused = memoryview(b"")  # a connection that native code serves keeps its closed link
-
-    def _encrypt(self) -> bool:
-        """Encrypt and pass on portions while the link below takes them. True: all was taken."""
-        while self._plain:
-            portion, room_bytes = [], _PORTION_BYTES
-            while self._plain and room_bytes:
-                first = memoryview(self._plain[0]).cast("B")[:room_bytes]
-                portion.append(self._encrypted(first))
-                room_bytes -= len(first)
-                self._plain = unsent_part(self._plain, len(first))
-            if not self._below.send_now(portion):
-                return False
-        return True
 
     def _encrypted(self, plain: memoryview) -> bytes:
         try:

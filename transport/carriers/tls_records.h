@@ -4,21 +4,10 @@
 #include <Python.h>
 #include <stdbool.h>
 
+#include "transport/native/window.h"
+
 /* A record adds 22 bytes, and a peer may ask for records of 512. The rest is for a KeyUpdate. */
 #define CIPHER_BYTES_MAX(plain_bytes) ((plain_bytes) + (plain_bytes) / 16 + 128)
-
-/* The part of a buffer that is not read, or not written, yet. */
-struct window {
-    char *at;
-    size_t left;
-};
-
-static inline void advance(struct window *window, size_t count)
-{
-    assert(count <= window->left);
-    window->at += count;
-    window->left -= count;
-}
 
 struct session;
 

@@ -33,15 +33,18 @@ _HEADERS = Path(sysconfig.get_path("include"))
 
 
 class Extension(NamedTuple):
-    """The C files below ``folder``, and those beside this file. ``package``: a further library, for pkg-config."""
+    """The C files below ``folder`` and ``other_folders``, and those beside this file. ``package``: a further library,
+    for pkg-config."""
 
     folder: str
     module: str
     package: str = ""
+    other_folders: tuple[str, ...] = ()
 
     @property
     def sources(self) -> list[Path]:
-        return sorted([*(ROOT / self.folder).rglob("*.c"), *Path(__file__).parent.glob("*.c")])
+        own = [path for folder in (self.folder, *self.other_folders) for path in (ROOT / folder).rglob("*.c")]
+        return sorted([*own, *Path(__file__).parent.glob("*.c")])
 
     def arguments(self, python_headers: Path, flags: Sequence[str], found: Sequence[str]) -> list[str | Path]:
         """For the compiler, without its output. ``found``: the options for ``package``."""
@@ -74,7 +77,7 @@ def _run(*command: str | Path) -> str:
 MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
 READ_ENGINE = Extension("fs/engine", "_read_engine")
-PAYLOADS = Extension("transport/carriers", "_payloads")
+PAYLOADS = Extension("transport/carriers", "_payloads", other_folders=("transport/wire",))
 APPENDER = Extension("mds/raft", "_appender")
 VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
 EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS, APPENDER)

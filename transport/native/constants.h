@@ -42,6 +42,9 @@
 #define RDMA_BULK_SLOTS 8
 #define RDMA_BULK_SLOT_BYTES 262144
 #define RDMA_SIGNAL_EVERY 8
+#define HELLO_BYTES_MAX 4096
+#define RECEIVE_SCRATCH_BYTES 98304
+#define REQUEST_TIMEOUT_MS_MAX 600000
 
 /* base/metrics/timings.py */
 #define TIMING_BOUNDS_S {0.0001, 0.00025, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0}
@@ -184,6 +187,12 @@
 #define JOB_SEND 1
 #define JOB_RECEIVE 2
 #define JOB_GATHER 3
+#define JOB_BYTES_MIN 393216
+
+/* transport/native/sockets.py */
+#define NEWS_INPUT 1
+#define NEWS_OUTPUT 2
+#define NEWS_END 4
 
 /* transport/wire/frame.py */
 #define FRAME_MAGIC "\211SHL"
@@ -195,3 +204,7 @@
 #define FRAME_ERROR 4
 #define FRAME_NOTIFY 5
 #define FRAME_WAIT 6
+#define LARGE_BODY_BYTES 49152
+#define WIRE_GREETING 0
+#define WIRE_OPEN 1
+#define WIRE_CLOSED 2

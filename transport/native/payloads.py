@@ -1,7 +1,7 @@
-"""Hashes, encrypts, sends and receives payloads in the native extension (`transport/carriers/payloads.c`).
+"""The transport's native extension, and its jobs (`transport/carriers/payloads.c`).
 
-Work on a large payload is a *job*, which has a native thread while its task waits. A job is optional: if there is no
-thread, or if it ends early, its caller does the rest in the event loop.
+Hashing a large payload, or moving it over RDMA, is a *job*, which has a native thread while its task waits. A job is
+optional: if there is no thread, or if it ends early, its caller does the rest in the event loop.
 """
 
 import enum
@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Final, NamedTuple, Protocol, TypeAlias, cast
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, cast
 
 import trio
 
@@ -17,7 +17,7 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count
 from shoalfs.base.limits import KIB
 from shoalfs.base.machine_processors import processors
-from shoalfs.transport.native import loading
+from shoalfs.transport.native import loading, sockets
 
 JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
 BUFFERS_MAX: Final = 1024  # that are sent at a time: IOV_MAX of Linux
@@ -38,15 +38,20 @@ class Kind(enum.IntEnum):
 
 
 class Result(NamedTuple):
-    """``done_bytes`` of the buffers were taken or filled. ``rest``: cipher text that is still to be sent or decrypted,
-    or the hashes. After a ``failure`` the link is broken."""
+    """``done_bytes`` of the buffers were taken or filled."""
 
     done_bytes: int = 0
-    rest: bytes = b""
-    failure: str | None = None
+    hashes: bytes = b""
 
 
 class Extension(Protocol):
+    @property
+    def Wire(self) -> type[Any]:  # noqa: N802 - a class
+        """transport/wire/frame.py describes it."""
+
+    Poller: type[sockets.Poller]
+    Socket: type[sockets.Socket]
+
     def context(
         self,
         is_server: bool,
@@ -73,11 +78,11 @@ class Extension(Protocol):
     def encrypt(self, session: object, plain: Buffer, /) -> bytes:
         """Raises ConnectionError."""
 
-    def start(self, kind: int, buffers: tuple[Buffer, ...], socket: int, session: object, wake: int, /) -> object:
-        """Start a job, which writes to the eventfd ``wake`` at its end. Both descriptors must stay open until
-        :meth:`finish`. Raises OSError. With ``wake`` -1 this thread does the job, without the interpreter's lock."""
+    def start(self, kind: int, buffers: tuple[Buffer, ...], channel: object, wake: int, /) -> object:
+        """Start a job, which writes to the eventfd ``wake`` at its end. That must stay open until :meth:`finish`.
+        Raises OSError. With ``wake`` -1 this thread does the job, without the interpreter's lock."""
 
-    def finish(self, job: object, /) -> tuple[int, bytes, str | None]:
+    def finish(self, job: object, /) -> tuple[int, bytes]:
         """Stop the job without waiting for its peer, and return its :class:`Result`. This may be repeated."""
 
 
@@ -92,15 +97,15 @@ def is_job(size_bytes: int) -> bool:
     return size_bytes >= JOB_BYTES_MIN and len(_running) < JOBS_MAX
 
 
-async def run_job(kind: Kind, buffers: Sequence[Buffer], socket: int = -1, session: object = None) -> Result:
+async def run_job(kind: Kind, buffers: Sequence[Buffer], socket: int = -1, channel: object = None) -> Result:
     """Call this only if :func:`is_job`. A job that is cancelled once it has begun returns what it has done, so that no
-    byte is lost; the caller's next wait is cancelled. ``session``: of TLS, or the channel of an RDMA link."""
+    byte is lost; the caller's next wait is cancelled. ``socket`` and ``channel`` are those of an RDMA link."""
     await trio.lowlevel.checkpoint_if_cancelled()
     native, wake = extension(), -1
     try:
         try:
             wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            job = native.start(kind, tuple(buffers), socket, session, wake)
+            job = native.start(kind, tuple(buffers), channel, wake)
         except OSError:  # the process is at a limit
             return Result()
         try:
@@ -142,13 +147,13 @@ def gather(buffers: Sequence[Buffer], memory: memoryview) -> memoryview:
 
 def _run_here(kind: Kind, buffers: tuple[Buffer, ...]) -> bytes:
     native = extension()
-    return native.finish(native.start(kind, buffers, -1, None, -1))[1]
+    return native.finish(native.start(kind, buffers, None, -1))[1]
 
 
 async def hash_blocks_in_job(chunks: Sequence[Chunk]) -> list[bytes]:
     """As :func:`hash_blocks`, in a native thread if that pays."""
     buffers = _separated(chunks)
-    if is_job(sum(map(len, buffers))) and (hashes := (await run_job(Kind.HASH, buffers)).rest):
+    if is_job(sum(map(len, buffers))) and (hashes := (await run_job(Kind.HASH, buffers)).hashes):
         return _by_chunk(hashes, chunks)
     return hash_blocks(chunks)
 

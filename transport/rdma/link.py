@@ -106,7 +106,7 @@ class VerbsLink:
 
     async def _in_job(self, kind: Kind, buffers: Sequence[Buffer]) -> int:
         """Returns 0 if no job pays, or if the link has failed."""
-        if not is_job(size_of(buffers)):
+        if self._channel is None or not is_job(size_of(buffers)):
             return 0
         return (await run_job(kind, buffers[:BUFFERS_MAX], self._socket, self._channel)).done_bytes
 

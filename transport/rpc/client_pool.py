@@ -170,10 +170,6 @@ class Network:
         with closing(link):
             yield bare(link)
 
-    async def notify(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
-        await trio.lowlevel.checkpoint_if_cancelled()
-        self.notify_now(address, method, request, payload)
-
     def notify_now(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
         """Send a one-way message if ``address`` is connected and not backlogged. Otherwise drop and count it, and dial
         if there is no connection.

@@ -1,7 +1,7 @@
 """One connection: :class:`Connection` makes calls and serves those of the peer, over a link and a session.
 
-Its tasks are a reader (the one that runs :meth:`Connection.run`), a writer, two timers, one that carries out
-notifications in their order, and one for each request whose handler may wait. The session's credits bound these.
+Its driver calls it when bytes have come, and it acts on each frame at once. The task in :meth:`Connection.run` wakes
+only if receiving has to pause. Other tasks are timers, and handlers that may wait; the session's credits bound these.
 
 Nothing that a peer sends disturbs another connection: a bad frame ends only its own, and is counted and logged once. A
 handler that raises anything but a ShoalError has a bug: the exception leaves :meth:`Connection.run`.
@@ -10,19 +10,17 @@ handler that raises anything but a ShoalError has a bug: the exception leaves :m
 import itertools
 import logging
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final, Generic, NamedTuple
+from typing import Any, Final
 
 import msgspec
+import outcome
 import trio
 
 from shoalfs.base.buffers import Buffer, Payload
 from shoalfs.base.certificate import RIGHTS, ROLE_URI, SERVER_ROLES, is_proof, name_of
 from shoalfs.base.errors import (
     DeadlineExceeded,
-    NotLeader,
     PeerUnreachable,
-    PosixError,
     ProtocolViolation,
     ShoalError,
     VersionMismatch,
@@ -36,19 +34,19 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timing
-from shoalfs.transport.carriers.bare_link import Bare, bare
+from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts
 from shoalfs.transport.carriers.local_peer import Stranger
-from shoalfs.transport.rpc.outbox import Outbox
+from shoalfs.transport.native.payloads import extension
+from shoalfs.transport.rpc.drivers import Driver, SocketDriver, TaskDriver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.progress import Progress
-from shoalfs.transport.rpc.refusals import Refusals
-from shoalfs.transport.rpc.service import Call, Prompt, Service
-from shoalfs.transport.rpc.waiters import Waiters
-from shoalfs.transport.wire.frame import Decoder, Frame, Kind
+from shoalfs.transport.rpc.responder import Responder
+from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.rpc.waiters import Finished, Reply, Waiters
+from shoalfs.transport.wire.frame import Kind, allocate_body
 from shoalfs.transport.wire.link import Link, buffers_of, size_of
 from shoalfs.transport.wire.link_status import LinkStatus
 from shoalfs.transport.wire.session import (
-    WAIT_FRAME,
     Answered,
     Asked,
     Event,
@@ -61,25 +59,12 @@ from shoalfs.transport.wire.session import (
     Waiting,
 )
 
-NOTIFIES_QUEUED_MAX: Final = 1_024  # notifications of a connection that wait for their handler
+__all__ = ["Connection", "Reply"]
 
 log = logging.getLogger("shoal.transport.rpc")
 _NAME_CHARS_MAX: Final = 100  # of a peer's name, where it is shown
-_FEW_IN_FLIGHT: Final = 3  # the calls of one program, beside two of the background
+_CUT_OFF: Final = "the stream ended inside a frame"
 _numbers: Final = itertools.count(1)
-_CARRY_REQUESTS: Final = frozenset({Kind.REQUEST, Kind.NOTIFY})
-
-
-class Reply(NamedTuple, Generic[A]):
-    """The answer to a call. The payload's memory belongs to the caller."""
-
-    body: A
-    payload: memoryview
-
-
-def _is_failure(outcome: object) -> bool:
-    """An errno is an answer, and so is the address of the leader."""
-    return isinstance(outcome, ShoalError) and not isinstance(outcome, (PosixError, NotLeader))
 
 
 async def _send_first(link: Link, head: bytes) -> None:
@@ -95,29 +80,26 @@ class Connection:
         self._service = service
         self._room = room
         self._dialler = dialler
-        self._prompts = service.prompts
-        self._session = Session(hello, service.methods, dialler=dialler)
-        self._decoder = Decoder(self._session.admit)
+        self._session = Session(hello, service.methods, extension().Wire, dialler=dialler)
+        self._wire = self._session.wire
+        self._now = trio.lowlevel.current_clock().current_time
         self._scope = trio.CancelScope()
         self._interrupt: Callable[[], None] = self._scope.cancel
-        self._ended: str | None = None  # why it ended; set once
+        self.ended: str | None = None  # why it ended; set once
         self.heard_at = trio.current_time()  # when the peer last sent anything
         self.proved = ""  # the identity of the peer, see LinkInfo; known after `greet`
         self.client_name = ""  # the name in its certificate, if that is for the role `client` and no other
         self.lacks_role = False  # it has a certificate, which names no role
         self.number = next(_numbers)
         self.served = Timing()  # the requests of this peer, while the process times them
-        self._refusals = Refusals()
         self._fault: ShoalError | None = None  # why sending failed; this ends the connection
         self.progress = Progress(link, self._say_wait, self._broken)
-        # Calls:
-        self._waiters = Waiters(self._session.abandon, self.progress)
-        self._on_answers: dict[int, Callable[[Any], None]] = {}  # by request
+        self._driver: Driver = TaskDriver(link, self._wire, self._broken, self.progress.is_peer_slow)
+        self._responder: Responder  # once it runs
+        self._waiters = Waiters(link, self._session, self.progress)
         self._want_credit = trio.lowlevel.ParkingLot()
-        self._outbox = Outbox(link, self._broken, self.progress.is_peer_slow)
-        # Receiving: the part of the payload budget that is reserved for the large frame being received.
-        self._reserved_bytes = 0
-        self._notify_in, self._notify_out = trio.open_memory_channel[Asked](NOTIFIES_QUEUED_MAX)
+        self._reserved_bytes = 0  # of the payload budget, for the large frame that is being received
+        self._is_held_back = False  # by the service's gate
 
     def __repr__(self) -> str:
         return f"<Connection {self._link.name} to {self}>"
@@ -149,12 +131,12 @@ class Connection:
     @property
     def in_flight(self) -> int:
         """How many requests, in both directions, are not answered yet."""
-        return self._session.in_flight
+        return self._wire.in_flight
 
     @property
     def backlogged(self) -> bool:
         """Whether more than SEND_QUEUED_BYTES_MAX is queued for this peer."""
-        return self._outbox.backlogged
+        return self._driver.backlogged
 
     # --- the calling side --------------------------------------------------------------------------------------------
     async def call(
@@ -175,109 +157,100 @@ class Connection:
         If the call is cancelled, the peer may or may not carry out the request, and a late answer is dropped. The
         payload's buffers may still be queued then: they must not be changed afterwards.
         """
-        assert 0 < timeout_ms <= REQUEST_TIMEOUT_MS_MAX, timeout_ms
-        began, buffers = trio.current_time(), buffers_of(payload)
+        began, buffers, task = self._now(), buffers_of(payload), trio.lowlevel.current_task()
         await trio.lowlevel.checkpoint_if_cancelled()
-        sent = began
-        if not self._session.may_request or (buffers and self._outbox.backlogged):
-            sent = await self._wait_turn(method, timeout_ms, has_payload=bool(buffers))
-        request_id = self._ask(method, request, buffers, timeout_ms)
-        if on_answer is not None:
-            self._on_answers[request_id] = on_answer
-        try:
-            answer = await self._waiters.answer_to(request_id, sent, timeout_ms / 1000)
-        finally:
-            self._on_answers.pop(request_id, None)
-        if REGISTRY.is_timing:
-            took_s = trio.current_time() - began
-            failed, received_bytes = (
-                (True, 0) if answer is None else (_is_failure(answer.outcome), answer.payload.nbytes)
-            )
-            REGISTRY.called[method.name].add(took_s, failed, received_bytes, size_of(buffers))
-        if answer is None:
-            raise DeadlineExceeded(f"{method} to {self._link.name}: no answer within {timeout_ms} ms")
-        if isinstance(answer.outcome, ShoalError):
-            raise answer.outcome
-        return Reply(answer.outcome, answer.payload)
+        if not self._wire.may_request or (buffers and self._driver.backlogged):
+            await self._wait_turn(method, timeout_ms, has_payload=bool(buffers))
+
+        def done(result: Reply[A] | ShoalError) -> None:
+            trio.lowlevel.reschedule(task, outcome.Value(result))
+            if on_answer is not None and not isinstance(result, ShoalError):
+                on_answer(result.body)
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self._waiters.abandon(request_id)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        request_id = self._ask(method, request, buffers, timeout_ms, done, began)
+        result: Reply[A] | ShoalError = await trio.lowlevel.wait_task_rescheduled(abort)
+        if isinstance(result, ShoalError):
+            raise result
+        return result
 
     def begin_call(
         self,
         method: Method[Q, A],
         request: Q,
-        done: Callable[[Reply[A] | ShoalError], None],
+        done: Finished[A],
         payload: Payload = b"",
         *,
         timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
     ) -> bool:
-        """As :meth:`call`, without a task: ``done`` gets the result later. False: nothing was sent."""
+        """As :meth:`call`, without a task: ``done`` gets the result later, at the latest from :meth:`close`. False: the
+        call would have to wait or the connection has ended, and nothing was sent. Raises BadMessage."""
         buffers = buffers_of(payload)
-        if self._ended or not self._session.may_request or (buffers and self._outbox.backlogged):
+        if self.ended or not self._wire.may_request or (buffers and self._driver.backlogged):
             return False
-
-        def answered(answer: Answered | None) -> None:
-            if answer is None:
-                done(DeadlineExceeded(f"{method} to {self._link.name}: no answer within {timeout_ms} ms"))
-            else:
-                outcome = answer.outcome
-                done(outcome if isinstance(outcome, ShoalError) else Reply(outcome, answer.payload))
-
-        request_id = self._ask(method, request, buffers, timeout_ms)
-        self._waiters.expect(request_id, trio.current_time(), timeout_ms / 1000, answered)
+        self._ask(method, request, buffers, timeout_ms, done, self._now())
         return True
 
-    async def notify(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
-        """Send a one-way message, in order with others. Waits while this connection is backlogged.
+    def notify_now(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
+        """Queue a one-way message, in order with others. The caller heeds ``backlogged``.
 
         Raises PeerUnreachable if the connection is closed, BadMessage if the message is too large. A return does not
         prove its arrival.
         """
-        await trio.lowlevel.checkpoint_if_cancelled()
-        while self.backlogged and self._ended is None:
-            await self._outbox.wait_shrunk()
-        self.notify_now(method, request, payload)
-
-    def notify_now(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
         buffers = buffers_of(payload)
-        self._send([self._session.notification(method, request, size_of(buffers)), *buffers])
+        self._driver.send([self._session.notification(method, request, size_of(buffers)), *buffers])
 
     def close(self, reason: str = "closed by this side") -> None:
         """End the connection: outstanding calls raise PeerUnreachable, and :meth:`run` returns soon."""
-        if self._ended is not None:
+        if self.ended is not None:
             return
-        self._ended = f"{self._link.name}: {reason}"
+        self.ended = f"{self._link.name}: {reason}"
         self._session.close()
-        self._waiters.end(PeerUnreachable(self._ended))
         self._want_credit.unpark_all()
-        self._outbox.release()
+        self._driver.shrunk.unpark_all()
         self._interrupt()
         self._interrupt = self._scope.cancel
+        self._waiters.end(self.ended)
 
-    async def _wait_turn(self, method: AnyMethod, timeout_ms: int, *, has_payload: bool) -> float:
+    async def _wait_turn(self, method: AnyMethod, timeout_ms: int, *, has_payload: bool) -> None:
         """Wait for credit; with a payload also for a short queue, so that small requests overtake it and a cancelled
-        one is never sent. Returns the time. Raises DeadlineExceeded."""
+        one is never sent. Raises DeadlineExceeded."""
         began = trio.current_time()
-        while self._ended is None and (not self._session.may_request or (has_payload and self._outbox.backlogged)):
+        while self.ended is None and (not self._wire.may_request or (has_payload and self._driver.backlogged)):
             deadline = self.progress.deadline(began, timeout_ms / 1000)
             if trio.current_time() >= deadline:
-                lack = "the peer takes no bytes" if self._session.may_request else "no credit in time"
+                lack = "the peer takes no bytes" if self._wire.may_request else "no credit in time"
                 raise DeadlineExceeded(f"{method} to {self._link.name}: {lack}")
             with trio.move_on_at(deadline):
-                if self._session.may_request:
+                if self._wire.may_request:
                     self._want_credit.unpark()  # this caller may have been woken for that credit
-                    await self._outbox.wait_shrunk()
+                    await self._driver.shrunk.park()
                 else:
                     await self._want_credit.park()
                 began = trio.current_time()
-        return trio.current_time()
 
-    def _ask(self, method: AnyMethod, request: msgspec.Struct, buffers: list[Buffer], timeout_ms: int) -> int:
+    def _ask(
+        self,
+        method: AnyMethod,
+        request: msgspec.Struct,
+        buffers: list[Buffer],
+        timeout_ms: int,
+        done: Finished[Any],
+        began: float,
+    ) -> int:
         """Send a request; returns its id. Raises as :meth:`call`."""
+        assert 0 < timeout_ms <= REQUEST_TIMEOUT_MS_MAX, timeout_ms
+        size_bytes = size_of(buffers) if buffers else 0
         try:
-            request_id, head = self._session.request(method, request, size_of(buffers), timeout_ms)
+            request_id, head = self._session.request(method, request, size_bytes, timeout_ms, self._now())
         except ShoalError:
             self._want_credit.unpark()  # another caller may use the credit for which this one was woken
             raise
-        self._send([head, *buffers])
+        self._driver.send([head, *buffers])
+        self._waiters.add(request_id, done, method, timeout_ms, size_bytes, began)
         return request_id
 
     # --- the life of the connection ----------------------------------------------------------------------------------
@@ -302,7 +275,7 @@ class Connection:
                     await _send_first(self._link, event.answer)
         except BaseException as error:
             if isinstance(error, (ProtocolViolation, VersionMismatch, WrongCluster, Stranger)):
-                self._refuse(error)
+                self._driver.send_last(self._session.refusal(error))
             self._link.close()
             raise
 
@@ -336,216 +309,148 @@ class Connection:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._outbox.run)
-                    nursery.start_soon(self._notify_loop)
-                    nursery.start_soon(self._waiters.run)
-                    nursery.start_soon(self.progress.run)
                     try:
-                        await self._read_loop(nursery)
+                        await self._serve(nursery)
                     finally:
                         # Close now, and not only when the tasks in the nursery have ended.
                         self.close(str(self._fault) if self._fault else "cancelled")
         finally:
             REGISTRY.release(self)
             self._room.give_back(self._reserved_bytes)
-            self._link.close()
+            self._driver.close()
 
     def hand_over(self, take: Callable[[Bare], Callable[[], None]]) -> bool:
         """In place of :meth:`run`: ``take`` gives the parts of the link to native code, and returns what :meth:`close`
         has to call. If it raises, or this returns False, the connection is unchanged."""
-        if self._ended or self._decoder.inside_frame or (parts := bare(self._link)) is None:
+        if self.ended or self._wire.inside_frame or (parts := bare(self._link)) is None:
             return False
         self._interrupt = take(parts)
         self._link.close()
-        del self._decoder  # with its buffer
+        self._wire.drop_buffer()
         return True
 
     async def _first_event(self) -> Event:
-        while (frame := self._decoder.next_frame()) is None:
-            if not await self._receive():
+        while (event := self._session.next_event(self._now())) is None:
+            if not await self._driver.receive(lambda: False):
+                if self._wire.inside_frame:
+                    raise ProtocolViolation(_CUT_OFF)
                 # A server with TLS closes like this after a hello without TLS.
                 is_plain = self._dialler and self._link.info.carrier == "tcp"
                 hint = ": does it need TLS (--config FILE)?" if is_plain else ""
                 raise PeerUnreachable(f"{self._link.name}: closed before its hello{hint}")
-        self.progress.frame_ended()
-        return self._session.receive(frame, trio.current_time())
+        self.heard_at = self._now()
+        return event
 
-    async def _read_loop(self, nursery: trio.Nursery) -> None:
+    async def _serve(self, nursery: trio.Nursery) -> None:
+        if (parts := socket_parts(self._link)) is not None:
+            assert not self._driver.queued_bytes
+            try:
+                self._driver = SocketDriver(self._link, self._wire, self._broken, self.progress.is_peer_slow, parts)
+            except OSError as error:
+                log.warning("closing %s: %s", self._link.name, error.strerror)
+                return self.close(str(error.strerror))
+        self._responder = Responder(self, self._session, self._driver, self._service, self._room, nursery)
+        for part in (self._driver, self._waiters, self.progress):
+            nursery.start_soon(part.run)
         try:
-            # Another task may close the connection when this one is woken already, with bytes that are of no use then.
-            while self._ended is None:
-                if (frame := self._decoder.next_frame()) is not None:
-                    self.progress.frame_ended()
-                    await self._dispatch(frame, nursery)
-                    continue
-                await self._make_room()
-                if not await self._receive():
-                    return self.close("closed by the peer")
-                if (gate := self._service.gate) is not None and gate.holds_back(self.peer.role):
-                    await gate.wait()
+            await self._read_loop()
         except ProtocolViolation as error:
             self._service.counters["frames_bad"] += 1
             log.warning("closing %s: %s", self._link.name, error)
-            self._refuse(error)
+            self._driver.send_last(self._session.refusal(error))
             self.close(str(error))
         except ShoalError as error:
             self.close(str(error))
 
-    async def _receive(self) -> bool:
-        """Receive some bytes. Returns False at the end of the stream. Raises ProtocolViolation if that is inside a
-        frame."""
-        decoder = self._decoder
-        if decoder.inside_frame:
-            self.progress.await_rest()
-        count = await self._link.receive_into(decoder.writable())
-        if count == 0:
-            decoder.end()
-            return False
-        decoder.received(count)
-        self.heard_at = trio.current_time()
-        self.progress.received(self.heard_at)
-        return True
+    # --- receiving ---------------------------------------------------------------------------------------------------
+    async def _read_loop(self) -> None:
+        while self.ended is None:
+            if self._is_held_back and self._service.gate is not None:
+                await self._service.gate.wait()
+                self._is_held_back = False
+            if not self._take_frames(self._now()):
+                await self._make_room()
+            elif not await self._driver.receive(self._received):
+                if self._wire.inside_frame:
+                    raise ProtocolViolation(_CUT_OFF)
+                self.close("closed by the peer")
 
-    async def _make_room(self) -> None:
-        """Wait until this side may receive more.
+    def _received(self) -> bool:
+        """The wire has more bytes. Returns whether further ones may be received."""
+        self.heard_at = now = self._now()
+        self.progress.received(now)
+        if (gate := self._service.gate) is not None and gate.holds_back(self._session.peer.role):
+            self._is_held_back = True
+            return False
+        return self._take_frames(now)
+
+    def _take_frames(self, now: float) -> bool:
+        """Act on all whole frames. Returns whether more may be received without :meth:`_make_room`.
 
         While a peer does not fetch its answers, its requests are not read. Queued requests of this side do not count:
         if both sides stopped reading because of them, neither would ever read an answer.
         """
-        while self._outbox.unfetched:
-            await self._outbox.wait_shrunk()
-        large = self._decoder.large
-        size_bytes = large.payload_bytes if large is not None and large.kind in _CARRY_REQUESTS else 0
-        if size_bytes and self._reserved_bytes:
-            return
-        if not self._room.has_room(size_bytes):
-            with self.progress.holding():
-                await self._room.wait_for(size_bytes)
-        self._room.take(size_bytes)
-        self._reserved_bytes += size_bytes
+        wire = self._wire
+        while wire.inside_frame:
+            if self.ended or self._responder.is_full:
+                return False
+            if (event := self._session.next_event(now)) is None:
+                break
+            self.progress.frame_ended()
+            self._dispatch(event, now)
+        if self.ended or self._driver.unfetched or not self._room.has_room(self._wanted_bytes()):
+            return False
+        if wire.inside_frame:
+            self._allocate()
+            self.progress.await_rest()
+        else:
+            self.progress.frame_ended()  # also one whose payload was skipped
+        return True
 
-    async def _dispatch(self, frame: Frame, nursery: trio.Nursery) -> None:
-        event = self._session.receive(frame, now := trio.current_time())
-        if isinstance(event, Answered):
-            on_answer = self._on_answers.get(event.request_id)
-            if on_answer is not None and not isinstance(event.outcome, ShoalError):
-                on_answer(event.outcome)
+    def _wanted_bytes(self) -> int:
+        """What the frame that is being received needs of the payload budget."""
+        large = self._wire.large
+        return 0 if large is None or large[0] == Kind.REPLY else large[2]
+
+    def _allocate(self) -> None:
+        if self._wire.large is not None:
+            self._reserved_bytes = self._wanted_bytes()
+            self._room.take(self._reserved_bytes)
+            allocate_body(self._wire)
+
+    async def _make_room(self) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        await self._responder.wait_for_room()
+        while self._driver.unfetched:
+            await self._driver.shrunk.park()
+        if not self._room.has_room(self._wanted_bytes()):
+            with self.progress.holding():
+                await self._room.wait_for(self._wanted_bytes())
+        self._allocate()
+
+    def _dispatch(self, event: Event, now: float) -> None:
+        if type(event) is Asked:
+            if event.payload:
+                self._room.take(event.payload.nbytes - self._reserved_bytes)
+                self._reserved_bytes = 0
+            self._responder.take(event)
+        elif type(event) is Answered:
+            if self._want_credit:
+                self._want_credit.unpark()
             self._waiters.answered(event, now)
-            self._want_credit.unpark()
-        elif isinstance(event, Asked):
-            self._room.take(frame.payload.nbytes - self._reserved_bytes)
-            self._reserved_bytes = 0
-            if event.request_id:
-                prompt = self._prompts.get(event.method.number)
-                if prompt is None or not self._answer_promptly(prompt, event):
-                    nursery.start_soon(self._serve_request, event)
-            elif (prompt := self._prompts.get(event.method.number)) is None or not self._answer_promptly(prompt, event):
-                await self._notify_in.send(event)
         elif isinstance(event, Late):
             self._want_credit.unpark()
         elif isinstance(event, Waiting):
             self.progress.heard_wait()
         elif isinstance(event, Rejected):
-            self._service.counters["requests_refused"] += 1
-            self._refusals.note(event.reason, self)
             self._room.give_back(self._reserved_bytes)
             self._reserved_bytes = 0
-            if event.answer:
-                self._send([event.answer], answer=True)
+            self._responder.reject(event)
         else:
             assert isinstance(event, Refused), event
             raise PeerUnreachable(f"the peer closed it: {event.reason}")
 
-    # --- the serving side --------------------------------------------------------------------------------------------
-    async def _serve_request(self, asked: Asked) -> None:
-        try:
-            answer = await self._answer(asked)
-            if self._ended is None:
-                self._send(answer, answer=True)
-        finally:
-            self._room.give_back(asked.payload.nbytes)
-
-    def _answer_promptly(self, prompt: Prompt[Any, Any], asked: Asked) -> bool:
-        """Carry out the request without a task of its own. Returns False if that is not possible."""
-        if trio.current_time() >= asked.deadline:
-            return False
-        done = partial(self._done, asked)
-        try:
-            taken = prompt(
-                Call(self.peer, asked.arrived, asked.deadline - asked.arrived, self), asked.request, asked.payload, done
-            )
-        except ShoalError as error:
-            done(error)
-            taken = True
-        self._service.counters["requests"] += taken
-        return taken
-
-    def _done(self, asked: Asked, result: Any) -> None:
-        """Send the answer of a prompt. Its request counts towards the payload budget until then."""
-        self._room.give_back(asked.payload.nbytes)
-        if self._ended is None and asked.request_id:
-            self._send(self._frame_of(asked, result), answer=True)
-
-    def _frame_of(self, asked: Asked, result: Any) -> list[Buffer]:
-        """The frame of a body, a body and a payload, or an error."""
-        if not isinstance(result, ShoalError):
-            body, payload = result if isinstance(result, tuple) else (result, b"")
-            buffers = buffers_of(payload)
-            sent_bytes = size_of(buffers)
-            try:
-                head = self._session.reply(asked.request_id, asked.method, body, sent_bytes)
-            except ShoalError as error:
-                result = error
-            else:
-                if REGISTRY.is_timing:
-                    self._count(asked, False, sent_bytes)
-                return [head, *buffers]
-        if REGISTRY.is_timing:
-            self._count(asked, _is_failure(result), 0)
-        self._refusals.note(result, self)
-        return [self._session.error(asked.request_id, result)]
-
-    def _count(self, asked: Asked, failed: bool, sent_bytes: int) -> None:
-        took_s, received_bytes = trio.current_time() - asked.arrived, asked.payload.nbytes
-        REGISTRY.served[asked.method.name].add(took_s, failed, received_bytes, sent_bytes)
-        self.served.add(took_s, failed, received_bytes, sent_bytes)
-
-    async def _answer(self, asked: Asked) -> list[Buffer]:
-        """Carry out a request; returns the frame of its answer."""
-        counters = self._service.counters
-        counters["requests"] += 1
-        try:
-            with trio.move_on_at(asked.deadline) as limit:
-                return self._frame_of(asked, await self._handle(asked, limit))
-            counters["requests_expired"] += 1
-            return self._frame_of(asked, DeadlineExceeded(f"{asked.method}: not done in time"))
-        except ShoalError as error:
-            return self._frame_of(asked, error)
-
-    async def _handle(self, asked: Asked, limit: trio.CancelScope | None = None) -> Any:
-        if trio.current_time() >= asked.deadline:
-            raise DeadlineExceeded(f"{asked.method}: expired before it was begun")
-        call = Call(self.peer, asked.arrived, asked.deadline - asked.arrived, self, limit)
-        try:
-            return await self._service.handler(asked.method)(call, asked.request, asked.payload)
-        finally:
-            self.progress.forget(call)
-
-    async def _notify_loop(self) -> None:
-        async for asked in self._notify_out:
-            self._service.counters["notifications"] += 1
-            try:
-                await self._handle(asked)
-            except ShoalError as error:
-                log.debug("%s from %s failed: %s", asked.method, self._link.name, error)
-            finally:
-                self._room.give_back(asked.payload.nbytes)
-
     # --- sending -----------------------------------------------------------------------------------------------------
-    def _send(self, frame: list[Buffer], *, answer: bool = False) -> None:
-        """Send or queue a frame. Never raises: a broken link ends the connection."""
-        self._outbox.send(frame, alone=self._session.in_flight <= _FEW_IN_FLIGHT, answer=answer)
-
     def _broken(self, error: ShoalError) -> None:
         """End the connection because its link does not send. The reader closes it: the caller may not be parked for its
         answer yet."""
@@ -554,14 +459,5 @@ class Connection:
 
     def _say_wait(self) -> None:
         """Bytes that are queued already say as much when they arrive."""
-        if self.peer.takes_waits and self._outbox.empty:
-            self._send([WAIT_FRAME])
-
-    def _refuse(self, reason: ShoalError) -> None:
-        """Send the reason to the peer, if that is possible without waiting and without splitting a queued frame."""
-        if not self._outbox.empty:
-            return
-        try:
-            self._link.send_now([self._session.refusal(reason)])
-        except ShoalError as error:
-            log.debug("cannot notify %s that it was refused: %s", self._link.name, error)
+        if self.peer.takes_waits and not self._driver.queued_bytes:
+            self._driver.send([self._wire.one_way(Kind.WAIT, 0, b"", 0)])

@@ -102,7 +102,8 @@ class Service:
 
         A ShoalError that the handler raises is the answer, too. The handler is cancelled as :class:`Call` says, and
         when the connection ends. Handlers of one connection run concurrently. Those of notifications run one after the
-        other, and must not wait for an answer over the same connection. ``prompt`` is tried first, on requests only.
+        other, and must not wait for an answer over the same connection. ``prompt`` is tried first, unless a
+        notification would overtake another.
         """
         assert method.number not in self._methods, method
         assert method.roles, f"{method}: no role may call it: name some in its roles"

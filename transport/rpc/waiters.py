@@ -1,89 +1,86 @@
-"""The tasks that wait for answers over one connection.
+"""The calls that wait for answers over one connection.
 
 They share one timer, because a cancel scope for each costs a tenth of a call.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from math import inf
-from typing import Never
+from typing import Any, Generic, NamedTuple, Never
 
 import trio
 
-from shoalfs.base.errors import DeadlineExceeded, ShoalError
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
+from shoalfs.base.method import A, AnyMethod
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.progress import NOTICE_S, Progress
-from shoalfs.transport.wire.session import Answered
+from shoalfs.transport.rpc.responder import is_failure
+from shoalfs.transport.wire.link import Link
+from shoalfs.transport.wire.session import Answered, Session
 
 
-@dataclass(slots=True)
-class _Waiter:
-    """A task that is parked until its call is answered, or a callback."""
+class Reply(NamedTuple, Generic[A]):
+    """The answer to a call. The payload's memory belongs to the caller."""
 
-    task: trio.lowlevel.Task | Callable[[Answered | None], None]
-    began: float
-    timeout_s: float
-    answer: Answered | None = None  # set before the task is woken; None then: the deadline has passed
+    body: A
+    payload: memoryview
+
+
+Finished = Callable[[Reply[A] | ShoalError], None]
 
 
 class Waiters:
-    """``abandon`` gets the id of each request whose caller stops waiting."""
-
-    def __init__(self, abandon: Callable[[int], None], progress: Progress) -> None:
+    def __init__(self, link: Link, session: Session, progress: Progress) -> None:
+        self._link = link
+        self._session = session
         self._progress = progress
-        self._abandon = abandon
-        self._waiting: dict[int, _Waiter] = {}  # by request id
-        self._next_expiry = inf  # when the timer fires; no deadline in _waiting is earlier
-        self._expires_sooner = trio.lowlevel.ParkingLot()
+        # By request id: its callback, method, timeout in ms, payload bytes, and when the call began.
+        self._waiting: dict[int, tuple[Finished[Any], AnyMethod, int, int, float]] = {}
+        self._timer = trio.CancelScope()
+        self._next_expiry = self._timer.deadline  # no deadline of a call is earlier
 
-    async def answer_to(self, request_id: int, began: float, timeout_s: float) -> Answered | None:
-        """Park this task until its answer comes. Returns None after ``timeout_s`` without progress."""
+    def add(
+        self, request_id: int, done: Finished[Any], method: AnyMethod, timeout_ms: int, sent_bytes: int, began: float
+    ) -> None:
+        self._waiting[request_id] = done, method, timeout_ms, sent_bytes, began
+        if (deadline := began + timeout_ms / 1000) < self._next_expiry:
+            self._next_expiry = self._timer.deadline = deadline
 
-        def abort(_: object) -> trio.lowlevel.Abort:
-            del self._waiting[request_id]
-            self._abandon(request_id)
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        waiter = self._waiting[request_id] = _Waiter(trio.lowlevel.current_task(), began, timeout_s)
-        if began + timeout_s < self._next_expiry:
-            self._expires_sooner.unpark()
-        await trio.lowlevel.wait_task_rescheduled(abort)
-        return waiter.answer
-
-    def expect(self, request_id: int, began: float, timeout_s: float, done: Callable[[Answered | None], None]) -> None:
-        self._waiting[request_id] = _Waiter(done, began, timeout_s)
-        if began + timeout_s < self._next_expiry:
-            self._expires_sooner.unpark()
+    def abandon(self, request_id: int) -> None:
+        """Its callback will not be called."""
+        self._session.abandon(request_id)
+        del self._waiting[request_id]
 
     def answered(self, answer: Answered, now: float) -> None:
         """An answer that took long shows a queue that moves, in which the other calls wait, too."""
-        is_late = now > self._waiting[answer.request_id].began + NOTICE_S
-        if is_late and not isinstance(answer.outcome, DeadlineExceeded):
+        outcome = answer.outcome
+        if now > answer.asked_at + NOTICE_S and not isinstance(outcome, DeadlineExceeded):
             self._progress.moved_at = now
-        self._wake(answer.request_id, answer)
+        self._finish(answer.request_id, outcome if isinstance(outcome, ShoalError) else Reply(outcome, answer.payload))
 
-    def _wake(self, request_id: int, answer: Answered | None) -> None:
-        waiter = self._waiting.pop(request_id)
-        waiter.answer = answer
-        if isinstance(waiter.task, trio.lowlevel.Task):
-            trio.lowlevel.reschedule(waiter.task)
-        else:
-            waiter.task(answer)
+    def _finish(self, request_id: int, result: Reply[Any] | ShoalError) -> None:
+        done, method, _, sent_bytes, began = self._waiting.pop(request_id)
+        if REGISTRY.is_timing:
+            received_bytes = 0 if isinstance(result, ShoalError) else result.payload.nbytes
+            REGISTRY.called[method.name].add(
+                trio.current_time() - began, is_failure(result), received_bytes, sent_bytes
+            )
+        done(result)
 
-    def end(self, error: ShoalError) -> None:
-        """No answer will come: all callers get ``error``."""
-        for request_id in list(self._waiting):
-            self._wake(request_id, Answered(request_id, error, memoryview(b"")))
-
-    def _deadline(self, waiter: _Waiter) -> float:
-        return self._progress.deadline(waiter.began, waiter.timeout_s)
+    def end(self, reason: str) -> None:
+        """No answer will come."""
+        while self._waiting:
+            self._finish(next(iter(self._waiting)), PeerUnreachable(reason))
 
     async def run(self) -> Never:
-        """Wake the calls whose deadline has passed, until cancelled."""
+        """End the calls whose deadline has passed, until cancelled."""
         while True:
-            self._next_expiry = min(map(self._deadline, self._waiting.values()), default=inf)
-            with trio.move_on_at(self._next_expiry):
-                await self._expires_sooner.park()
-            now = trio.current_time()
-            for request_id in [one for one, waiter in self._waiting.items() if self._deadline(waiter) <= now]:
-                self._abandon(request_id)
-                self._wake(request_id, None)
+            with self._timer:
+                await trio.sleep_forever()
+            overdue, self._next_expiry = self._session.wire.overdue(trio.current_time(), self._progress.moved_at)
+            self._timer = trio.CancelScope(deadline=self._next_expiry)
+            for request_id in overdue:
+                if request_id in self._waiting:  # unless an earlier callback has ended it
+                    _, method, timeout_ms, _, _ = self._waiting[request_id]
+                    self._session.abandon(request_id)
+                    self._finish(
+                        request_id, DeadlineExceeded(f"{method} to {self._link.name}: no answer within {timeout_ms} ms")
+                    )

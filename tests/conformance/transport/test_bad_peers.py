@@ -7,13 +7,14 @@ import msgspec
 import pytest
 import trio
 
+from harness.frames import Decoder, encode_head
 from harness.in_process.echo_server import CLUSTER, ECHO, KEEP, WAIT, Number
 from shoalfs.base.errors import ShoalError, from_wire
 from shoalfs.base.limits import MIB
 from shoalfs.base.versions import NEWEST_VERSION
-from shoalfs.transport.rpc import outbox
+from shoalfs.transport.rpc import drivers
 from shoalfs.transport.rpc import server as rpc
-from shoalfs.transport.wire.frame import HEADER_BYTES, Decoder, Kind, encode_head
+from shoalfs.transport.wire.frame import HEADER_BYTES, Kind
 from shoalfs.transport.wire.session import Hello
 
 ROGUE = Hello(cluster_id=CLUSTER, role="client", name="rogue")
@@ -45,14 +46,12 @@ async def greet(link):
 
 async def frames_until_closed(link):
     """What the server says until it closes, which it must do."""
-    decoder = Decoder(lambda header: True)
+    decoder = Decoder()
     frames = []
     with trio.fail_after(30):
         try:
-            while count := await link.receive_into(decoder.writable()):
-                decoder.received(count)
-                while (frame := decoder.next_frame()) is not None:
-                    frames.append(frame)
+            while count := await link.receive_into(view := memoryview(bytearray(4096))):
+                frames += decoder.frames(view[:count])
         except ShoalError:
             pass  # a reset: the server closed while we were still sending
     return frames
@@ -181,7 +180,7 @@ async def test_a_look_at_the_port_is_no_offence(place, until, caplog):
 
 
 async def test_an_answer_that_is_never_fetched_stops_the_intake(place, until, monkeypatch):
-    monkeypatch.setattr(outbox, "SEND_QUEUED_BYTES_MAX", 1 * MIB)
+    monkeypatch.setattr(drivers, "SEND_QUEUED_BYTES_MAX", 1 * MIB)
     server = await place.start()
     link = await place.raw_link(server)
     await send(link, hello_bytes())

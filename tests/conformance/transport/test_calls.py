@@ -38,7 +38,7 @@ from shoalfs.base.errors import (
     WrongCluster,
 )
 from shoalfs.base.limits import KIB, MIB
-from shoalfs.transport.rpc import outbox
+from shoalfs.transport.rpc import drivers
 from shoalfs.transport.rpc import server as rpc
 from shoalfs.transport.rpc.service import Service
 
@@ -288,7 +288,7 @@ async def test_notifications_arrive_in_order(place, until):
     async with place.network() as network:
         await network.call(server.address, ECHO, Number(0))
         for n in range(3000):  # more than are queued: the sender is held back
-            await network.notify(server.address, NOTE, Number(n), b"x" * 100)
+            network.notify_now(server.address, NOTE, Number(n), b"x" * 100)
         await until(lambda: len(server.notes) == 3000)
     assert server.notes == list(range(3000))
 
@@ -296,11 +296,11 @@ async def test_notifications_arrive_in_order(place, until):
 async def test_a_notification_that_nobody_takes_is_dropped(place):
     server = await place.start()
     async with place.network() as network:
-        await network.notify(server.address, NOTE, Number(1))  # not connected: dropped, and dialled
+        network.notify_now(server.address, NOTE, Number(1))  # not connected: dropped, and dialled
         assert network.counters["notifications_dropped"] == 1
         await network.call(server.address, ECHO, Number(0))
-        await network.notify(server.address, MISSING, Number(2))
-        await network.notify(server.address, ADMIN, Number(3))
+        network.notify_now(server.address, MISSING, Number(2))
+        network.notify_now(server.address, ADMIN, Number(3))
         assert (await network.call(server.address, ECHO, Number(4))).body == Number(4)
     assert server.notes == []
     assert server.service.counters["connections"] == 1
@@ -362,7 +362,7 @@ async def test_connections_beyond_the_limit_are_closed(place, monkeypatch):
 
 async def test_bulk_both_ways_over_one_connection(place, monkeypatch):
     """Requests and answers that each exceed what may be queued do not wait for one another."""
-    monkeypatch.setattr(outbox, "SEND_QUEUED_BYTES_MAX", 1 * MIB)
+    monkeypatch.setattr(drivers, "SEND_QUEUED_BYTES_MAX", 1 * MIB)
     server = await place.start()
     payload = bytes(2 * MIB)
     async with place.network() as network:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
+from harness.frames import decode_header
 from shoalfs.base.errors import ShoalError
 from shoalfs.chunkserver.forwarder import Forwarder
 from shoalfs.chunkserver.gate import Gate
@@ -27,7 +28,7 @@ from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.rdma.negotiation import Choice, Transport
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
-from shoalfs.transport.wire.frame import HEADER_BYTES, decode_header
+from shoalfs.transport.wire.frame import HEADER_BYTES
 from shoalfs.transport.wire.session import Hello
 
 

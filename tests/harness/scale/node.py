@@ -30,6 +30,7 @@ from shoalfs.process import daemon
 from shoalfs.process.config import MdsTable
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.connection import Connection
+from shoalfs.transport.wire.session import Asked
 
 KINDS = {
     "heartbeats": [(Heartbeats, "heartbeat")],
@@ -109,19 +110,21 @@ def sampled(meter, kind, function):
 
 
 def timed_requests(meter, dispatch):
-    """Those that a program or an operator has asked for, from decoding to handing the reply to the socket. Waking up
-    and receiving their bytes is not included."""
+    """Those that a program or an operator has asked for, from their message to their encoded reply. Waking up
+    and moving their bytes is not included."""
 
-    async def dispatched(connection, frame, nursery):
+    def dispatched(connection, event, now):
         began, meter.is_asked = meter.now(), True
         try:
-            await dispatch(connection, frame, nursery)  # for a request it does not wait
+            dispatch(connection, event, now)
         finally:
             meter.is_asked = False
         meter.note("asked", began)
 
-    def either(connection, frame, nursery):
-        return (dispatched if frame.header.method in ASKED else dispatch)(connection, frame, nursery)
+    def either(connection, event, now):
+        return (dispatched if type(event) is Asked and event.method.number in ASKED else dispatch)(
+            connection, event, now
+        )
 
     return either
 

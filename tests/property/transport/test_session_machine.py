@@ -18,11 +18,12 @@ from hypothesis.stateful import (
     rule,
 )
 
+from harness.frames import Header, events, new_session
 from shoalfs.base.errors import ProtocolViolation, ShoalError, TargetFull, VersionMismatch, WrongCluster
 from shoalfs.base.method import Message, Method
 from shoalfs.base.versions import NEWEST_VERSION
-from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind
-from shoalfs.transport.wire.session import Answered, Asked, Greeted, Hello, Late, Refused, Rejected, Session, State
+from shoalfs.transport.wire.frame import Kind, State
+from shoalfs.transport.wire.session import Answered, Asked, Greeted, Hello, Late, Refused, Rejected
 
 
 class Number(Message, frozen=True):
@@ -35,20 +36,6 @@ METHODS = {1: ECHO}
 CREDITS = 3
 
 
-def frames_in(session, data):
-    """Decode as a connection does: each frame is received before the next header is judged."""
-    decoder = Decoder(session.admit)
-    while data:
-        view = decoder.writable()
-        count = min(len(view), len(data))
-        view[:count] = data[:count]
-        decoder.received(count)
-        data = data[count:]
-        while (frame := decoder.next_frame()) is not None:
-            yield session.receive(frame, 0.0)
-    decoder.end()
-
-
 class Conversation(RuleBasedStateMachine):
     """A client and a server, each of which may ask. Each direction delivers in order, when the schedule says so."""
 
@@ -58,12 +45,13 @@ class Conversation(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.sides = [
-            Session(Hello(credits=CREDITS, name=name), METHODS, dialler=dialler)
+            new_session(Hello(credits=CREDITS, name=name), METHODS, dialler=dialler)
             for name, dialler in (("client", True), ("server", False))
         ]
         self.wires = [deque(), deque()]  # towards side 0, towards side 1
         self.waiting = [{}, {}]  # of each side: request id -> value asked
         self.abandoned = [set(), set()]
+        self.late, self.serving = [0, 0], [0, 0]
         self.wires[1].append(self.sides[0].greeting())
 
     def say(self, side, data):
@@ -79,16 +67,16 @@ class Conversation(RuleBasedStateMachine):
     )
     def ask(self, side, value, known, size):
         session = self.sides[side]
-        if session.state is not State.OPEN or not session.may_request:
+        if session.wire.state != State.OPEN or not session.wire.may_request:
             return multiple()
-        request_id, head = session.request(ECHO if known else UNKNOWN, Number(value), size, 1000)
+        request_id, head = session.request(ECHO if known else UNKNOWN, Number(value), size, 1000, 0.0)
         self.waiting[side][request_id] = value if known else None
         self.say(side, head + bytes(size))
         return (side, request_id)
 
     @rule(side=st.integers(0, 1), value=st.integers(0, 100))
     def notify(self, side, value):
-        if self.sides[side].state is State.OPEN:
+        if self.sides[side].wire.state == State.OPEN:
             self.say(side, self.sides[side].notification(ECHO, Number(value), 0))
 
     @rule(one=consumes(asked))
@@ -104,14 +92,16 @@ class Conversation(RuleBasedStateMachine):
         if not self.wires[side]:
             return multiple()
         results = []
-        for event in frames_in(self.sides[side], self.wires[side].popleft()):
+        for event in events(self.sides[side], self.wires[side].popleft()):
             if isinstance(event, Greeted | Rejected):
                 self.say(side, event.answer)
             elif isinstance(event, Asked):
                 if event.request_id:
+                    self.serving[side] += 1
                     results.append((side, event.request_id, event.request.value))
             elif isinstance(event, Late):
-                assert self.abandoned[side]
+                self.late[side] += 1
+                assert self.late[side] <= len(self.abandoned[side])
             else:
                 assert isinstance(event, Answered), event
                 self.check_answer(side, event)
@@ -128,6 +118,7 @@ class Conversation(RuleBasedStateMachine):
     @rule(one=consumes(arrived), fails=st.booleans(), size=st.integers(0, 9))
     def answer(self, one, fails, size):
         side, request_id, value = one
+        self.serving[side] -= 1
         if fails:
             self.say(side, self.sides[side].error(request_id, TargetFull()))
         else:
@@ -135,11 +126,10 @@ class Conversation(RuleBasedStateMachine):
 
     @invariant()
     def credits_hold(self):
-        for session in self.sides:
-            assert 0 <= session.in_flight <= 2 * CREDITS
-            assert len(session._serving) <= CREDITS
-            assert len(session._outstanding) <= CREDITS
-            assert session._abandoned <= session._outstanding.keys()
+        for side, session in enumerate(self.sides):
+            outstanding = len(self.waiting[side]) - self.late[side]
+            assert max(outstanding, self.serving[side]) <= CREDITS
+            assert session.wire.in_flight == outstanding + self.serving[side]
 
 
 Conversation.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
@@ -165,7 +155,8 @@ HEADERS = st.tuples(
     received=st.lists(st.tuples(HEADERS, CONTROLS), max_size=12),
 )
 def test_arbitrary_frames_break_nothing(dialler, greeted, received):
-    session = Session(Hello(credits=CREDITS), METHODS, dialler=dialler)
+    session = new_session(Hello(credits=CREDITS), METHODS, dialler=dialler)
+    serving = 0
     if greeted:
         received = [
             ((Kind.HELLO, 0, 0, 0, 0), msgspec.msgpack.encode(Hello(credits=2, newest=NEWEST_VERSION))),
@@ -174,12 +165,12 @@ def test_arbitrary_frames_break_nothing(dialler, greeted, received):
     for (kind, method, status, request_id, payload_bytes), control in received:
         header = Header(kind, method, status, request_id, len(control), payload_bytes, 10)
         try:
-            wanted = session.admit(header)
-            event = session.receive(Frame(header, control, memoryview(bytes(payload_bytes if wanted else 0))), 0.0)
+            (event,) = events(session, header.encoded() + control + bytes(payload_bytes))
         except (ProtocolViolation, VersionMismatch, WrongCluster):
             return
         if isinstance(event, Refused):
             return
-        assert len(session._serving) <= CREDITS
-        if session.state is State.OPEN and session.may_request:
-            session.request(ECHO, Number(1), 0, 10)
+        serving += isinstance(event, Asked) and event.request_id > 0
+        assert serving <= CREDITS
+        if session.wire.state == State.OPEN and session.wire.may_request:
+            session.request(ECHO, Number(1), 0, 10, 0.0)

@@ -129,9 +129,9 @@ async def test_while_raft_is_overdue_a_crowd_of_connections_is_read_a_few_in_eac
     trio.lowlevel.add_instrument(turns)
     monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
 
-    def counted(self, frame, nursery):
+    def counted(self, event, now):
         read[turns.count] += self.peer.role == m.CHUNKSERVER
-        return dispatch(self, frame, nursery)
+        return dispatch(self, event, now)
 
     async with node(tmp_path) as connect:
         servers = [await connect(m.CHUNKSERVER) for _ in range(5 * READERS_PER_TURN)]

@@ -13,6 +13,7 @@ import trio
 import xxhash
 
 from chunkserver_support import content
+from harness.frames import encode_head
 from harness.in_process.gated_server import gated_server, receive, until
 from harness.in_process.verbs import be_patient
 from harness.native.engine_rig import ConnectedRig
@@ -35,7 +36,7 @@ from shoalfs.chunkserver.store import native_disk, record
 from shoalfs.chunkserver.store.index import IndexDamaged, Row, pack
 from shoalfs.fs.engine import _read_engine
 from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
-from shoalfs.transport.wire.frame import Kind, encode_head
+from shoalfs.transport.wire.frame import Kind
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, GetActivity, GetLinks
 
 ROUNDS = int(os.environ.get("SHOAL_FUZZ_ROUNDS", "2000"))

@@ -1,4 +1,4 @@
-"""Runs the tests of the chunkserver's native threads and of payloads under sanitizers."""
+"""Runs the tests of the chunkserver's native threads and of the transport under sanitizers."""
 
 import os
 import subprocess
@@ -37,7 +37,16 @@ def test_native_reads_under_sanitizers(tmp_path_factory, sanitizers, runtime):
         Path(__file__).parents[2] / "transport/carriers/test_tls_records.py",
         Path(__file__).parents[2] / "transport/carriers/test_tls_handshake.py",
         Path(__file__).parents[2] / "transport/carriers/test_payloads.py",
+        Path(__file__).parents[2] / "transport/rpc/test_reactor.py",
     ]
+    if sanitizers != "thread":
+        fuzzers = Path(__file__).parents[3] / "property/transport"
+        tests += [
+            Path(__file__).parents[2] / "transport/wire",
+            fuzzers / "test_frames.py",
+            fuzzers / "test_session_machine.py",
+        ]
+        environment.append("PYTHONMALLOC=malloc")
     tests += ["-qx", "--capture=sys", f"--basetemp={place}/t"]
     # The ThreadSanitizer of gcc 12 needs addresses that newer kernels choose only without randomisation.
     command = ["setarch", "-R", "env", *environment, sys.executable, "-c", PYTEST_WITH_LIBRARY, place, *tests]

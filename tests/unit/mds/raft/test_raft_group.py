@@ -212,7 +212,7 @@ async def test_a_member_cannot_speak_for_another(tmp_path):
         victim = next(node for node in NODES if node != leader.node)
         async with open_network(Carriers.standard(None), liar) as network:
             while not leader.counters["peer_messages_forged"]:
-                await network.notify(address, PEER, PeerMessage(victim, leader.node, TermPassed(99)))
+                network.notify_now(address, PEER, PeerMessage(victim, leader.node, TermPassed(99)))
                 await trio.sleep(0.01)
         assert leader.term_as_leader() == term
 
@@ -225,7 +225,7 @@ async def test_another_cluster_cannot_speak_at_all(tmp_path):
         address = leader.members.get(leader.node).peer_address
         async with open_network(Carriers.standard(None), stranger) as network:
             for _ in range(20):
-                await network.notify(address, PEER, PeerMessage(NODES[0], leader.node, TermPassed(99)))
+                network.notify_now(address, PEER, PeerMessage(NODES[0], leader.node, TermPassed(99)))
                 await trio.sleep(0.01)
         assert leader.term_as_leader() == term
         assert not leader.counters["peer_messages_forged"]
@@ -252,7 +252,7 @@ async def test_member_with_a_newer_version_is_refused_and_does_no_harm(tmp_path)
         async with open_network(Carriers.standard(None), hello) as network:
             await network.hello(place)
             for _ in range(10):
-                await network.notify(place, future, FutureMessage(sender, leader.node, FromTheFuture("lead me")))
+                network.notify_now(place, future, FutureMessage(sender, leader.node, FromTheFuture("lead me")))
             while group.services[leader.node].counters["requests_refused"] < 10:
                 await trio.sleep(0.01)
         newer = msgspec.structs.replace(hello, version=NEWEST_VERSION + 1)

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 import trio
 
+from harness.frames import Decoder, encode_head
 from harness.in_process.echo_server import CLUSTER, ECHO, Number, Place
 from harness.users import NOBODY, run_as
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, from_wire
@@ -19,7 +20,7 @@ from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.transport.carriers import local_peer
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.local_peer import Stranger, user_of_peer
-from shoalfs.transport.wire.frame import Decoder, Kind, encode_head
+from shoalfs.transport.wire.frame import Kind
 from shoalfs.transport.wire.session import Hello
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be somebody else")
@@ -184,12 +185,11 @@ def say_hello(address):
 
     def run():
         heard = []
-        decoder = Decoder(lambda header: True)
+        decoder = Decoder()
         with socket.create_connection(address, timeout=10) as sock:
             sock.send(HELLO + REQUEST)
-            while count := sock.recv_into(decoder.writable()):
-                decoder.received(count)
-                while (frame := decoder.next_frame()) is not None:
+            while data := sock.recv(4096):
+                for frame in decoder.frames(data):
                     heard.append((frame.header.kind.name, frame.header.status, frame.control.decode("utf8", "replace")))
                     if frame.header.kind is Kind.REPLY:
                         return heard
@@ -248,10 +248,9 @@ def serve_as(listener, uid):
 
 
 def answer_one(accepted):
-    decoder = Decoder(lambda header: True)
-    while count := accepted.recv_into(decoder.writable()):
-        decoder.received(count)
-        while (frame := decoder.next_frame()) is not None:
+    decoder = Decoder()
+    while data := accepted.recv(4096):
+        for frame in decoder.frames(data):
             if frame.header.kind is Kind.HELLO:
                 accepted.send(HELLO)
             else:

@@ -123,9 +123,9 @@ async def test_calls_fail_at_once_when_the_server_dies_and_work_later(place, aut
 async def test_a_notification_dials_in_the_background(place, fabric, autojump_clock):
     server = await place.start()
     async with place.network() as network:
-        await network.notify("memory:server", NOTE, Number(1))
+        network.notify_now("memory:server", NOTE, Number(1))
         await trio.sleep(0.1)
-        await network.notify("memory:server", NOTE, Number(2))
+        network.notify_now("memory:server", NOTE, Number(2))
         await trio.sleep(0.1)
     assert server.notes == [2]
     assert fabric.dials == 1

@@ -16,7 +16,7 @@ async def test_frame_that_has_woken_the_reader_of_a_closed_connection_is_no_viol
         await network.call(server.address, ECHO, Number(1))
         await trio.testing.wait_all_tasks_blocked()
         (connection,) = server.service.accepted
-        await network.notify(server.address, NOTE, Number(2))
+        network.notify_now(server.address, NOTE, Number(2))
         connection.close()
         await trio.testing.wait_all_tasks_blocked()
     assert not server.service.counters["frames_bad"]

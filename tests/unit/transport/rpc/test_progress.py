@@ -112,7 +112,7 @@ def as_of_0_4(monkeypatch) -> None:
         return greeting(self, *reason)
 
     monkeypatch.setattr(Session, "greeting", older)
-    monkeypatch.setitem(session._LEGAL, session.State.OPEN, session._LEGAL[session.State.OPEN] - {session.Kind.WAIT})
+    monkeypatch.setattr(session, "Waiting", lambda: pytest.fail("a WAIT came"))
 
 
 async def test_an_older_caller_gets_no_wait_and_no_more_time(slow, autojump_clock, monkeypatch):

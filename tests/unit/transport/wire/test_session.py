@@ -1,10 +1,12 @@
 """The session's table, state by state, and what its answers are."""
 
 import itertools
+from contextlib import nullcontext
 
 import msgspec
 import pytest
 
+from harness.frames import Header, encode_head, events, new_session
 from shoalfs.base.errors import (
     BadMessage,
     NotAllowed,
@@ -24,7 +26,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Message, Method
 from shoalfs.base.versions import NEWEST_VERSION
-from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind, decode_header, encode_head
+from shoalfs.transport.wire.frame import Kind, State
 from shoalfs.transport.wire.session import (
     Answered,
     Asked,
@@ -33,8 +35,6 @@ from shoalfs.transport.wire.session import (
     Late,
     Refused,
     Rejected,
-    Session,
-    State,
 )
 from shoalfs.version import __version__
 
@@ -56,32 +56,28 @@ ONE, TWO = bytes(16), bytes(range(16))
 
 
 def receive(session, data, now=0.0):
-    decoder = Decoder(session.admit)
-    view = decoder.writable()
-    view[: len(data)] = data
-    decoder.received(len(data))
-    frame = decoder.next_frame()
-    assert frame is not None
-    return session.receive(frame, now)
+    (event,) = events(session, data, now)
+    return event
+
+
+def admit(session, kind, *fields, **named):
+    """Receive a header alone."""
+    list(events(session, Header(kind, *fields, **named).encoded()))
 
 
 def pair(client=None, server=None):
     """Two sessions after their hellos."""
-    one = Session(client or Hello(name="client"), {}, dialler=True)
-    two = Session(server or Hello(name="server", role="mds", credits=2), METHODS, dialler=False)
+    one = new_session(client or Hello(name="client"), {}, dialler=True)
+    two = new_session(server or Hello(name="server", role="mds", credits=2), METHODS, dialler=False)
     event = receive(two, one.greeting())
     assert receive(one, event.answer) == Greeted(b"")
     return one, two
 
 
-def header(kind, method=0, status=0, request_id=0, control_bytes=0, payload_bytes=0):
-    return Header(kind, method, status, request_id, control_bytes, payload_bytes, 0)
-
-
 def test_hellos_are_exchanged():
     one, two = pair()
     assert (one.peer.name, two.peer.name) == ("server", "client")
-    assert one.state is two.state is State.OPEN
+    assert one.wire.state == two.wire.state == State.OPEN
 
 
 LEGAL = {
@@ -94,14 +90,17 @@ LEGAL = {
 @pytest.mark.parametrize(("state", "kind"), list(itertools.product(State, Kind)))
 def test_every_kind_in_every_state(state, kind):
     one, _ = pair()
-    one.request(ECHO, Number(1), 0, 10)
-    one.state = state
-    fitting = header(kind, method=1, status=2 if kind is Kind.ERROR else 0, request_id=1)
+    one.request(ECHO, Number(1), 0, 10, 0.0)
+    if state is State.GREETING:
+        one = new_session(Hello(), {}, dialler=True)
+    elif state is State.CLOSED:
+        one.close()
+    fitting = {"method": 1, "status": 2 * (kind is Kind.ERROR), "request_id": 1, "control_bytes": kind is not Kind.WAIT}
     if (state, kind) in LEGAL:
-        one.admit(fitting)
+        admit(one, kind, **fitting)
     else:
         with pytest.raises(ProtocolViolation, match="not allowed while"):
-            one.admit(fitting)
+            admit(one, kind, **fitting)
 
 
 @pytest.mark.parametrize(
@@ -109,8 +108,8 @@ def test_every_kind_in_every_state(state, kind):
     [(ONE, ONE, True), (ONE, TWO, False), (ONE, b"", True), (b"", ONE, True), (b"", b"", True)],
 )
 def test_clusters_match_or_are_unknown(mine, theirs, fine):
-    session = Session(Hello(cluster_id=mine), {}, dialler=False)
-    hello = Session(Hello(cluster_id=theirs), {}, dialler=True).greeting()
+    session = new_session(Hello(cluster_id=mine), {}, dialler=False)
+    hello = new_session(Hello(cluster_id=theirs), {}, dialler=True).greeting()
     if fine:
         assert isinstance(receive(session, hello), Greeted)
     else:
@@ -121,8 +120,8 @@ def test_clusters_match_or_are_unknown(mine, theirs, fine):
 def test_both_sides_read_the_same_refusal():
     ours, theirs = Hello(cluster_id=ONE), Hello(cluster_id=TWO)
     for session, hello in (
-        (Session(ours, {}, dialler=False), Session(theirs, {}, dialler=True)),
-        (Session(theirs, {}, dialler=True), Session(ours, {}, dialler=False)),
+        (new_session(ours, {}, dialler=False), new_session(theirs, {}, dialler=True)),
+        (new_session(theirs, {}, dialler=True), new_session(ours, {}, dialler=False)),
     ):
         with pytest.raises(WrongCluster) as refused:
             receive(session, hello.greeting())
@@ -132,7 +131,7 @@ def test_both_sides_read_the_same_refusal():
 def test_another_version_is_refused_by_name():
     old, new = NEWEST_VERSION, NEWEST_VERSION + 1
     with pytest.raises(VersionMismatch, match=rf"{old} \(shoalfs {__version__}\), .* {new} \(shoalfs {__version__}\)"):
-        receive(Session(Hello(), {}, dialler=False), Session(Hello(version=new), {}, dialler=True).greeting())
+        receive(new_session(Hello(), {}, dialler=False), new_session(Hello(version=new), {}, dialler=True).greeting())
 
 
 @pytest.mark.parametrize(
@@ -155,12 +154,12 @@ def test_versions_without_one_in_common_are_refused_with_both_ranges():
 def test_a_peer_before_0_3_learns_how_to_upgrade(dialler, fields, release):
     sent = msgspec.structs.astuple(Hello(5, release="0.2.0", newest=6))[:fields]
     with pytest.raises(VersionMismatch, match=rf"shoalfs {release}.*: upgrade the older one to 0\.3\.0 first"):
-        receive(Session(Hello(), {}, dialler=dialler), encode_head(Kind.HELLO, msgspec.msgpack.encode(sent)))
+        receive(new_session(Hello(), {}, dialler=dialler), encode_head(Kind.HELLO, msgspec.msgpack.encode(sent)))
 
 
 def test_a_refusal_is_heard_before_and_after_the_hello():
-    refusal = Session(Hello(), {}, dialler=False).refusal(WrongCluster("not ours"))
-    for session in (Session(Hello(), {}, dialler=True), pair()[0]):
+    refusal = new_session(Hello(), {}, dialler=False).refusal(WrongCluster("not ours"))
+    for session in (new_session(Hello(), {}, dialler=True), pair()[0]):
         event = receive(session, refusal)
         assert isinstance(event, Refused)
         assert isinstance(event.reason, WrongCluster)
@@ -168,35 +167,32 @@ def test_a_refusal_is_heard_before_and_after_the_hello():
 
 
 def test_only_small_frames_before_the_hello():
-    session = Session(Hello(), METHODS, dialler=False)
-    session.admit(header(Kind.HELLO, control_bytes=HELLO_BYTES_MAX))
-    with pytest.raises(ProtocolViolation):
-        session.admit(header(Kind.HELLO, control_bytes=HELLO_BYTES_MAX + 1))
-    with pytest.raises(ProtocolViolation):
-        session.admit(header(Kind.HELLO, control_bytes=5, payload_bytes=1))
+    admit(new_session(Hello(), METHODS, dialler=False), Kind.HELLO, control_bytes=HELLO_BYTES_MAX)
+    for sizes in ({"control_bytes": HELLO_BYTES_MAX + 1}, {"control_bytes": 5, "payload_bytes": 1}):
+        with pytest.raises(ProtocolViolation, match="before the hello"):
+            admit(new_session(Hello(), METHODS, dialler=False), Kind.HELLO, **sizes)
 
 
 def test_a_request_and_its_reply():
     one, two = pair()
-    request_id, data = one.request(ECHO, Number(5), 0, 1500)
+    request_id, data = one.request(ECHO, Number(5), 0, 1500, 0.0)
     asked = receive(two, data, now=100.0)
     assert asked == Asked(request_id, ECHO, Number(5), memoryview(b""), 101.5, 100.0)
-    assert (one.in_flight, two.in_flight) == (1, 1)
+    assert (one.wire.in_flight, two.wire.in_flight) == (1, 1)
     answered = receive(one, two.reply(request_id, ECHO, Number(6), 0))
-    assert answered == Answered(request_id, Number(6), memoryview(b""))
-    assert (one.in_flight, two.in_flight) == (0, 0)
+    assert answered == Answered(request_id, Number(6), memoryview(b""), 0)
+    assert (one.wire.in_flight, two.wire.in_flight) == (0, 0)
 
 
 def test_a_deadline_is_cut_to_the_longest_allowed():
     _, two = pair()
-    two.admit(header(Kind.REQUEST, method=1, request_id=9))
-    frame = Frame(Header(Kind.REQUEST, 1, 0, 9, 2, 0, 2**32 - 1), b"\x91\x05", memoryview(b""))
-    assert two.receive(frame, 0.0).deadline == REQUEST_TIMEOUT_MS_MAX / 1000
+    frame = encode_head(Kind.REQUEST, b"\x91\x05", method=1, request_id=9, deadline_ms=2**32 - 1)
+    assert receive(two, frame).deadline == REQUEST_TIMEOUT_MS_MAX / 1000
 
 
 def test_an_error_as_the_answer():
     one, two = pair()
-    request_id, data = one.request(ECHO, Number(5), 0, 1500)
+    request_id, data = one.request(ECHO, Number(5), 0, 1500, 0.0)
     receive(two, data)
     answered = receive(one, two.error(request_id, TargetFull("98 %")))
     assert isinstance(answered.outcome, TargetFull)
@@ -205,7 +201,7 @@ def test_an_error_as_the_answer():
 
 def test_the_text_of_an_error_is_cut():
     one, two = pair()
-    request_id, data = one.request(ECHO, Number(5), 0, 1500)
+    request_id, data = one.request(ECHO, Number(5), 0, 1500, 0.0)
     receive(two, data)
     answered = receive(one, two.error(request_id, TargetFull("é" * ERROR_TEXT_BYTES_MAX)))
     assert len(str(answered.outcome)) == ERROR_TEXT_BYTES_MAX // 2
@@ -222,7 +218,7 @@ def test_the_text_of_an_error_is_cut():
 def test_rejected_request_is_answered_and_gives_its_credit_back(method, body, error):
     one, two = pair()
     for _ in range(5):  # more than the credit
-        request_id, data = one.request(method, body, 0, 10)
+        request_id, data = one.request(method, body, 0, 10, 0.0)
         event = receive(two, data)
         assert isinstance(event, Rejected)
         assert isinstance(event.reason, error)
@@ -240,58 +236,72 @@ def test_a_rejected_notification_is_not_answered():
 
 def test_credit_runs_out_and_comes_back():
     one, two = pair()
-    first, data = one.request(ECHO, Number(1), 0, 10)
+    first, data = one.request(ECHO, Number(1), 0, 10, 0.0)
     receive(two, data)
-    _, data = one.request(ECHO, Number(2), 0, 10)
+    _, data = one.request(ECHO, Number(2), 0, 10, 0.0)
     receive(two, data)
-    assert not one.may_request
+    assert not one.wire.may_request
     receive(one, two.reply(first, ECHO, Number(1), 0))
-    assert one.may_request
-    one.request(ECHO, Number(3), 0, 10)
+    assert one.wire.may_request
+    one.request(ECHO, Number(3), 0, 10, 0.0)
 
 
 def test_an_abandoned_request_keeps_its_credit_until_the_answer():
     one, two = pair()
     asked = []
     for n in range(2):
-        request_id, data = one.request(ECHO, Number(n), 0, 10)
+        request_id, data = one.request(ECHO, Number(n), 0, 10, 0.0)
         receive(two, data)
         one.abandon(request_id)
         asked.append(request_id)
-    assert not one.may_request
-    assert not one.admit(header(Kind.REPLY, request_id=asked[0], payload_bytes=50))  # nobody wants its payload
-    assert receive(one, two.reply(asked[0], ECHO, Number(0), 0)) == Late()
+    assert not one.wire.may_request
+    assert receive(one, two.reply(asked[0], ECHO, Number(0), 50)) == Late()  # its payload is not awaited
+    assert not list(events(one, bytes(50)))
     assert receive(one, two.error(asked[1], TargetFull())) == Late()
-    assert one.in_flight == 0
+    assert one.wire.in_flight == 0
     with pytest.raises(ProtocolViolation, match="not asked"):
-        one.admit(header(Kind.REPLY, request_id=asked[0]))
+        admit(one, Kind.REPLY, request_id=asked[0])
 
 
-def test_payloads_are_held_to_the_method():
-    one, two = pair()
-    request_id, _ = one.request(ECHO, Number(1), 100, 10)
-    two.admit(header(Kind.REQUEST, 1, request_id=1, payload_bytes=100))
-    with pytest.raises(ProtocolViolation):
-        two.admit(header(Kind.REQUEST, 1, request_id=1, payload_bytes=101))
-    assert one.admit(header(Kind.REPLY, request_id=request_id, payload_bytes=100))
-    with pytest.raises(ProtocolViolation):
-        one.admit(header(Kind.REPLY, request_id=request_id, payload_bytes=101))
-    with pytest.raises(ProtocolViolation):
-        one.admit(header(Kind.ERROR, status=2, request_id=request_id, payload_bytes=1))
-    with pytest.raises(ProtocolViolation):
-        one.admit(header(Kind.ERROR, status=0, request_id=request_id))
-
-
-def test_a_payload_for_a_method_that_is_refused_is_not_kept():
+@pytest.mark.parametrize(
+    ("kind", "status", "payload_bytes", "is_legal"),
+    [
+        *((kind, 0, size, size == 100) for kind in (Kind.REQUEST, Kind.REPLY) for size in (100, 101)),
+        (Kind.ERROR, 2, 1, False),
+        (Kind.ERROR, 0, 0, False),
+    ],
+)
+def test_payloads_are_held_to_the_method(kind, status, payload_bytes, is_legal):
     _, two = pair()
-    assert two.admit(header(Kind.REQUEST, 1, request_id=1, payload_bytes=1))
-    assert not two.admit(header(Kind.REQUEST, 2, request_id=1, payload_bytes=1))
-    assert not two.admit(header(Kind.REQUEST, 77, request_id=1, payload_bytes=10**6))
+    request_id, _ = two.request(ECHO, Number(1), 100, 10, 0.0)
+    with nullcontext() if is_legal else pytest.raises(ProtocolViolation):
+        admit(two, kind, 1, status, request_id, payload_bytes=payload_bytes)
+
+
+@pytest.mark.parametrize(("method", "size", "is_kept"), [(1, 1, True), (2, 1, False), (77, 10**6, False)])
+def test_a_payload_for_a_method_that_is_refused_is_not_kept(method, size, is_kept):
+    head = encode_head(Kind.REQUEST, method=method, request_id=1, payload_bytes=size)
+    assert list(map(type, events(pair()[1], head))) == ([] if is_kept else [Rejected])
+
+
+def test_a_notification_with_an_id_does_not_get_round_the_credits():
+    _, two = pair()
+    assert receive(two, encode_head(Kind.NOTIFY, b"\x91\x05", method=1, request_id=9)).request_id == 0
+    assert two.wire.in_flight == 0
+
+
+def test_deadlines_count_from_the_last_progress():
+    one, _ = pair()
+    first, second = (one.request(ECHO, Number(1), 0, timeout_ms, 10.0)[0] for timeout_ms in (1000, 5000))
+    assert one.wire.overdue(11.0, 0.0) == ([first], 15.0)
+    assert one.wire.overdue(11.0, 10.5) == ([], 11.5)
+    one.abandon(first)
+    assert one.wire.overdue(15.0, 0.0) == ([second], float("inf"))
 
 
 def test_too_large_an_answer_can_still_be_answered_with_an_error():
     one, two = pair()
-    request_id, data = one.request(BLOB, Blob(b""), 0, 10)
+    request_id, data = one.request(BLOB, Blob(b""), 0, 10, 0.0)
     receive(two, data)
     with pytest.raises(BadMessage):
         two.reply(request_id, BLOB, Blob(bytes(CONTROL_BYTES_MAX)), 0)
@@ -304,30 +314,30 @@ def test_long_reply_is_admitted_only_if_its_method_has_one():
     long = Method(3, "blob", Blob, Blob, roles=CLIENT, has_long_reply=True)
     one, two = pair()
     with pytest.raises(BadMessage, match="control bytes"):
-        one.request(long, Blob(bytes(CONTROL_BYTES_MAX)), 0, 10)
-    request_id, data = one.request(long, Blob(b""), 0, 10)
+        one.request(long, Blob(bytes(CONTROL_BYTES_MAX)), 0, 10, 0.0)
+    request_id, data = one.request(long, Blob(b""), 0, 10, 0.0)
     receive(two, data)
-    assert one.admit(decode_header(two.reply(request_id, long, Blob(bytes(CONTROL_BYTES_MAX)), 0)))
-    request_id, data = one.request(BLOB, Blob(b""), 0, 10)
+    assert receive(one, two.reply(request_id, long, Blob(bytes(CONTROL_BYTES_MAX)), 0)).outcome.data
+    request_id, data = one.request(BLOB, Blob(b""), 0, 10, 0.0)
     receive(two, data)
     with pytest.raises(ProtocolViolation, match="control bytes"):
-        one.admit(decode_header(two.reply(request_id, long, Blob(bytes(CONTROL_BYTES_MAX)), 0)))
+        receive(one, two.reply(request_id, long, Blob(bytes(CONTROL_BYTES_MAX)), 0))
 
 
 def test_a_reply_that_does_not_decode_is_the_callers_error():
     one, two = pair()
-    request_id, data = one.request(ECHO, Number(1), 0, 10)
+    request_id, data = one.request(ECHO, Number(1), 0, 10, 0.0)
     receive(two, data)
     answered = receive(one, two.reply(request_id, ECHO, Blob(b"not a number"), 0))
     assert isinstance(answered.outcome, BadMessage)
-    assert one.state is State.OPEN
+    assert one.wire.state == State.OPEN
 
 
 def test_a_closed_session_asks_nothing():
     one, _ = pair()
     one.close()
     with pytest.raises(PeerUnreachable):
-        one.request(ECHO, Number(1), 0, 10)
+        one.request(ECHO, Number(1), 0, 10, 0.0)
     with pytest.raises(PeerUnreachable):
         one.notification(ECHO, Number(1), 0)
 
@@ -335,8 +345,8 @@ def test_a_closed_session_asks_nothing():
 def test_a_newer_peer_may_send_more_fields():
     _, two = pair()
     control = msgspec.msgpack.encode([5, "a field of a later release"])
-    frame = Frame(Header(Kind.REQUEST, 1, 0, 9, len(control), 0, 10), control, memoryview(b""))
-    assert two.receive(frame, 0.0).request == Number(5)
+    frame = encode_head(Kind.REQUEST, control, method=1, request_id=9)
+    assert receive(two, frame).request == Number(5)
 
 
 def test_an_unknown_error_code_is_final():
