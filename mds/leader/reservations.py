@@ -47,7 +47,7 @@ class Reservations:
 
     def admit(self, session: SessionId, commands: Sequence[m.Command], is_store_full: Callable[[], bool]) -> None:
         """A full store takes promised commits. Raises ENOSPC beyond what a client can have promised."""
-        if not (size_bytes := sum(len(command.body) for command in commands if command.op in _COMMITS)):
+        if not (size_bytes := sum([len(command.body) for command in commands if command.op in _COMMITS])):
             return
         if not is_store_full():
             self._overdrawn.clear()

@@ -27,7 +27,10 @@ class Members(Message, frozen=True):
     incarnation: bytes = b""
 
     def get(self, node: NodeId) -> Member | None:
-        return next((member for member in self.members if member.node == node), None)
+        for member in self.members:
+            if member.node == node:
+                return member
+        return None
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:

@@ -10,7 +10,6 @@ its rows in memory, with the same result.
 An inode without a name counts only if it ``is_held``. A removed directory passes nothing on to those above it.
 """
 
-from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -124,8 +123,8 @@ def keys_of(txn: ReadTxn, place: Attribution) -> list[bytes]:
 
 
 def _shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
-    signed = ((before, -1), (after, 1))
-    return joined(*(dict(_shares(txn, one, sign)) for one, sign in signed if one is not None and counts(one)))
+    gained = _shares(txn, after, 1) if after is not None and counts(after) else {}
+    return joined(_shares(txn, before, -1), gained) if before is not None and counts(before) else gained
 
 
 def limited_shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
@@ -141,16 +140,14 @@ def limited_shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> S
     return dict.fromkeys(keys_of(txn, place) if known is None else known.limited, (size_bytes, files, 0))
 
 
-def _shares(txn: ReadTxn, inode: Inode, sign: int) -> Iterator[tuple[bytes, Sums]]:
+def _shares(txn: ReadTxn, inode: Inode, sign: int) -> Shifts:
     size_bytes, files, directories = weight(inode)
     sums = (sign * size_bytes, sign * files, sign * directories)
-    for key in of_owners(inode.uid, inode.gid):
-        yield key, sums
+    shares = dict.fromkeys(of_owners(inode.uid, inode.gid), sums)
     if directories:
         below = load(txn, of_directory(inode.ino))
         sums = (sign * below.size_bytes, sign * below.files, sign * (below.directories + 1))
-    for key in upwards(txn, inode.parent):
-        yield key, sums
+    return shares | dict.fromkeys(upwards(txn, inode.parent), sums)
 
 
 def joined(*parts: Shifts) -> Shifts:

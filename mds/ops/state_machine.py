@@ -156,10 +156,10 @@ class Machine:
                             raise _DamagedCommandError(place, error) from error
                 applied = Applied(index, term, now_ns)
                 outcomes.append(entry_outcomes)
-            batch.flush()
-            records.APPLIED.store(txn, keys.APPLIED, applied)
+            records.APPLIED.store(batch, keys.APPLIED, applied)
             if members is not None:
-                records.MEMBERS.store(txn, keys.MEMBERS, members)
+                records.MEMBERS.store(batch, keys.MEMBERS, members)
+            batch.save()
         self._applied, self._format, self.history = applied, made, recorder.recorder_of(batch).history
         self._members = members or self._members
         return outcomes

@@ -26,6 +26,8 @@ from shoalfs.mds.store.txn import ReadTxn
 Name = tuple[InodeId, bytes]
 """A directory, and a name in it, whether the name exists or not."""
 
+_CHANGED: Final = {kind: footprint.changed for kind, footprint in m.FOOTPRINT_OF.items()}
+
 
 @dataclass(slots=True)
 class WriteSet:
@@ -70,7 +72,8 @@ def create(txn: ReadTxn, request: m.Create, found: WriteSet) -> None:
 
 def by_footprint(txn: ReadTxn, request: Message, found: WriteSet) -> None:
     footprint = m.FOOTPRINT_OF[type(request)]
-    found.inodes.update(getattr(request, field) for field in footprint.changed)
+    for changed in _CHANGED[type(request)]:
+        found.inodes.add(getattr(request, changed))
     for name in m.names_of(request):
         found.names.add(name)
         if footprint.effect is m.Effect.REMOVES_NAMES:

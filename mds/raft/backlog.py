@@ -52,7 +52,7 @@ class Backlog:
         return min(self._pieces[0].after, base) if self._pieces else base
 
     def term_at(self, index: int) -> int | None:
-        if not self.base_index <= index < self._journal.base_index:
+        if index >= self._journal.base_index or index < self.base_index:
             return self._journal.term_at(index)
         return next(term for first, term in reversed(self._piece_with(index).terms) if first <= index)
 

@@ -48,6 +48,8 @@ class GroupClock:
     def time_ns(self, own_ns: int, voters: Collection[NodeId], leads_since: float, now: float) -> int:
         """The time for entries of a leader; ``voters`` are the others. 0, "as in the last entry", while it is not clear
         whose clock is wrong."""
+        if not voters:
+            return max(0, own_ns)
         ahead = self._ahead(voters, now)
         if len(ahead) < len(voters) and now - leads_since < _UNSURE_SECONDS and _are_apart(ahead.values()):
             return 0

@@ -128,6 +128,7 @@ class Journal:
         self._node = node
         self._sync_file = sync_file
         self.entries: list[Entry] = []  # the first is the base: applied, without its command; never empty
+        self.base_index = self.last_index = 0  # of the first and the last of them
         self._bytes = 0  # of the commands in entries
         self._appended_bytes = 0
         self.log_id = b""  # random; created with the log, and never changed
@@ -155,15 +156,6 @@ class Journal:
         self._taken = self._state()  # as of the last batch taken
 
     # --- its content ----------------------------------------------------------------------------------------
-    @property
-    def base_index(self) -> int:
-        """The log has the entries after this index; of this one only the term is known."""
-        return self.entries[0][1]
-
-    @property
-    def last_index(self) -> int:
-        return self.entries[-1][1]
-
     @property
     def last_term(self) -> int:
         return self.entries[-1][2]
@@ -219,6 +211,7 @@ class Journal:
         assert index == self.last_index + 1, (index, self.last_index)
         assert term >= self.last_term, (term, self.last_term)
         self.entries.append((command, index, term))
+        self.last_index = index
         self._bytes += len(command)
         self._appended_bytes += len(command)
         self._add(Record(Kind.ENTRY, index, term, command))
@@ -294,8 +287,8 @@ class Journal:
         base_offset = self._segments[0].end_index - self.base_index
         if paths and base_offset > 0:
             self._bytes -= sum(len(entry[0]) for entry in self.entries[: base_offset + 1])
-            _, base_index, base_term = self.entries[base_offset]
-            self.entries[: base_offset + 1] = [(b"", base_index, base_term)]
+            _, self.base_index, base_term = self.entries[base_offset]
+            self.entries[: base_offset + 1] = [(b"", self.base_index, base_term)]
         return paths
 
     # --- the disk -------------------------------------------------------------------------------------------
@@ -379,10 +372,12 @@ class Journal:
             return
         self._bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
         del self.entries[keep:]
+        self.last_index = self.entries[-1][1]
 
     def _replace_base(self, index: int, term: int) -> None:
         self._bytes = 0
         self.entries = [(b"", index, term)]
+        self.base_index = self.last_index = index
 
     def _state(self) -> tuple[int, int, int, int]:
         return self.last_index, self.last_term, self._term, self._voted_for
@@ -450,7 +445,7 @@ class Journal:
             raise JournalRefused(f"{path}: this log is of node {header.node}, not of node {self._node}")
         state = (header.end_index, header.end_term, header.current_term, header.voted_for)
         if not self._segments:
-            self.entries = [(b"", header.end_index, header.end_term)]
+            self._replace_base(header.end_index, header.end_term)
             self._term, self._voted_for = header.current_term, header.voted_for
             self.position = header.first_number - 1
             self.log_id = header.log_id
@@ -464,6 +459,7 @@ class Journal:
             if index != self.last_index + 1 or term < self.last_term:
                 raise JournalRefused(f"{path}: entry {index} of term {term} does not follow {self.last_index}")
             self.entries.append((record.payload, index, term))
+            self.last_index = index
             self._bytes += len(record.payload)
             segment.index_max = max(segment.index_max, index)
         elif record.kind is Kind.HARD_STATE:

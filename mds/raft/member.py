@@ -32,7 +32,6 @@ A node that learns that its filesystem was restored elsewhere ends. Its data sta
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -91,8 +90,7 @@ class Outgoing(NamedTuple):
     payload: Sequence[bytes]
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(msgspec.Struct, frozen=True):
     index: int
     term: int
     result: Any
@@ -230,7 +228,8 @@ class RaftMember:
     def _has_begun_to_lead(self) -> bool:
         """Whether it leads, and has applied its first entry of this term, and so all that earlier leaders
         acknowledged."""
-        return self.is_leader and self.applied_index >= self._core.no_op_index
+        core = self._core
+        return core.is_leader and core.applied_index >= core.no_op_index
 
     @property
     def incarnation(self) -> bytes:
@@ -340,7 +339,7 @@ class RaftMember:
     def flush(self, now: float) -> None:
         """Send what was proposed to the followers: many proposals, one message to each."""
         self._enter(now)
-        if self.is_leader and self._leading is not None:
+        if self.is_leader and self._leading is not None and self._leading.followers:
             self._leading.send_all(now, self.commit_index)
 
     def ask_round(self, now: float) -> None:
@@ -352,7 +351,6 @@ class RaftMember:
     def synced(self, now: float) -> None:
         """The journal has become durable up to a new point."""
         self._enter(now)
-        self._note_matches()
         self._step()
 
     def receive(self, message: PeerMessage, payload: memoryview, now: float, *, steps: bool = True) -> None:
@@ -448,9 +446,13 @@ class RaftMember:
         step_clock.now = now
 
     def _step(self) -> None:
-        self._elections.consider_standing(self._core, self.members, self._now)
-        self._core.doTick(0.0)
-        if self.is_leader:
+        core = self._core
+        if not core.is_leader:
+            self._elections.consider_standing(core, self.members, self._now)
+        elif self.other_voters and self._leading is not None:
+            core.note_matches(self._leading.agreed_index())  # the core counts this node itself
+        core.doTick(0.0)
+        if core.is_leader and (self._handing_over is not None or not self._is_voter):
             self._consider_giving_up()
 
     def _emit(self, peer: NodeId, body: Body, payload: Sequence[bytes] = (), *, after: int = 0) -> None:
@@ -618,7 +620,6 @@ class RaftMember:
         self._core.set_voters(self.other_voters)
         if self.is_leader and self._leading is not None:
             self._leading.follow(self.members)
-            self._note_matches()
 
     def _on_appended(self, sender: NodeId, answer: Appended, log_id: bytes) -> None:
         self._elections.learn_term(self._core, sender, answer.term)
@@ -627,16 +628,8 @@ class RaftMember:
             return
         leading.answered(sender, answer, log_id, self._now)
         self._core.note_answer(sender, self._now)
-        self._note_matches()
-        leading.send_entries(sender, self._now, self.commit_index)
-
-    def _note_matches(self) -> None:
-        """Update what counts for the commit index. The core counts this node itself, and gets the result for the
-        others."""
-        if self.is_leader and self._leading is not None:
-            agreed = self._leading.agreed_index()
-            for peer in self.other_voters:
-                self._core.note_match(peer, agreed)
+        if leading.followers[sender].next_index <= self._journal.last_index:
+            leading.send_entries(sender, self._now, self.commit_index)
 
     def _consider_giving_up(self) -> None:
         """Step down if this leader was removed, or transfers its leadership. No lease outlives that."""

@@ -145,8 +145,7 @@ class MemberHistory:
 
     def apply_through(self, index: int) -> Members | None:
         """Entries up to this one are being applied. Returns the new members; None if the entries do not change them."""
-        count = sum(members.index <= index for members in self._known)
-        if count < 2:
+        if len(self._known) < 2 or (count := sum(members.index <= index for members in self._known)) < 2:
             return None
         del self._known[: count - 1]
         return self._known[0]

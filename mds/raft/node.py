@@ -345,6 +345,7 @@ class RaftNode:
             now = self._clock()
             self._guard.tick(now)
             self._settle()
+            self._reports.look_behind()
             if not self._leading_term or self._waiting:
                 pause_s = _TICK_SECONDS
             elif len(self.members.members) > 1 or self._journal.position > self._journal.durable_position:
@@ -434,7 +435,6 @@ class RaftNode:
                 done((applied.index, applied.result))
         if self.term_as_leader() != self._leading_term or (self._waiting and not self._leading_term):
             self._leadership_changed()
-        self._reports.look_behind()
         if self._journal.position > self._journal.durable_position:
             self._writer.wake()
         if guard.backlog.has_wanted:

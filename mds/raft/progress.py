@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+import msgspec
+
 from shoalfs.base.limits import (
     APPEND_BYTES_MAX,
     APPEND_ENTRIES_MAX,
@@ -24,8 +26,7 @@ APPEND_IN_FLIGHT_MAX: Final = 64  # messages with entries that are under way to 
 _REMEMBERED_MAX: Final = 4 * APPEND_IN_FLIGHT_MAX  # heartbeats to a member that does not respond are forgotten beyond
 
 
-@dataclass(frozen=True, slots=True)
-class _Sent:
+class _Sent(msgspec.Struct, frozen=True, gc=False):
     time: float
     size_bytes: int
     last_index: int  # 0: a heartbeat
@@ -53,7 +54,7 @@ class Follower:
     def sent(self, now: float, entries: Sequence[Entry]) -> SendNumber:
         """Record a message with these ``entries``, and return its number."""
         self._sequence += 1
-        size_bytes = sum(len(command) for command, _, _ in entries)
+        size_bytes = sum([len(command) for command, _, _ in entries])
         self._sent[self._sequence] = _Sent(now, size_bytes, entries[-1][1] if entries else 0)
         self._in_flight_bytes += size_bytes
         if entries:
@@ -123,8 +124,7 @@ class LogView(Protocol):
     def term_at(self, index: int) -> int | None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Fit:
+class Fit(msgspec.Struct, frozen=True):
     """If ``matches``, cut the log off after ``keep`` and append ``new``: then it equals the leader's up to ``index``.
     Entries that match already are never cut off (pysyncobj would do that). Otherwise the leader should try again from
     ``index``."""

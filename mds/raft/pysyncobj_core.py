@@ -149,6 +149,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
 
     def __init__(self, guard: Guard, times: RaftTimes, journal: Journal, applied_index: int) -> None:
         _check_library()
+        self.is_leader = False
         self._guard = guard
         self._outlet = _Outlet(guard)
         self._nodes: dict[NodeId, Any] = {}
@@ -173,15 +174,14 @@ class Core(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__serializer = None  # dumps are never made; an attempt to make one fails
 
     _SyncObj__otherNodes: Any
+    _SyncObj__raftMatchIndex: dict[Any, int]
+    _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftCommitIndex: int
 
     # what the guard reads and sets
     @property
-    def is_leader(self) -> bool:
-        return bool(self._isLeader())
-
-    @property
     def term(self) -> int:
-        return int(self._SyncObj__raftCurrentTerm)
+        return self._SyncObj__raftCurrentTerm
 
     @property
     def leader(self) -> NodeId | None:
@@ -190,11 +190,11 @@ class Core(library.SyncObj):  # type: ignore[misc]
 
     @property
     def commit_index(self) -> int:
-        return int(self._SyncObj__raftCommitIndex)
+        return self._SyncObj__raftCommitIndex
 
     @property
     def applied_index(self) -> int:
-        return int(self._SyncObj__raftLastApplied)
+        return self._SyncObj__raftLastApplied
 
     @property
     def no_op_index(self) -> int:
@@ -238,8 +238,9 @@ class Core(library.SyncObj):  # type: ignore[misc]
     def deliver(self, sender: NodeId, message: dict[str, Any]) -> None:
         self._outlet.deliver(self._node(sender), message)
 
-    def note_match(self, peer: NodeId, index: int) -> None:
-        self._SyncObj__raftMatchIndex[self._node(peer)] = index
+    def note_matches(self, index: int) -> None:
+        """Every other voter counts as having the entries up to this one."""
+        self._SyncObj__raftMatchIndex = dict.fromkeys(self._SyncObj__otherNodes, index)
 
     def note_answer(self, peer: NodeId, now: float) -> None:
         self._SyncObj__lastResponseTime[self._node(peer)] = now
@@ -252,6 +253,10 @@ class Core(library.SyncObj):  # type: ignore[misc]
         if term != self.term:
             self._guard.term_changed()
         super()._SyncObj__setCurrentTerm(term, voted_for)
+
+    def _SyncObj__setState(self, state: int) -> None:  # noqa: N802
+        super()._SyncObj__setState(state)
+        self.is_leader = bool(self._isLeader())
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self._guard.leadership_begins()

@@ -4,8 +4,9 @@ Part of `RaftMember`, without a clock or a disk of its own. Only the voters of t
 index and for the lease. A learner gets all entries and does not count; nor does a leader that was removed.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final, Protocol
 
 from shoalfs.base.errors import BadMessage
@@ -19,6 +20,8 @@ from shoalfs.mds.raft.messages import Append, Appended, Body
 from shoalfs.mds.raft.progress import Follower, fitting
 
 PROMOTE_LAG_ENTRIES_MAX: Final = 1_024  # a learner that is no further behind votes; it catches up in milliseconds
+
+_match_index: Final[Callable[[Follower], int]] = attrgetter("match_index")
 
 
 class Emit(Protocol):
@@ -54,6 +57,8 @@ class Leadership:
     def confirmed_at(self, now: float) -> float:
         """A time at which this node certainly led and no other could commit anything: a majority has answered, in this
         term, messages that were sent then or later."""
+        if not self.followers:
+            return now
         return of_majority([now if n == self._node else self.followers[n].agreed_at for n in self._voters])
 
     def agreed_index(self) -> int:
@@ -64,7 +69,7 @@ class Leadership:
 
     def everywhere_index(self) -> int:
         """The last entry that is on the disks of all members; 0 if one of them has not answered yet."""
-        return min((follower.match_index for follower in self.followers.values()), default=0)
+        return min(map(_match_index, self.followers.values()), default=0)
 
     def has_everything(self, peer: NodeId) -> bool:
         return self.followers[peer].match_index == self._journal.last_index
@@ -100,7 +105,7 @@ class Leadership:
         """Send the follower what it was not sent yet, as far as the limits allow. Returns the number of messages."""
         follower, log = self.followers[peer], self._backlog
         count = 0
-        while log.base_index < follower.next_index <= self._journal.last_index and follower.has_room:
+        while self._journal.last_index >= follower.next_index > log.base_index and follower.has_room:
             entries = fitting(log.slice(follower.next_index, APPEND_ENTRIES_MAX))
             if not entries:
                 break  # they are being read from the disk
@@ -108,15 +113,14 @@ class Leadership:
             count += 1
         return count
 
-    def _send(self, peer: NodeId, entries: Iterable[Entry], now: float, commit_index: int) -> None:
+    def _send(self, peer: NodeId, entries: list[Entry], now: float, commit_index: int) -> None:
         follower, journal = self.followers[peer], self._journal
-        entries = list(entries)
         base_index = self._backlog.base_index
         prev_index = max(follower.next_index - 1, base_index)
         prev_term = self._backlog.term_at(prev_index)
         assert prev_term is not None, (prev_index, base_index, journal.last_index)
         sequence = follower.sent(now, entries)
-        sizes = tuple((term, len(command)) for command, _, term in entries)
+        sizes = tuple([(term, len(command)) for command, _, term in entries])
         everywhere = min(self.everywhere_index(), journal.durable_index)
         append = Append(self._term, sequence, prev_index, prev_term, commit_index, sizes, base_index, everywhere)
         self._emit(peer, append, [command for command, _, _ in entries])

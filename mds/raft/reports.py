@@ -34,7 +34,7 @@ class Reports:
             self._report_clocks(now)
 
     def look_behind(self) -> None:
-        """Call this after each step."""
+        """Call this at each tick."""
         behind = self._member.behind()
         if behind == self._behind:
             return

@@ -169,13 +169,13 @@ class LmdbTxn:
         txn = self._txn
         try:
             with txn.cursor() as cursor:
-                has_long = PIECE_BYTES in map(len, map(cursor.get, rows, repeat(b"")))
-            delete = self.delete if has_long else txn.delete
-            for key, value in rows.items():
+                sizes = list(map(len, map(cursor.get, rows, repeat(b""))))
+            for (key, value), old_bytes in zip(rows.items(), sizes, strict=True):
+                was_long = old_bytes == PIECE_BYTES
                 if value is None:
-                    delete(key)
+                    (self.delete if was_long else txn.delete)(key)
                 elif (
-                    has_long or len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES
+                    was_long or len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES
                 ):
                     self.put(key, value)
                 else:
@@ -271,6 +271,7 @@ class LmdbStore:
         self._boot_id = boot_id
         self._bytes_max = bytes_max
         self._disk = store_files.disk_room(path)
+        self._used_bytes = _used_bytes(env)
         self._pin: lmdb.Transaction[bytes] | None = None
         self._durable = 0
         self._checkpointing = False
@@ -295,7 +296,7 @@ class LmdbStore:
     def adopt(cls, path: str) -> "LmdbStore":
         """Make a store of the bytes of an :class:`Image` in ``path``: durable, with a checkpoint. Raises as
         :meth:`open`."""
-        return cls._open(path, system.boot_id(), lambda path, *_: store_files.check_copy(path))
+        return cls._open(path, system.boot_id(), lambda path, _fd, _boot: store_files.check_copy(path))
 
     @classmethod
     def _open(
@@ -369,6 +370,7 @@ class LmdbStore:
                 for undo_log in self.undo_logs:
                     assert recording is not None, "an undo log begins between write transactions"
                     undo_log.append(recording.before)
+            self._used_bytes = _used_bytes(self._env)
         except lmdb.Error as error:
             # LMDB reports a short write, which is how a full disk shows, as an I/O error. So say how much is free.
             raise StorageFailed(f"{_failed('write to', error)}: {self._free()}") from error
@@ -425,9 +427,7 @@ class LmdbStore:
 
     def room(self) -> StoreRoom:
         """How full the store is, as of the last commit, and its disk, as of the last :meth:`look_at_disk`."""
-        tree = self._env.stat()
-        pages = tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]
-        return capacity.room(pages * tree["psize"], self._bytes_max, *self._disk)
+        return capacity.room(self._used_bytes, self._bytes_max, *self._disk)
 
     def is_filled(self) -> bool:
         """Whether the store is full, and removing rows helps."""
@@ -526,6 +526,11 @@ def _open_environment(path: str, bytes_max: int) -> lmdb.Environment:
         return env
     except lmdb.Error as error:
         raise _failed("open", error) from error
+
+
+def _used_bytes(env: lmdb.Environment) -> int:
+    tree = env.stat()
+    return (tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"]
 
 
 def _failed(verb: str, error: Exception) -> StorageFailed:

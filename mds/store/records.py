@@ -202,7 +202,10 @@ class Codec(Generic[T]):
         value = txn.get(key)
         if value is None:
             return None
-        record = self.decode(key, value)
+        try:
+            record = self._decode(value)
+        except msgspec.DecodeError:
+            record = self.decode(key, value)  # raises, with the key
         if decoded is not None:
             decoded[key] = record
         return record

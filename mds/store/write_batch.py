@@ -21,7 +21,7 @@ class Watcher(Protocol):
 
 
 class WriteBatch:
-    """A Txn on top of another one. Call :meth:`flush` before that one is committed.
+    """A Txn on top of another one. Call :meth:`save` before that one is committed.
 
     Invariants: a record in ``decoded`` is the present value of its key, whatever ``_rows`` has. A key in ``_unsaved``
     is in ``decoded`` or in ``_rows``. ``derived`` is for callers that change unsaved records in place, and is emptied

@@ -294,8 +294,7 @@ def _check_receipts(
             raise StaleReceipt(f"target {receipt.target} is no member of the group of chunk {chunk}: the map is old")
         if receipt.target not in group.targets or (durable and not receipt.durable):
             continue
-        place = group.place(receipt.target)
-        expected = fragment_hash(extent.fragments, place) if pool.data > 1 else extent.chunk_hash
+        expected = fragment_hash(extent.fragments, group.place(receipt.target)) if pool.data > 1 else extent.chunk_hash
         if receipt.chunk_hash != expected:
             continue
         if receipt.target not in epochs:
