@@ -149,17 +149,18 @@ class Committer:
     async def _give_up_refused(self, units: Iterable[Unit]) -> None:
         give_up_refused(units, {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets})
 
-    def store_later(self, unit: Unit, queue: StoreQueue, failed: Callable[[Exception], None]) -> None:
+    def store_later(self, unit: Unit, queue: StoreQueue, ended: Callable[[Exception | None], None]) -> None:
         """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
         self._in_flight[unit] = landed = trio.Event()
 
-        def done(result: Stored | Exception | None) -> None:
+        def done(result: "Stored | Exception | None") -> None:
             del self._in_flight[unit]
             landed.set()
             if isinstance(result, Exception):
-                failed(result)
-            else:
-                unit.stored = result
+                ended(result)
+            elif result is not None:
+                self._backlog.streamed(unit, result)
+                ended(None)
 
         queue.add(Write(self._contents.inode, unit.offset_bytes, unit.payload), unit.payload_bytes, done)
 
@@ -167,6 +168,8 @@ class Committer:
         """Commit everything that is in the backlog now; ``is_stored``: only its first units that are stored, if there
         are any. ``for_fsync``: more small commits are likely to follow, so a few bytes at the end go inline. Raises
         ShoalError: then the uncommitted bytes are still in the backlog."""
+        if not (self._backlog or self.truncation):
+            return
 
         async def attempt() -> None:
             units = self._backlog.stored if is_stored else ()
@@ -455,6 +458,8 @@ class Committer:
 
     async def _store_all(self, units: list[Unit], *, shift_bytes: int = 0) -> None:
         """Store all units, durably, however they were stored before. The writer bounds how many at a time."""
+        if not units:
+            return
         store = partial(self.store, shift_bytes=shift_bytes)
         begun = [unit for unit in units if unit in self._in_flight]
 

@@ -4,9 +4,10 @@ A writer waits for free memory before it writes, and charges the budget afterwar
 limit is exceeded by at most one request. Write-back begins to free memory when half of the budget is used. If it cannot
 free any, waiting writers get its error: no program waits for a disk that stays full.
 
-**The limit follows the rate at which the bytes drain**: it is about what was committed in the last DRAIN_S, between
+**The limit follows the rate at which the bytes drain**: it is about what was stored in the last DRAIN_S, between
 LIMIT_BYTES_MIN and the configured size. So on a slow link a recall, an fsync or an unmount takes seconds and not
-minutes, and on a fast one the limit grows by half with each commit.
+minutes. Chunks that are stored already need no link, and raise the limit until their commit. Commits are in order, so
+one chunk at a slow server would otherwise stop the writer, and leave all other servers idle.
 
 Memory is set aside, so that other writers do not wait for it, if there is no free space for its bytes, or if their
 commit may wait for another client. At most the configured size can be set aside; what is beyond counts as usual,
@@ -43,7 +44,8 @@ class DirtyThrottle:
         self.used_bytes = 0  # of all files
         self.aside_bytes = 0
         self.drained_bytes = 0  # since the start
-        self._recent_bytes = 0.0  # of those; it decays with the time constant DRAIN_S
+        self._streamed_bytes = 0  # of the used ones: they are stored
+        self._recent_bytes = 0.0  # stored or drained; it decays with the time constant DRAIN_S
         self._recent_s = -math.inf  # when that was computed
         self._press = press
         self._waiters: list[_Waiter] = []
@@ -80,23 +82,25 @@ class DirtyThrottle:
             if waiter.error is not None:
                 raise waiter.error
 
-    def charge(self, change_bytes: int, aside_bytes: int = 0) -> None:
-        """Memory was taken (or released, if negative), and so much more is set aside."""
+    def charge(self, change_bytes: int, aside_bytes: int = 0, streamed_bytes: int = 0) -> None:
+        """Memory was taken (or released, if negative), and so much more is set aside, and stored."""
         self.used_bytes += change_bytes
         self.aside_bytes += aside_bytes
         assert 0 <= self.aside_bytes <= self.used_bytes, (self.aside_bytes, self.used_bytes)
-        self._follow_rate(max(0, -change_bytes))
+        drained_bytes = -change_bytes if change_bytes < 0 else 0
+        self.drained_bytes += drained_bytes
+        self._streamed_bytes += streamed_bytes
+        self._follow_rate(drained_bytes + streamed_bytes)
         if change_bytes > 0 and self.is_pressed:
             self._press()
         if self._waiters and self.has_room:
             self._wake(None)
 
-    def _follow_rate(self, drained_bytes: int) -> None:
+    def _follow_rate(self, sent_bytes: int) -> None:
         now_s = trio.current_time()
-        self.drained_bytes += drained_bytes
-        self._recent_bytes = self._recent_bytes * math.exp((self._recent_s - now_s) / DRAIN_S) + drained_bytes
+        self._recent_bytes = self._recent_bytes * math.exp((self._recent_s - now_s) / DRAIN_S) + max(0, sent_bytes)
         self._recent_s = now_s
-        self.limit_bytes = min(self.bytes_max, LIMIT_BYTES_MIN + int(self._recent_bytes))
+        self.limit_bytes = min(self.bytes_max, LIMIT_BYTES_MIN + int(self._recent_bytes) + self._streamed_bytes)
 
     def refuse(self, error: ShoalError) -> None:
         """Write-back could not free memory: all waiting writers get the error."""
@@ -112,17 +116,17 @@ class DirtyThrottle:
 class Share:
     """The part of the budget that one file uses."""
 
-    __slots__ = ("_aside_bytes", "_budget", "cost_bytes")
+    __slots__ = ("_aside_bytes", "_budget", "_streamed_bytes", "cost_bytes")
 
     def __init__(self, budget: DirtyThrottle) -> None:
         self._budget = budget
         self.cost_bytes = 0
-        self._aside_bytes = 0
+        self._aside_bytes = self._streamed_bytes = 0
 
-    def set(self, cost_bytes: int, *, aside: bool) -> None:
-        """Set the current cost. ``aside``: see the module."""
-        aside_bytes = cost_bytes if aside else 0
-        change, aside_change = cost_bytes - self.cost_bytes, aside_bytes - self._aside_bytes
-        self.cost_bytes, self._aside_bytes = cost_bytes, aside_bytes
-        if change or aside_change:
-            self._budget.charge(change, aside_change)
+    def set(self, cost_bytes: int, streamed_bytes: int, *, aside: bool) -> None:
+        """Set the current cost, and how much of it is stored. ``aside``: see the module."""
+        aside_bytes, streamed_bytes = (cost_bytes, 0) if aside else (0, streamed_bytes)
+        changes = cost_bytes - self.cost_bytes, aside_bytes - self._aside_bytes, streamed_bytes - self._streamed_bytes
+        if any(changes):
+            self.cost_bytes, self._aside_bytes, self._streamed_bytes = cost_bytes, aside_bytes, streamed_bytes
+            self._budget.charge(*changes)

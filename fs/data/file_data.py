@@ -566,18 +566,18 @@ class FileData:
         """Have complete windows stored on the chunkservers before the commit."""
         session = self._written_in
 
-        def failed(error: Exception) -> None:
+        def ended(error: Exception | None) -> None:
             if isinstance(error, SessionGone):
                 self._turn_failed(session, error, of_all=False)
-            else:  # the bytes stay in the backlog, and the next commit tries again
+            elif error is not None:  # the bytes stay in the backlog, and the next commit tries again
                 self._note_failure(error if isinstance(error, ShoalError) else self._fault(error))
-                self._recharge()
+            self._recharge()
 
         try:
             for unit in self._take(self._dirty.take_full):
-                self._committer.store_later(unit, queue, failed)
+                self._committer.store_later(unit, queue, ended)
         except PosixError as error:
-            failed(error)
+            ended(error)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:
         """Change attributes, including the size. Bytes beyond a smaller size are dropped, committed or not. Before any
@@ -749,7 +749,7 @@ class FileData:
             self._committer.refused.clear()
             if self._share.cost_bytes:
                 self._services.cleaned(self)
-        self._share.set(cost, aside=self._refused is not None or not self.kept)
+        self._share.set(cost, self.backlog.streamed_bytes, aside=self._refused is not None or not self.kept)
 
     def _raise_if_lost(self) -> None:
         if self._lost is not None:

@@ -118,9 +118,10 @@ class Backlog:
     """The units of one file that are taken and not committed, in order, and their bytes as a reader sees them."""
 
     def __init__(self) -> None:
-        self._units: dict[Unit, None] = {}
+        self._units: dict[Unit, int] = {}  # with their parts of ``streamed_bytes``
         self._visible: RangeMap[tuple[Unit, Part]] = RangeMap()
         self.cost_bytes = 0  # Invariant: the sum of the units' costs
+        self.streamed_bytes = 0  # of those that were stored ahead of their commit
 
     def __bool__(self) -> bool:
         return bool(self._units)
@@ -143,17 +144,24 @@ class Backlog:
 
     def add(self, unit: Unit) -> None:
         """Add a unit, over all that are here."""
-        self._units[unit] = None
+        self._units[unit] = 0
         self.cost_bytes += unit.cost_bytes
         for part in unit.parts:
             self._visible.set(part.offset_bytes, part.end_bytes, (unit, part))
+
+    def streamed(self, unit: Unit, stored: "Stored") -> None:
+        """Call this at most once for a unit."""
+        unit.stored = stored
+        if unit in self._units:
+            self._units[unit] = unit.payload_bytes
+            self.streamed_bytes += unit.payload_bytes
 
     def drop(self, units: Iterable[Unit]) -> None:
         """Remove units that are committed or discarded: their bytes are no longer read from here."""
         for unit in units:
             if unit not in self._units:
                 continue  # the file was lost meanwhile, and all its units with it
-            del self._units[unit]
+            self.streamed_bytes -= self._units.pop(unit)
             self.cost_bytes -= unit.cost_bytes
             if not self._units:
                 self._visible = RangeMap()
@@ -165,7 +173,7 @@ class Backlog:
 
     def clear(self) -> None:
         """Remove all units, whatever their state."""
-        self._units, self._visible, self.cost_bytes = {}, RangeMap(), 0
+        self._units, self._visible, self.cost_bytes, self.streamed_bytes = {}, RangeMap(), 0, 0
 
     def truncate(self, size_bytes: int) -> None:
         """Hide all bytes from ``size_bytes`` on. A unit may be left without parts; it stays until it is dropped."""
