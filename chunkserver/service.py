@@ -89,7 +89,7 @@ class ChunkService:
         self._targets = targets
         self._forwarder = forwarder
         self.rpc = Service()
-        self.rpc.add(PUT, self._put)
+        self.rpc.add(PUT, self._put, self._put_now)
         self.rpc.add(PUT_CHAIN, self._put_chain)
         self.rpc.add(PUT_MANY, self._put_many)
         self.rpc.add(GET, self._get, self._get_now)
@@ -124,6 +124,18 @@ class ChunkService:
         """Whether the target's queue moves, however long it is."""
         targets = self._targets.living.values()
         return any(target.id == number and not (target.is_stalled or target.failed) for target in targets)
+
+    def _put_now(self, call: Call, request: PutChunk, payload: memoryview, done: Done[ChunkStored]) -> bool:
+        """A PUT that waits behind no other takes no task."""
+        _check_ids(request.chunk, request.ino, request.offset_bytes)
+        target = self._target(request.target)
+
+        def stored(result: Receipt | ShoalError) -> None:
+            done(result if isinstance(result, ShoalError) else ChunkStored(result, PUT_LARGE_BYTES_MAX))
+
+        if is_begun := target.begin_put(request, payload, stored):
+            target.jobs.note()
+        return is_begun
 
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
         self._wait_for_disk(call, request.target)

@@ -4,7 +4,7 @@ One call concerns one target. The caller chooses the replicas, and what to do wh
 hashed in a thread, small data in place.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -47,6 +47,7 @@ from shoalfs.chunkserver.client.messages import (
     VERIFY,
     ChainLink,
     ChunksListed,
+    ChunkStored,
     FoundChunk,
     GetChunk,
     GetChunks,
@@ -157,6 +158,29 @@ class ChunkClient:
             receipt = result.receipt
         _check_receipt(target, request, receipt)
         return receipt
+
+    def begin_put(self, target: Target, put: Put, done: Callable[[Receipt | ShoalError], None]) -> bool:
+        """As :meth:`put` without a task, for a small chunk that can leave at once. False: nothing was sent."""
+        request, buffers = put
+        if size_of(buffers) > GET_MANY_CHUNK_BYTES_MAX or (end := self._batcher.begin_alone(request)) is None:
+            return False
+        if permit := self._permits.of(request.chunk):
+            request = msgspec.structs.replace(request, permit=permit)
+
+        def answered(reply: Reply[ChunkStored] | ShoalError) -> None:
+            end()
+            if isinstance(reply, ShoalError):
+                return done(reply)
+            self._put_bytes_max[target.id] = min(reply.body.bytes_max, PUT_LARGE_BYTES_MAX)
+            try:
+                _check_receipt(target, request, reply.body.receipt)
+            except ProtocolViolation as error:
+                return done(error)
+            return done(reply.body.receipt)
+
+        if not (is_begun := self._network.begin_call(target.address, PUT, request, answered, buffers)):
+            end()
+        return is_begun
 
     async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
         """As :meth:`put` for each, with one request if the server allows it."""

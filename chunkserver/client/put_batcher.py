@@ -6,6 +6,7 @@ Those that come meanwhile wait for that answer, at most GATHER_MS, and go togeth
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -43,7 +44,15 @@ class PutBatcher:
         self._send = send
         # Both by target, and by whether the chunks are to be durable.
         self._gathering: dict[tuple[TargetId, bool], _Batch] = {}
-        self._sent: dict[tuple[TargetId, bool], _Batch] = {}  # the last one, until its answer
+        self._sent: dict[tuple[TargetId, bool], trio.Event] = {}  # the end of the last request, until then
+
+    def begin_alone(self, request: PutChunk) -> Callable[[], None] | None:
+        """The caller sends this chunk itself, and calls the result at its answer. None: it should wait for others."""
+        key = request.target, request.durable
+        if key in self._sent or key in self._gathering:
+            return None
+        ended = self._sent[key] = trio.Event()
+        return partial(self._end, key, ended)
 
     async def put(self, target: Target, request: PutChunk, buffers: Sequence[Buffer]) -> ChainLink | None:
         """The result of this chunk. None: send it alone, because the task that sent it was cancelled; repeating a
@@ -66,21 +75,24 @@ class PutBatcher:
     async def _lead(self, target: Target, key: tuple[TargetId, bool], batch: _Batch) -> None:
         try:
             await self._gather(key, batch)
-            self._sent[key] = batch
+            self._sent[key] = batch.ended
             batch.results = await self._send(target, batch.puts)
         except ShoalError as error:
             batch.results = [failed(target.id, error)] * len(batch.puts)
         finally:
-            if self._sent.get(key) is batch:
-                del self._sent[key]
-            batch.ended.set()
+            self._end(key, batch.ended)
+
+    def _end(self, key: tuple[TargetId, bool], ended: trio.Event) -> None:
+        if self._sent.get(key) is ended:
+            del self._sent[key]
+        ended.set()
 
     async def _gather(self, key: tuple[TargetId, bool], batch: _Batch) -> None:
         try:
             if key in self._sent:
                 batch.gathering.deadline = trio.current_time() + GATHER_MS / 1000
                 with batch.gathering:
-                    await self._sent[key].ended.wait()
+                    await self._sent[key].wait()
         finally:
             if self._gathering.get(key) is batch:
                 del self._gathering[key]

@@ -32,6 +32,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Never, TypeVar
 
+import outcome
 import trio
 
 from shoalfs.base.buffers import Buffer
@@ -50,6 +51,7 @@ from shoalfs.base.limits import (
     STALLED_BYTES_MAX,
 )
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
+from shoalfs.chunkserver.client.messages import PutChunk
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
@@ -61,6 +63,7 @@ from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
 from shoalfs.chunkserver.target.job_traffic import JobTraffic
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
+from shoalfs.chunkserver.target.lone_job import LoneJob
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
 
@@ -133,6 +136,7 @@ class Target:
         self._stream = _Stream()
         self._small_thread = trio.CapacityLimiter(1)
         self._sync_threads = trio.CapacityLimiter(1)  # a sync must not wait behind reads
+        self._lone_put = LoneJob(self._sync_threads)
         self._look_threads = trio.CapacityLimiter(1)  # nor must the reports for heartbeats
         self._next_rounds: dict[int, _SyncRound] = {}  # segment -> the round that has not begun
         self._rounds: dict[int, _SyncRound] = {}  # those that have begun, and are not done
@@ -205,7 +209,7 @@ class Target:
             self.native.withdraw()
         error = TargetDown(f"{self.path} is no longer in service")
         self._small_puts.refuse(error)
-        self._fail_rounds(self._next_rounds, error)
+        _fail_rounds(self._next_rounds, error)
         await self._wait_idle()
 
     async def _wait_idle(self) -> None:
@@ -214,7 +218,7 @@ class Target:
         taken: list[tuple[trio.CapacityLimiter, object]] = []
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._cancel_when_late, scope)
+                nursery.start_soon(_cancel_when_late, self._watch, scope)
                 for limiter in limiters:
                     for _ in range(int(limiter.total_tokens)):  # with all tokens taken, earlier work is done
                         ours = object()
@@ -223,11 +227,6 @@ class Target:
                 nursery.cancel_scope.cancel()
         for limiter, ours in taken:
             limiter.release_on_behalf_of(ours)
-
-    async def _cancel_when_late(self, scope: trio.CancelScope) -> None:
-        while not self._watch.late:  # noqa: ASYNC110 - threads set no events
-            await trio.sleep(self._watch.look_s)
-        scope.cancel()
 
     def _check_in_service(self) -> None:
         if self._stopped:
@@ -276,6 +275,44 @@ class Target:
         await self._write(lambda: {store()}, size_bytes, durable=durable, is_streamed=is_streamed)
         return self._receipt(chunk, chunk_hash, durable=durable)
 
+    def begin_put(self, put: PutChunk, data: Buffer, done: Callable[[Receipt | ShoalError], None]) -> bool:
+        """As :meth:`put` without a task, for a small durable chunk that finds the target idle. False: it is none."""
+        store = self._store
+        if not (put.durable and self._is_lone(len(data))) or self._stopped or store.given_up:
+            return False
+
+        def work() -> None:
+            segment = store.put(
+                chunk=put.chunk,
+                ino=put.ino,
+                offset_bytes=put.offset_bytes,
+                data=[data],
+                expected_hash=put.chunk_hash,
+                fragment=put.fragment,
+                is_promised=put.is_promised,
+            )
+            store.sync(segment)
+
+        def ended(result: outcome.Outcome[object]) -> None:
+            self._held_bytes -= len(data)
+            try:
+                result.unwrap()
+                answer: Receipt | ShoalError = self._receipt(put.chunk, put.chunk_hash, durable=True)
+            except (OSError, IndexDamaged) as error:
+                answer = store.judge(error)
+            except ShoalError as error:
+                answer = error
+            done(answer)
+
+        if is_begun := self._lone_put.begin(work, ended):
+            self._held_bytes += len(data)
+        return is_begun
+
+    def _is_lone(self, size_bytes: int) -> bool:
+        """Whether one visit of a thread should write and sync so much."""
+        is_idle = not (self._held_bytes or self._rounds or self._next_rounds)
+        return is_idle and size_bytes <= PUT_QUEUED_BYTES_MAX and isinstance(self._store, ChunkStore)
+
     async def put_new(self, chunks: Sequence[NewChunk], *, durable: bool) -> list[Receipt] | None:
         """As :meth:`put` for each, with the conditions of :meth:`ChunkStore.put_new`. None: it is no disk."""
         if not isinstance(self._store, ChunkStore):
@@ -299,10 +336,10 @@ class Target:
             and self._watch.longest_s * 1000 >= DISK_SHED_MS
         ):
             raise TargetDown(f"{self.path}: its disk has not answered for {DISK_SHED_MS} ms, and its queue is full")
-        is_alone = not (self._held_bytes or self._rounds or self._next_rounds)
+        is_lone = durable and self._is_lone(size_bytes)
         self._held_bytes += size_bytes
         try:
-            if durable and is_alone and size_bytes <= PUT_QUEUED_BYTES_MAX and isinstance(self._store, ChunkStore):
+            if is_lone:
                 await self._in_thread(lambda: [*map(self._store.sync, store())], limiter=self._sync_threads)
                 return
             if size_bytes <= PUT_QUEUED_BYTES_MAX:
@@ -420,8 +457,9 @@ class Target:
                 self.native.withdraw()
             error = TargetDown(f"{self.path} is out of service: {late}")
             self._small_puts.abandon(error)
-            self._fail_rounds(self._next_rounds, error)
-            self._fail_rounds(self._rounds, error)
+            self._lone_put.abandon(error)
+            _fail_rounds(self._next_rounds, error)
+            _fail_rounds(self._rounds, error)
             for scope in self._waiting:
                 scope.cancel()
 
@@ -429,10 +467,11 @@ class Target:
         """Put it on disk and close it, once no work is under way. If its disk hangs, leave it as it is."""
         self._stopped = True
         for rounds in (self._rounds, self._next_rounds):
-            self._fail_rounds(rounds, TargetDown(f"{self.path} is being closed"))
+            _fail_rounds(rounds, TargetDown(f"{self.path} is being closed"))
         await self._wait_idle()
         try:
             if self._watch.late:
+                self._lone_put.abandon(TargetDown(f"{self.path} is being closed"))
                 raise TargetDown(self._watch.late)
             await in_time(self._watch, "it cannot be closed", self._store.close)
         except TargetDown as error:
@@ -500,13 +539,6 @@ class Target:
         finally:
             round_.done.set()
 
-    def _fail_rounds(self, rounds: dict[int, _SyncRound], error: TargetDown) -> None:
-        for round_ in rounds.values():
-            if not round_.done.is_set():
-                round_.error = error
-                round_.done.set()
-        rounds.clear()
-
     async def _sync_everything(self) -> None:
         if self.failed or self._stopped:
             return
@@ -514,6 +546,20 @@ class Target:
             await self._visit(self._store.sync_round, self._sync_threads)
         except (TargetDown, TargetFull) as error:
             _log.error("%s: periodic sync: %s", self.path, error)
+
+
+def _fail_rounds(rounds: dict[int, _SyncRound], error: TargetDown) -> None:
+    for round_ in rounds.values():
+        if not round_.done.is_set():
+            round_.error = error
+            round_.done.set()
+    rounds.clear()
+
+
+async def _cancel_when_late(watch: Watch, scope: trio.CancelScope) -> None:
+    while not watch.late:  # noqa: ASYNC110 - threads set no events
+        await trio.sleep(watch.look_s)
+    scope.cancel()
 
 
 @contextlib.asynccontextmanager

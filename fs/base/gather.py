@@ -16,30 +16,33 @@ async def settle_all(calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int
     An error of one call does not affect the others. ``at_a_time`` bounds how many run at once; without it the caller
     has to bound the number of calls. Cancelling this cancels all calls.
     """
+    if len(calls) <= 1:
+        return [await _settled(calls[0])] if calls else []
     results: dict[int, T | ShoalError] = {}
-    left = iter(enumerate(calls))
+    left = iter(range(len(calls)))
 
     async def work() -> None:
-        for index, call in left:
-            await run(index, call)
+        for index in left:
+            await run(index)
 
-    async def run(index: int, call: Callable[[], Awaitable[T]]) -> None:
-        try:
-            results[index] = await call()
-        except ShoalError as error:
-            results[index] = error
+    async def run(index: int) -> None:
+        results[index] = await _settled(calls[index])
 
-    if len(calls) == 1:
-        await run(0, calls[0])
-    elif 0 < at_a_time < len(calls):
-        async with trio.open_nursery() as nursery:
+    async with trio.open_nursery() as nursery:
+        if 0 < at_a_time < len(calls):
             for _ in range(at_a_time):
                 nursery.start_soon(work)
-    elif calls:
-        async with trio.open_nursery() as nursery:
-            for index, call in enumerate(calls):
-                nursery.start_soon(run, index, call)
+        else:
+            for index in left:
+                nursery.start_soon(run, index)
     return [results[index] for index in range(len(calls))]
+
+
+async def _settled(call: Callable[[], Awaitable[T]]) -> T | ShoalError:
+    try:
+        return await call()
+    except ShoalError as error:
+        return error
 
 
 async def all_of(calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int = 0) -> list[T]:

@@ -6,7 +6,7 @@ implement them over a dictionary and over the real state machine. Both interface
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -142,6 +142,9 @@ class Chunks(Protocol):
         timeout_ms: int,
     ) -> Receipt:
         """Store a chunk, or a fragment of one, on one target. The buffers must not change until this returns."""
+
+    def begin_put(self, target: Target, put: Put, done: Callable[[Receipt | ShoalError], None]) -> bool:
+        """As :meth:`put` without a task: ``done`` gets the result later. False: nothing was sent; use :meth:`put`."""
 
     async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
         """Store small chunks on one target with one request. Returns the result of each, in their order."""

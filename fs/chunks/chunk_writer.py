@@ -190,8 +190,15 @@ class ChunkWriter:
         stores it for other reasons. A mount waits instead while targets are away that could store it, and raises
         SessionGone if its session ends meanwhile. Cancelled: some targets may have the chunk; no file will use it.
         """
-        async with self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots:
+        slots = self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots
+        try:
+            slots.acquire_nowait()  # without a task switch
+        except trio.WouldBlock:
+            await slots.acquire()
+        try:
             return await self._store(Write(inode, offset_bytes, payload), None, begun, durable=durable)
+        finally:
+            slots.release()
 
     async def _store(
         self, write: Write, pieces: Pieces | None, begun: PartialChunk | None = None, *, durable: bool
@@ -204,7 +211,8 @@ class ChunkWriter:
             while attempts < STORE_ATTEMPTS_MAX:
                 try:
                     if pieces is None:
-                        await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
+                        if self._was_full or not self._current().knows(inode.pool):
+                            await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
                         pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
                     size_bytes = sum(map(len, pieces.at(0)[0]))
                     begun, members, owed = await self._begin(inode, index, size_bytes, begun)
@@ -214,14 +222,16 @@ class ChunkWriter:
                     with owed:
                         chunk, need = begun.chunk, self._current().min_ack(inode.pool)
                         lacking = need - len(begun.receipts)
-                        copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, lacking, owed)
-                        receipts, errors = await self._put(members, copies._replace(is_promised=self._is_promised))
+                        copies = Copies(
+                            chunk, inode.ino, offset_bytes, pieces, durable, lacking, owed, self._is_promised
+                        )
+                        receipts, errors = await self._put(members, copies)
                     receipts = begun.receipts + receipts
-                    begun = begun._replace(receipts=receipts, errors=errors)
                     if _is_stored(receipts, errors, need):
                         self._outages.pop(inode.pool, None)
                         self._keep(chunk, offset_bytes, pieces)
                         return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
+                    begun = begun._replace(receipts=receipts, errors=errors)
                 attempts = 0 if await self._recover(inode.pool, errors, pauses) else attempts + 1
                 if not attempts and self._metadata.session != session:
                     raise SessionGone
@@ -506,7 +516,7 @@ class ChunkWriter:
             self.held_back += 1
             try:
                 with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
-                    await load.changed.wait()
+                    await load.changed.park()
             finally:
                 self.held_back -= 1
 

@@ -29,6 +29,7 @@ class Placement:
     def __init__(self, cluster_map: ClusterMap, before: "Placement | None" = None) -> None:
         self.epoch = cluster_map.epoch
         self._targets: dict[TargetId, Target] = {target.id: target for target in cluster_map.targets}
+        self._up = {target.id for target in cluster_map.targets if target.state in _UP}
         self._groups: dict[PgId, PlacementGroup] = {group.id: group for group in cluster_map.groups}
         self._pools: dict[PoolId, Pool] = {pool.id: pool for pool in cluster_map.pools}
         self._schedules: dict[PoolId, GroupSchedule] = {}
@@ -75,7 +76,7 @@ class Placement:
         for group in self._candidates(pool, ino, index):
             if full and any(target in full and self._is_up(target) for target in group.targets):
                 continue
-            usable = sum(self._is_up(target) and target not in avoid for target in group.targets)
+            usable = len(self._up.intersection(group.targets).difference(avoid))
             if usable >= (len(group.targets) if least is None else least):
                 return group
         return None
@@ -84,8 +85,7 @@ class Placement:
         """The schedule of the groups whose targets are all up; then every group, because some have no turn in it."""
         groups = self._order.get(pool, [])
         if pool not in self._schedules:
-            up = set(filter(self._is_up, self._targets))
-            whole = [group for group in groups if up.issuperset(group.targets)]
+            whole = [group for group in groups if self._up.issuperset(group.targets)]
             schedule = self._earlier.pop(pool, None)
             if schedule is None or not schedule.still_fits(whole, self._targets):
                 schedule = GroupSchedule(whole, self._targets, _hash(ino) + index)
@@ -146,11 +146,11 @@ class Placement:
         """The targets that should store the chunk and are up. Those that return later are compared with the
         metadata."""
         group = self._groups.get(chunk_pg(chunk))
-        return [] if group is None else [t for t in group.targets if self._is_up(t)]
+        return [] if group is None else [*filter(self._up.__contains__, group.targets)]
 
     def targets(self, group: PlacementGroup) -> list[tuple[int, Target]]:
         """The targets of the group that accept writes, with their places in it."""
-        return [(place, self._targets[t]) for place, t in enumerate(group.targets) if self._is_up(t)]
+        return [(place, self._targets[t]) for place, t in enumerate(group.targets) if t in self._up]
 
     def target(self, target: TargetId) -> Target | None:
         return self._targets.get(target)
@@ -214,7 +214,7 @@ class Placement:
         return self.awaited(away)
 
     def _is_up(self, target: TargetId) -> bool:
-        return self._state(target) in _UP
+        return target in self._up
 
     def _state(self, target: TargetId) -> TargetState:
         return self._targets[target].state if target in self._targets else TargetState.OUT

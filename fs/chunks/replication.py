@@ -13,11 +13,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Literal, NamedTuple
 
+import trio
+
 from shoalfs.base.errors import DeadlineExceeded, ShoalError
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.limits import REQUEST_TIMEOUT_MS_DEFAULT
 from shoalfs.chunkserver.client.chain import error_of, pass_on, worth_a_direct_try
-from shoalfs.chunkserver.client.messages import ChainLink, PutChain
+from shoalfs.chunkserver.client.messages import ChainLink, PutChain, PutChunk
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.encoding import Pieces
@@ -55,7 +57,34 @@ class Replicator:
         each, in their order. A chain begins with the first. Cancelled: any of them may have the chunk."""
         if self._replication == "chain" and len(members) > 1 and not (copies.pieces.fragments or copies.is_promised):
             return await self._along_chain(copies, members)
-        return await settle_all([partial(self._directly, copies, *member) for member in members])
+        return await self._fan_out(copies, members)
+
+    async def _fan_out(self, copies: Copies, members: Sequence[tuple[int, Target]]) -> list[Outcome]:
+        """Copies that can leave at once take no task, and only the last answer wakes the caller."""
+        chunk, ino, offset_bytes, pieces, durable, _, owed, is_promised = copies
+        outcomes: dict[TargetId, Outcome] = {}
+        ended = trio.Event()
+
+        def answered(target: TargetId, outcome: Outcome) -> None:
+            outcomes[target] = outcome
+            if isinstance(outcome, Receipt):
+                owed.end(target, is_stored=True)
+            if len(outcomes) == len(members):
+                ended.set()
+
+        await trio.lowlevel.checkpoint_if_cancelled()
+        others = {}
+        for place, target in members:
+            payload, digest = pieces.at(place)
+            fragment = pieces.fragment(place)
+            put = PutChunk(target.id, chunk, ino, offset_bytes, digest, durable, fragment, is_promised=is_promised)
+            if not self._chunks.begin_put(target, (put, payload), partial(answered, target.id)):
+                others[target.id] = partial(self._directly, copies, place, target)
+        if others:
+            outcomes.update(zip(others, await settle_all([*others.values()]), strict=True))
+        if len(outcomes) < len(members):
+            await ended.wait()
+        return [outcomes[target.id] for _, target in members]
 
     async def _directly(self, copies: Copies, place: int, target: Target) -> Receipt:
         payload, digest = copies.pieces.at(place)

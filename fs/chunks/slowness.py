@@ -5,6 +5,8 @@ from collections.abc import Iterable, Mapping
 from statistics import median_high
 from typing import Final, NamedTuple
 
+import msgspec
+
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import KIB
 from shoalfs.mds.messages import SLOW_REPORTED_MAX, SlowTarget, Target
@@ -17,7 +19,7 @@ _HALF_LIFE_S: Final = 30.0
 _FORGOTTEN_BYTES: Final = KIB
 
 
-class Work(NamedTuple):
+class Work(msgspec.Struct, frozen=True, gc=False):
     size_bytes: float = 0.0
     seconds: float = 0.0
 

@@ -5,7 +5,7 @@ end has little left to wait for. And what was uploaded is often fetched next, wh
 memory: so they go into the read cache.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -34,6 +34,9 @@ class UploadChunks:
         if request.get("fragment") is None:
             self._keep(request["chunk"], buffers_of(request["payload"]))
         return await self._chunks.put(target, **request)
+
+    def begin_put(self, target: Target, put: Put, done: Callable[[Receipt | ShoalError], None]) -> bool:
+        return put[0].durable and size_of(put[1]) < DIRECT_BYTES_MIN and self._chunks.begin_put(target, put, done)
 
     async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
         durable = [(msgspec.structs.replace(put, durable=True), buffers) for put, buffers in puts]

@@ -64,9 +64,10 @@ class _Gauge:
         return self._with(max(self.owed), now_s) if self.owed else self.recent
 
     def _with(self, size_bytes: int, now_s: float) -> Work:
-        last = Work(size_bytes + REQUEST_BYTES, now_s - self.since_s)
-        room_s = max(0.0, _MEMORY_S - last.seconds)
-        return last.plus(self.recent.times(room_s / self.recent.seconds if self.recent.seconds > room_s else 1))
+        recent, last_s = self.recent, now_s - self.since_s
+        room_s = max(0.0, _MEMORY_S - last_s)
+        kept = room_s / recent.seconds if recent.seconds > room_s else 1
+        return Work(size_bytes + REQUEST_BYTES + kept * recent.size_bytes, last_s + kept * recent.seconds)
 
     def window_bytes(self, size_bytes: int, first_requests: int) -> float:
         """For requests of this size."""
@@ -94,7 +95,7 @@ def _resting(peers: Sequence[tuple[_Gauge, list[Target]]], now_s: float) -> Iter
 
 class WriteLoad:
     def __init__(self) -> None:
-        self.changed = trio.Event()  # set when a request has ended
+        self.changed = trio.lowlevel.ParkingLot()  # is woken when a request has ended
         self._targets: dict[TargetId, Target] = {}
         self._servers: defaultdict[str, _Gauge] = defaultdict(_Gauge)
         self._disks: defaultdict[TargetId, _Gauge] = defaultdict(_Gauge)
@@ -133,15 +134,16 @@ class WriteLoad:
         return all(size_bytes + sum([one for one in own if one <= _SMALL_BYTES]) <= _SMALL_BYTES for own in owed)
 
     def begin(self, target: Target, size_bytes: int) -> None:
-        self._targets[target.id] = target
+        self._targets[target.id], now_s = target, trio.current_time()
         for gauge in (self._servers[target.address], self._disks[target.id]):
-            gauge.begin(size_bytes, trio.current_time())
+            gauge.begin(size_bytes, now_s)
 
     def end(self, target: Target, size_bytes: int, *, is_stored: bool) -> None:
+        now_s = trio.current_time()
         for gauge in (self._servers[target.address], self._disks[target.id]):
-            gauge.end(size_bytes, trio.current_time(), is_stored=is_stored)
-        self.changed.set()
-        self.changed = trio.Event()
+            gauge.end(size_bytes, now_s, is_stored=is_stored)
+        if self.changed:
+            self.changed.unpark_all()
 
     def slow(self, members: Iterable[Target]) -> set[TargetId]:
         """Those of the pool's targets that should get no chunk now."""

@@ -88,9 +88,17 @@ class Merger:
             count += await self._replace(run, [memoryview(b"".join(piece.data for piece in run))])
         self.tail.remove(own)
         if pieces := compaction_policy.choose(await self._spans(start, end)):
-            read = await all_of([partial(self._reader.read, piece) for piece in pieces])
-            count += await self._replace(pieces, [view for views in read for view in views])
+            count += await self._replace(pieces, await self._read(pieces))
         return count
+
+    async def _read(self, pieces: Sequence[Extent]) -> list[memoryview]:
+        """Those that are whole chunks share requests."""
+        reader = self._reader
+        whole = [one for one in pieces if one.length_bytes == one.chunk_bytes and not one.is_inline]
+        await reader.fetch_many(whole, lambda chunk, data: None)
+        found = [(one, reader.cached(one, one.offset_bytes, one.end_bytes)) for one in pieces]
+        rest = iter(await all_of([partial(reader.read, one) for one, view in found if view is None]))
+        return [part for _, view in found for part in (next(rest) if view is None else [view])]
 
     async def _spans(self, start: int, end: int) -> Sequence[Span]:
         found = await self._fetcher.committed(start, min(end, self._contents.inode.size_bytes))

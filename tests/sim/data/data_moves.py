@@ -130,6 +130,9 @@ class Mover:
     async def get(self, target: m.Target, **wanted: Any) -> memoryview:
         return await ChunkClient(Peers([await self.reach(target)])).get(target, **wanted)
 
+    def begin_put(self, *_: object) -> bool:
+        return False
+
     async def put(self, target: m.Target, *, chunk: ChunkId, payload: Any, durable: bool, **more: Any) -> m.Receipt:
         server = await self.reach(target)
         data = payload if isinstance(payload, list | tuple) else [payload]

@@ -104,6 +104,9 @@ class Servers:
             chunk, target, self.epochs[target], chunk in self.durable[target], hash_of(self.chunks[target][chunk])
         )
 
+    def begin_put(self, *_: object) -> bool:
+        return False
+
     async def put(
         self, target, *, chunk, ino, offset_bytes, payload, chunk_hash: bytes, durable, fragment=None, **_
     ) -> m.Receipt:

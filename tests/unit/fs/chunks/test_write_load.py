@@ -41,6 +41,9 @@ class Links:
             await trio.sleep(9 * size_bytes / (10 * MIB) if target.id in self.slow else 0)
         self._owed[target.id] -= 1
 
+    def begin_put(self, *_: object) -> bool:
+        return False
+
     async def put(self, target, *, chunk, payload, chunk_hash, durable, **_):
         await self._carry(target, sum(map(len, payload)))
         self.stored[target.id] += 1
