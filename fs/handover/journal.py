@@ -11,7 +11,8 @@ describes each write in a **slot** behind the bytes. This process turns the slot
 over; a successor does the same with those that are left.
 
 The memfd is used from its beginning again when no record is left, or behind those that :meth:`Journal.restart` has
-moved there (`fs/handover/journal_room.py`).
+moved there (`fs/handover/journal_room.py`). Only the order within a file matters, so the first bytes of a new file may
+also take a **gap** between records. A stream of new files thus never fills the journal.
 """
 
 import errno
@@ -47,7 +48,7 @@ def journal_bytes_for(processors: int, ceiling_bytes: int) -> int:
 
 
 class Entry(NamedTuple):
-    """One write. Its key is its position in the memfd, which is also its place in the order."""
+    """One write. Its key is its position in the memfd, which is also its place in the order of its file."""
 
     ino: InodeId
     offset_bytes: int
@@ -71,10 +72,10 @@ class Journal:
     def __init__(self, records: Records, fd: int, size_bytes: int = JOURNAL_BYTES_MIN) -> None:
         self._table = Table[int, Entry](records, "write", int, Entry)
         self._fd = fd
-        self._size_bytes = size_bytes
+        self.size_bytes: Final = size_bytes
         self.on_full: Callable[[], None] = lambda: None
         self._last_look = -1  # the mark at the last :meth:`give_back`
-        # By serial number, which a move does not change. Invariant: none is empty; serials and positions rise together.
+        # By serial number, which a move does not change. Invariant: none is empty; positions rise within each.
         self._entries: dict[InodeId, dict[int, _Placed]] = {}
         self._serial = 0
         self._begin_at(0)
@@ -88,7 +89,9 @@ class Journal:
         """Records before this position take only half of their size from the room for new ones. So there is room until
         they have twice the journal's size."""
         self._end_bytes = position
-        self._limit_bytes = min(self._size_bytes + position // 2, 2 * self._size_bytes, _LIMIT_BYTES_MAX)
+        self._gaps: list[range] = []  # the first at the end
+        self._has_new_gaps = False
+        self._limit_bytes = min(self.size_bytes + position // 2, 2 * self.size_bytes, _LIMIT_BYTES_MAX)
         self._entry_bytes_min = _spacing_bytes(self._limit_bytes)
 
     @property
@@ -124,16 +127,39 @@ class Journal:
     def is_sparse(self) -> bool:
         """Whether its records are so few that moving them costs less than committing their files."""
         lengths = (entry.length_bytes for entries in self._entries.values() for _, entry in entries.values())
-        return sum(max(one, self._entry_bytes_min) for one in lengths) <= self._size_bytes // 8
+        return sum(max(one, self._entry_bytes_min) for one in lengths) <= self.size_bytes // 8
 
-    def add_accepted(self, ino: InodeId, data: bytes, written_ns: int) -> None:
+    def add_accepted(self, ino: InodeId, data: bytes, written_ns: int, dated_ns: int | None = None) -> None:
         """The first bytes of a file, which the native extension has accepted. They cannot be refused, so the memfd may
-        grow by what the extension can hold. Raises OSError."""
-        if not self.copy(data) and (
-            self._end_bytes + len(data) > JOURNAL_SLOTS_AT or os.pwrite(self._fd, data, self._end_bytes) < len(data)
-        ):
+        grow by what the extension can hold. ``dated_ns``: the mtime that was set since. Raises OSError."""
+        spacing_bytes = self._entry_bytes_min
+        size_bytes = max(len(data), spacing_bytes)
+        needed_bytes = size_bytes if dated_ns is None else size_bytes + spacing_bytes
+        if ino in self._entries or (position := self._take_gap(needed_bytes)) is None:
+            position = self._next_position()
+        if position + len(data) > JOURNAL_SLOTS_AT or os.pwrite(self._fd, data, position) < len(data):
             raise OSError(errno.ENOSPC, "no memory for the holder's copy of a new file")
-        self.record(Entry(ino, 0, len(data), written_ns))
+        self._record_at(position, Entry(ino, 0, len(data), written_ns))
+        if dated_ns is not None:
+            self._record_at(position + size_bytes, Entry(ino, DATED, 0, dated_ns))
+
+    def _take_gap(self, size_bytes: int) -> int | None:
+        while self._gaps or self._has_new_gaps:
+            if not self._gaps:
+                self._gaps, self._has_new_gaps = [*self._find_gaps()][::-1], False
+            elif len(gap := self._gaps.pop()) >= size_bytes:
+                self._gaps.append(gap[size_bytes:])
+                return gap.start
+        return None
+
+    def _find_gaps(self) -> Iterator[range]:
+        end = 0
+        for position, entry in sorted([one for entries in self._entries.values() for one in entries.values()]):
+            if position > end:
+                yield range(end, position)
+            end = position + max(entry.length_bytes, self._entry_bytes_min)
+        if self._entries:
+            yield range(end, self._end_bytes)
 
     def copy(self, data: Buffer) -> bool:
         """The first half of :meth:`add`, which has no effect yet."""
@@ -148,7 +174,9 @@ class Journal:
         """The second half. An entry without bytes needs no first half, and no room."""
         if self._reclaim is not None:
             self._reclaim()
-        position = self._end_bytes
+        self._record_at(self._end_bytes, entry)
+
+    def _record_at(self, position: int, entry: Entry) -> None:
         self._note(position, entry)
         self._table.put(position, entry)
         self._table.commit()
@@ -167,7 +195,7 @@ class Journal:
         that would overlap itself stays where it is."""
         self._next_position()
         records = sorted((one, serial) for entries in self._entries.values() for serial, one in entries.items())
-        spacing_bytes, end = _spacing_bytes(self._size_bytes), 0
+        spacing_bytes, end = _spacing_bytes(self.size_bytes), 0
         free_until = 0  # the first position that a committed record may have
         for (position, entry), serial in records:
             length_bytes = max(entry.length_bytes, spacing_bytes)
@@ -249,6 +277,7 @@ class Journal:
             self._table.remove(entries.pop(serial).position)
         if not entries:
             del self._entries[ino]
+        self._has_new_gaps = True
         self._table.commit()
 
     def cut(self, ino: InodeId, size_bytes: int) -> None:

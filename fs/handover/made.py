@@ -26,9 +26,9 @@ from shoalfs.mds import messages as m
 class KeptMade(MadeRecords):
     """``fd``: the memfd for the copies. ``first_handle``: of this process."""
 
-    is_kept = True
-
     def __init__(self, records: Records, files: KeptFiles, native: MadeCopies, fd: int, first_handle: int) -> None:
+        self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over
+        self._committed_plain: list[InodeId] = []
         self._records = records
         self._files = files
         self._native = native
@@ -76,6 +76,23 @@ class KeptMade(MadeRecords):
             access = made.flags & os.O_ACCMODE
             read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(made.flags & os.O_DIRECT)
             files.handles.files.put(made.handle, OpenFile(unique, inode, read, write, False, False, is_direct))
+
+    def filled_plain(self, made: Made, inode: m.Inode) -> None:
+        dated_ns = None if inode.mtime_ns == made.written_ns else inode.mtime_ns
+        self._files.unsynced.put(inode.ino, inode)
+        self._files.journal.add_accepted(inode.ino, made.data, made.written_ns, dated_ns)
+
+    def committed_plain(self, ino: InodeId) -> None:
+        self._committed_plain.append(ino)
+
+    def before_commit(self) -> None:
+        """Their room in the journal must not be free before the commit."""
+        if self._committed_plain:
+            with self._records.together():
+                for ino in self._committed_plain:
+                    self._files.journal.remove(ino)
+                    self._files.unsynced.remove(ino)
+            self._committed_plain.clear()
 
     def take_left(self, steps: KeptSteps) -> None:
         """Record the files that the predecessor had not taken over, as if it had."""

@@ -48,7 +48,7 @@ class Inherited(NamedTuple):
 class MadeRecords:
     """What a successor has to know of the extension's files (`fs/handover/made.py`). Without a holder: nothing."""
 
-    is_kept = False
+    closed_bytes_max = 1 << 62  # so many bytes of closed files may wait for their commits
 
     @property
     def has_room(self) -> bool:
@@ -70,6 +70,15 @@ class MadeRecords:
 
     def filled(self, made: Made, inode: m.Inode) -> None:
         """It has become a pending file, with its bytes, and with its handle if it is open."""
+
+    def filled_plain(self, made: Made, inode: m.Inode) -> None:
+        """Likewise, a plain one (`fs/data/plain_files.py`). A FileData that it gets later takes these records over."""
+
+    def committed_plain(self, ino: InodeId) -> None:
+        """The leader has it. :meth:`StepRecords.commit` must follow without an await."""
+
+    def before_commit(self) -> None:
+        """Part of :meth:`StepRecords.commit`."""
 
 
 class StepRecords:

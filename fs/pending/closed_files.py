@@ -52,6 +52,7 @@ class ClosedFiles:
     def __init__(self, core: Core, sender: QueueSender, done: Callable[[InodeId, FileData | None, int], None]) -> None:
         self._files = core.files
         self._plain = core.files.plain
+        self._records = core.records.made
         self._sender = sender
         self._queue = sender.queue
         self._done = done
@@ -84,7 +85,8 @@ class ClosedFiles:
     @property
     def room(self) -> int:
         """The number of closes that need not wait."""
-        return 0 if self._bytes >= CLOSED_WAITING_BYTES_MAX else max(0, CLOSED_FILES_MAX - len(self._all))
+        is_full = self._bytes >= min(CLOSED_WAITING_BYTES_MAX, self._records.closed_bytes_max)
+        return 0 if is_full else max(0, CLOSED_FILES_MAX - len(self._all))
 
     @property
     def is_held_up(self) -> bool:
@@ -326,6 +328,7 @@ class ClosedFiles:
         closed.follow_plain()
         if closed.plain is not None:
             self._plain.end(closed.plain, inode)
+            self._records.committed_plain(inode.ino)
         elif closed.file is not None and closed.whole is not None:
             closed.file.created_whole(closed.whole, inode)
         self._finish(closed)

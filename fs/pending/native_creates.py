@@ -370,12 +370,12 @@ class NativeCreates:
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
         parent, data, directory_ns = directory.ino, made.data, made.directory_ns
-        is_plain = is_done and 0 < len(data) <= directory.chunk_bytes
-        if is_plain and not self._records.is_kept:
+        if is_done and 0 < len(data) <= directory.chunk_bytes:
             inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, directory_ns)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
             self._closes.add_plain(inode, data)
+            self._records.filled_plain(made, inode)
         else:
             self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns, directory_ns))
 

@@ -5,6 +5,7 @@ import errno
 import fcntl
 import mmap
 import os
+import random
 import signal
 import struct
 import subprocess
@@ -190,6 +191,26 @@ def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, open
         (2, 0o100600)
     }
     assert is_locked(mnt / "locked", fcntl.flock)
+
+
+def test_closed_files_with_chunks_survive_and_are_not_written_again_once_committed(held: Held, mnt: Path):
+    chance, contents = random.Random(1), {}
+    for takeovers in (1, 2):
+        server = held.status.server
+        for number in range(200):
+            contents[name := f"{takeovers}-{number}"] = chance.randbytes(chance.randrange(20_000, 200_000))
+            with open(held.point / name, "xb", buffering=0) as file:
+                file.write(contents[name])
+                os.utime(file.fileno(), ns=(1, 2))
+        if takeovers == 2:
+            for name in [*contents][-20:]:
+                contents[name] = b"newer"
+                (mnt / name).write_bytes(b"newer")
+                os.utime(mnt / name, ns=(1, 2))
+        os.kill(server, signal.SIGKILL)
+        held.wait_serving(takeovers)
+    assert [name for name, data in contents.items() if (mnt / name).read_bytes() != data] == []
+    assert {(mnt / name).stat().st_mtime_ns for name in contents} == {2}
 
 
 def test_write_that_only_the_extension_has_seen_ends_the_mtime_of_a_new_file(held: Held, mnt: Path, opened):

@@ -12,7 +12,7 @@
 #define COPY_BYTES 512 /* within one page, so that SIGKILL cannot end its write halfway */
 #define COPIED_FROM offsetof(struct made_file, parent)
 #define COPIED_BYTES (offsetof(struct made_file, name) - COPIED_FROM) /* without the name */
-#define RESIDENT_BYTES_MAX 8192 /* of a free slot; keeping them is cheaper than allocating them for each small file */
+#define RESIDENT_BYTES_MAX KEPT_BYTES_ALL_MAX /* free slots keep their pages: new ones cost more than the copy */
 
 _Static_assert(COPIED_BYTES + NAME_MAX <= COPY_BYTES, "a copy fits into its slot");
 _Static_assert(COPIED_BYTES == 152, "a successor may be of a later release: raise FORMAT in fs/handover/records.py");
@@ -32,38 +32,59 @@ static bool write_whole(const struct kept_files *kept, const void *data, size_t 
     return pwrite(kept->fd, data, size, at) == (ssize_t)size;
 }
 
-bool keep_file(struct kept_files *kept, const struct made_file *file)
+/* It takes the first free slot, which is the most likely to have pages. */
+bool keep_new_file(struct kept_files *kept, struct made_file *file)
 {
-    size_t slot = MADE_SLOT(file->node);
+    size_t slot = 0;
 
     if (!kept->is_on)
         return true;
-    kept->slots[slot].has_copy = true;
-    return write_whole(kept, (const char *)file + COPIED_FROM, COPIED_BYTES + file->length, copy_at(kept, slot));
+    while (slot < MADE_FILES_MAX && kept->slots[slot].has_copy)
+        slot++;
+    if (slot == MADE_FILES_MAX)
+        return false;
+    file->kept_slot = slot;
+    kept->slots[slot].node = file->node;
+    kept->slots[slot].has_copy = keep_file(kept, file);
+    return kept->slots[slot].has_copy;
+}
+
+bool keep_file(struct kept_files *kept, const struct made_file *file)
+{
+    const char *copied = (const char *)file + COPIED_FROM;
+
+    return !kept->is_on || write_whole(kept, copied, COPIED_BYTES + file->length, copy_at(kept, file->kept_slot));
+}
+
+static void set_size(struct kept_files *kept, size_t slot, size_t size)
+{
+    kept->resident_bytes = kept->resident_bytes - kept->slots[slot].size + size;
+    kept->slots[slot].size = (uint32_t)size;
 }
 
 bool keep_bytes(struct kept_files *kept, const struct made_file *file, const void *data, size_t size)
 {
-    size_t slot = MADE_SLOT(file->node), end = file->size + size;
+    size_t slot = file->kept_slot, end = file->size + size;
 
     if (!kept->is_on)
         return true;
     if (end > MADE_BYTES_MAX)
         return false;
-    kept->slots[slot].size = MAX(kept->slots[slot].size, (uint32_t)end);
+    set_size(kept, slot, MAX(kept->slots[slot].size, end));
     return write_whole(kept, data, size, data_at(kept, slot) + (off_t)file->size);
 }
 
+/* Of a slot whose file is no longer here. */
 static bool drop_copy(struct kept_files *kept, size_t slot)
 {
     static const uint64_t no_parent = 0;
 
-    if (!write_whole(kept, &no_parent, sizeof no_parent, copy_at(kept, slot)))
+    if (kept->slots[slot].has_copy && !write_whole(kept, &no_parent, sizeof no_parent, copy_at(kept, slot)))
         return false;
     kept->slots[slot].has_copy = false;
-    if (kept->slots[slot].size <= RESIDENT_BYTES_MAX)
+    if (!kept->slots[slot].size || kept->resident_bytes <= RESIDENT_BYTES_MAX)
         return true;
-    kept->slots[slot].size = 0;
+    set_size(kept, slot, 0);
     return !fallocate(kept->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, data_at(kept, slot), MADE_BYTES_MAX);
 }
 
@@ -76,6 +97,8 @@ static bool append_left(struct kept_files *kept, size_t slot, struct made_file *
     memset((char *)file + COPIED_FROM, 0, COPY_BYTES);
     if (pread(kept->fd, (char *)file + COPIED_FROM, COPY_BYTES, copy_at(kept, slot)) < 0)
         return PyErr_SetFromErrno(PyExc_OSError);
+    if (file->node)
+        set_size(kept, slot, MADE_BYTES_MAX); /* it was used, and may have as many pages */
     if (!file->parent)
         return true;
     if (file->length > NAME_MAX || file->size > MADE_BYTES_MAX ||
@@ -83,7 +106,7 @@ static bool append_left(struct kept_files *kept, size_t slot, struct made_file *
         return PyErr_Format(PyExc_ValueError, "the holder's copy of inode %llu is damaged",
                             (unsigned long long)file->node);
     kept->slots[slot].has_copy = true;
-    kept->slots[slot].size = (uint32_t)file->size;
+    kept->slots[slot].node = 0;
     one = Py_BuildValue("KN", (unsigned long long)file->unique, made_tuple(file));
     is_appended = one && !PyList_Append(list, one);
     Py_XDECREF(one);
@@ -120,8 +143,8 @@ static PyObject *made_recorded(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct makes *makes = &session_of(module)->makes;
 
-    for (size_t slot = 0; slot < MADE_FILES_MAX; slot++)
-        if (makes->kept.slots[slot].has_copy && !makes->files.slots[slot] && !drop_copy(&makes->kept, slot))
+    for (size_t slot = MADE_FILES_MAX; slot--;)
+        if (!made_files_find(&makes->files, makes->kept.slots[slot].node) && !drop_copy(&makes->kept, slot))
             return PyErr_SetFromErrno(PyExc_OSError);
     makes->kept.is_behind = false;
     Py_RETURN_NONE;

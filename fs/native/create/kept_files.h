@@ -22,10 +22,13 @@ struct kept_files {
     struct {
         bool has_copy;
         uint32_t size; /* of the data that was ever written to the slot */
+        uint64_t node; /* whose copy it has; 0: a predecessor's */
     } slots[MADE_FILES_MAX];
+    size_t resident_bytes; /* the sum of these sizes */
 };
 
-/* These two return false if there is no memory. The bytes count once the file is copied with its new size. */
+/* These return false if there is no memory. The bytes count once the file is copied with its new size. */
+bool keep_new_file(struct kept_files *kept, struct made_file *file);
 bool keep_file(struct kept_files *kept, const struct made_file *file);
 bool keep_bytes(struct kept_files *kept, const struct made_file *file, const void *data, size_t size);
 

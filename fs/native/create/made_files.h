@@ -24,6 +24,7 @@ struct made_file {
     struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
     bool is_mapped; /* as its directory was */
     uint32_t first_uid;
+    size_t kept_slot; /* of its copy */
     bool flushed; /* it is among the closed files: a close has returned since its last write */
     /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;

@@ -141,7 +141,7 @@ bool make_here(struct session *session, struct request *request)
         return false; /* the name stays without a file, and Python answers for it */
     begin_file(file, header, &asked, grant);
     file->handle = MADE_HERE | (makes->first_handle + makes->handles + 1);
-    if (!keep_file(&makes->kept, file)) {
+    if (!keep_new_file(&makes->kept, file)) {
         made_files_remove(&makes->files, file);
         return false;
     }

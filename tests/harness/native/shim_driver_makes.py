@@ -187,6 +187,15 @@ def _check_copies(maker: Maker) -> None:
     assert shim.keep_made(fd, 4096, 0) == [(4000, file) for file in taken]
     shim.made_recorded()
     assert shim.keep_made(fd, 4096, 0) == []
+    for count in range(1, 40):  # a large file in one slot after the other
+        shim.made_recorded()
+        assert os.fstat(fd).st_blocks * 512 < 5 << 20, "free slots keep only some pages"
+        shim.give_numbers(FIRST + COUNT + 100 * count, count)
+        node, handle, _ = [maker.create(b"%d of %d" % (number, count)) for number in range(count)][-1]
+        for at in range(0, 200_000, 10_000):
+            assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * 10_000), node)
+        taken = shim.take_made(ALL)
+    assert shim.keep_made(fd, 4096, 0) == [(4000, file) for file in taken]
     shim.make_no_more(DIRECTORY)
     os.close(fd)
 

@@ -50,6 +50,24 @@ async def test_all_but_the_first_share_a_request(tmp_path, asked, durable):
         assert [await cluster.get(1, chunk, data) for chunk, data in CHUNKS.items()] == list(CHUNKS.values())
 
 
+async def test_only_a_chunk_that_can_leave_at_once_needs_no_task(tmp_path):
+    async with running(tmp_path) as cluster:
+        sender, results = trio.open_memory_channel(1)
+
+        def begin(chunk, data=b"bytes"):
+            put = PutChunk(1, chunk, 1, 0, hash_of(b"bytes"), durable=True)
+            return cluster.client.begin_put(cluster.mds.target(1), (put, [data]), sender.send_nowait)
+
+        assert not begin(2), "there is no connection"
+        await cluster.put(1, 1, b"first", durable=True)
+        assert begin(2)
+        assert not begin(3), "it should share a request"
+        assert (await results.receive()).durable
+        assert await cluster.get(1, 2, b"bytes") == b"bytes"
+        assert begin(3, b"others")
+        assert isinstance(await results.receive(), ChunkCorrupt)
+
+
 async def test_a_chunk_that_is_refused_fails_no_other(tmp_path):
     async with running(tmp_path) as cluster:
         wrong = [partial(cluster.put, 1, chunk, b"bytes", chunk_hash=hash_of(b"others")) for chunk in (98, 99)]

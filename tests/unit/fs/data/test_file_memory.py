@@ -38,6 +38,30 @@ async def test_the_budget_bounds_what_is_dirty_by_one_request(step: int, autojum
         assert mount.dirty_bytes == 0
 
 
+@pytest.mark.parametrize(("stuck", "accepted"), [(1, 16), (99, 4)], ids=["one server", "the link"])
+async def test_a_writer_goes_on_as_long_as_chunks_are_stored(stuck, accepted, monkeypatch, autojump_clock) -> None:
+    monkeypatch.setattr("shoalfs.fs.data.dirty_throttle.LIMIT_BYTES_MIN", 4 * CHUNK)
+    world, data = World(), noise(CHUNK)
+    put = world.servers.put
+
+    async def slow_at_first(target, **request):
+        await trio.sleep(3 if request["offset_bytes"] < stuck * CHUNK else 0.01)
+        return await put(target, **request)
+
+    world.servers.put = slow_at_first
+    async with world.running(dirty_bytes=16 * CHUNK) as mount:
+        file = await new_file(world, mount)
+        with trio.move_on_after(2):
+            for index in range(32):
+                await file.write(index * CHUNK, data)
+        assert file.size_bytes == accepted * CHUNK
+        await file.flush(durable=True)
+        assert world.service.read_back(file.ino) == accepted * data
+        await trio.sleep(100)
+        await file.write(0, b"x")
+        assert mount.budget.limit_bytes == 4 * CHUNK
+
+
 async def test_writers_are_told_when_no_room_can_be_made(autojump_clock) -> None:
     world = World()
     world.servers.on_put = lambda target, chunk: PeerUnreachable()

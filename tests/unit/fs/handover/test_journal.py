@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal, journal_bytes_for
+from shoalfs.fs.handover.journal import DATED, JOURNAL_BYTES_MIN, Journal, journal_bytes_for
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Memory
 
@@ -85,6 +85,27 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
         assert process.writes() == {ino: [write[1:] for write in writes] for ino, writes in model.items()}
     assert refused
     assert os.fstat(process.memory.journal).st_size <= 2 * SIZE_BYTES
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_new_files_take_the_gaps_of_committed_ones_and_precede_their_later_writes(process, seed):
+    chance, model = random.Random(seed), {}
+    for ino in range(1, 400):
+        data, dated_ns = chance.randbytes(chance.randrange(1, 7_000)), chance.choice((None, 5))
+        process.journal.add_accepted(ino, data, 0, dated_ns)
+        model[ino] = [(0, data)] if dated_ns is None else [(0, data), (DATED, b"")]
+        if ino < 200:
+            assert process.journal.has_room, "it is never empty, and needs no restart"
+        elif process.journal.add(other := chance.choice([*model]), 1, data, 0):
+            model[other].append((1, data))
+        else:
+            process.journal.restart()
+        if chance.random() < 0.2:
+            process.succeed()
+        assert process.writes() == model
+        if len(model) == 3:
+            process.journal.remove(other := chance.choice([*model]))
+            del model[other]
 
 
 class Killed(Exception):
