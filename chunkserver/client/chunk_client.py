@@ -167,7 +167,7 @@ class ChunkClient:
         if permit := self._permits.of(request.chunk):
             request = msgspec.structs.replace(request, permit=permit)
 
-        def answered(reply: Reply[ChunkStored] | ShoalError) -> None:
+        def answered(reply: "Reply[ChunkStored] | ShoalError") -> None:
             end()
             if isinstance(reply, ShoalError):
                 return done(reply)

@@ -6,6 +6,8 @@ from contextlib import suppress
 import outcome
 import trio
 
+Result = outcome.Outcome[object]
+
 
 class LoneJob:
     """The job has a token of ``limiter`` until its thread has ended, as with ``trio.to_thread.run_sync``."""
@@ -13,15 +15,15 @@ class LoneJob:
     def __init__(self, limiter: trio.CapacityLimiter) -> None:
         assert limiter.total_tokens == 1
         self._limiter = limiter
-        self._done: Callable[[outcome.Outcome[object]], None] | None = None
+        self._done: Callable[[Result], None] | None = None
 
-    def begin(self, work: Callable[[], object], done: Callable[[outcome.Outcome[object]], None]) -> bool:
+    def begin(self, work: Callable[[], object], done: Callable[[Result], None]) -> bool:
         """``done`` is called later, once, in trio's thread. False: the token is taken, and nothing is done."""
         if self._limiter.borrowed_tokens:
             return False
         token = trio.lowlevel.current_trio_token()
 
-        def deliver(result: outcome.Outcome[object]) -> None:
+        def deliver(result: Result) -> None:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(self._ended, result)
 
@@ -34,11 +36,11 @@ class LoneJob:
         """A job that has begun gets this result now. Its thread goes on."""
         self._answer(outcome.Error(error))
 
-    def _ended(self, result: outcome.Outcome[object]) -> None:
+    def _ended(self, result: Result) -> None:
         self._answer(result)
         self._limiter.release_on_behalf_of(self)
 
-    def _answer(self, result: outcome.Outcome[object]) -> None:
+    def _answer(self, result: Result) -> None:
         done, self._done = self._done, None
         if done is not None:
             done(result)

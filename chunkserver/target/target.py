@@ -32,7 +32,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Never, TypeVar
 
-import outcome
 import trio
 
 from shoalfs.base.buffers import Buffer
@@ -63,7 +62,7 @@ from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
 from shoalfs.chunkserver.target.job_traffic import JobTraffic
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
-from shoalfs.chunkserver.target.lone_job import LoneJob
+from shoalfs.chunkserver.target.lone_job import LoneJob, Result
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
 
@@ -293,7 +292,7 @@ class Target:
             )
             store.sync(segment)
 
-        def ended(result: outcome.Outcome[object]) -> None:
+        def ended(result: Result) -> None:
             self._held_bytes -= len(data)
             try:
                 result.unwrap()

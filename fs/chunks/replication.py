@@ -25,6 +25,7 @@ from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.encoding import Pieces
 from shoalfs.fs.chunks.write_load import Owed
 from shoalfs.mds.messages import Receipt, Target
+from shoalfs.transport.rpc import reactor
 
 Replication = Literal["fanout", "chain"]
 Outcome = Receipt | ShoalError
@@ -82,6 +83,7 @@ class Replicator:
                 others[target.id] = partial(self._directly, copies, place, target)
         if others:
             outcomes.update(zip(others, await settle_all([*others.values()]), strict=True))
+        reactor.current().run_until(lambda: len(outcomes) == len(members))
         if len(outcomes) < len(members):
             await ended.wait()
         return [outcomes[target.id] for _, target in members]

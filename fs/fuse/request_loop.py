@@ -11,7 +11,7 @@ worker.
 The native extension receives the requests (fs/native/core/serve.h). Those that it can answer itself
 never get here. While trio is idle, the extension waits for the kernel and for trio's events in one system call, so such
 an answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then
-the reader waits in the same way, without returning to the event loop.
+the reader waits in the same way, without returning to the event loop. So does a task that waits for a server's reply.
 
 :func:`install` uses private names of pyfuse3, which libraries.py checks; therefore pyproject.toml pins the exact
 version. One rule: a worker for which ``wait`` returns True must receive exactly one request next.
@@ -26,6 +26,7 @@ import trio
 
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
+from shoalfs.transport.rpc import reactor
 
 _WORKERS_MAX: Final = 4096  # requests in progress; in an outage all wait, and others must pass them
 _FAIRNESS: Final = 64  # requests after which other tasks get a turn even if more requests wait
@@ -37,6 +38,7 @@ _TURNS_MAX: Final = 16  # of the event loop, after make_way(); a call to a serve
 _BETWEEN_TURNS: Final = 4  # requests that are answered while other tasks can run
 _BUSY_TURNS: Final = 8  # of those tasks, after which a full batch is answered
 _LINGER_S_MAX: Final = 1.0
+_SLEEPS_MAX: Final = 16  # of callers in one turn: replies that are there at once would hide trio's other events
 
 
 class Source(Protocol):
@@ -78,6 +80,7 @@ class CompiledPart(trio.abc.Instrument):
         self._able = False
         self._turns = 0
         self._busy_turns = 0  # in a row
+        self._sleeps = 0
 
     def make_way(self) -> None:
         """Let other tasks run until all wait, before the next request."""
@@ -96,6 +99,14 @@ class CompiledPart(trio.abc.Instrument):
             return None if outcome == _MORE else bool(outcome)
         return self._shim.linger(self._events, min(self._next_deadline() - self._now_s(), _LINGER_S_MAX))
 
+    def sleep(self) -> bool:
+        """As :attr:`Reactor.sleep`. The extension answers what it can meanwhile."""
+        if self._runnable or not self._able or self._sleeps == _SLEEPS_MAX:
+            return False
+        self._sleeps += 1
+        left_s = self._next_deadline() - self._now_s()
+        return left_s > 0 and not self._shim.linger(self._events, min(left_s, _LINGER_S_MAX))
+
     def has_received(self) -> bool:
         return self._able and self._shim.serve(0) == _WAITING
 
@@ -113,6 +124,7 @@ class CompiledPart(trio.abc.Instrument):
 
     def before_io_wait(self, timeout: float) -> None:
         """Trio is about to sleep, or to begin another turn."""
+        self._sleeps = 0
         self._busy_turns = self._busy_turns + 1 if timeout <= 0 else 0
         if self._able and self._busy_turns % _BUSY_TURNS == 0:
             self._shim.idle(self._events, self._wake, timeout)
@@ -258,6 +270,7 @@ def install(fd: int, shim: Shim) -> RequestWaiter:
     work = vars(pyfuse3)["_session_loop"]
     source = CompiledPart(shim, fd)
     trio.lowlevel.add_instrument(source)
+    reactor.current().sleep = source.sleep
     waiter = RequestWaiter(source, lambda nursery: nursery.start_soon(work, nursery, 1, 0))
     trio.lowlevel.add_instrument(_HandOver(waiter))
     vars(pyfuse3)["_wait_fuse_readable"] = waiter.wait

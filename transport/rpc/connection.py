@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
-import outcome
 import trio
 
 from shoalfs.base.buffers import Buffer, Payload
@@ -37,6 +36,7 @@ from shoalfs.base.metrics.timings import Timing
 from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts
 from shoalfs.transport.carriers.local_peer import Stranger
 from shoalfs.transport.native.payloads import extension
+from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.drivers import Driver, SocketDriver, TaskDriver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.progress import Progress
@@ -157,13 +157,17 @@ class Connection:
         If the call is cancelled, the peer may or may not carry out the request, and a late answer is dropped. The
         payload's buffers may still be queued then: they must not be changed afterwards.
         """
-        began, buffers, task = self._now(), buffers_of(payload), trio.lowlevel.current_task()
+        began, buffers = self._now(), buffers_of(payload)
+        results: list[Reply[A] | ShoalError] = []
+        parked: trio.lowlevel.Task | None = None
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._wire.may_request or (buffers and self._driver.backlogged):
             await self._wait_turn(method, timeout_ms, has_payload=bool(buffers))
 
-        def done(result: Reply[A] | ShoalError) -> None:
-            trio.lowlevel.reschedule(task, outcome.Value(result))
+        def done(result: "Reply[A] | ShoalError") -> None:
+            results.append(result)
+            if parked is not None:
+                trio.lowlevel.reschedule(parked)
             if on_answer is not None and not isinstance(result, ShoalError):
                 on_answer(result.body)
 
@@ -172,8 +176,11 @@ class Connection:
             return trio.lowlevel.Abort.SUCCEEDED
 
         request_id = self._ask(method, request, buffers, timeout_ms, done, began)
-        result: Reply[A] | ShoalError = await trio.lowlevel.wait_task_rescheduled(abort)
-        if isinstance(result, ShoalError):
+        reactor.current().run_until(results.__len__)
+        if not results:
+            parked = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(abort)
+        if isinstance(result := results.pop(), ShoalError):
             raise result
         return result
 

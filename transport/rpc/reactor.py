@@ -9,6 +9,7 @@ import select
 import time
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 from functools import cached_property
 from typing import Final, Never
 
@@ -35,6 +36,9 @@ class Reactor:
         self.fired: deque[Trigger] = deque()
         self.is_busy = False  # it will look at ``fired`` before trio runs again
         self._idle: _IdleTrio | None = None
+        # For :meth:`run_until`: sleeps until trio would wake up. False: the process has other things to do.
+        self.sleep: Callable[[], bool] = bool
+        self._context = Context()  # tasks that callbacks start must not inherit the variables of a waiting one
 
     @cached_property
     def poller(self) -> Poller:
@@ -54,13 +58,19 @@ class Reactor:
         self._idle = _IdleTrio(self.fd)
         trio.lowlevel.add_instrument(self._idle)
 
-    def run_round(self) -> None:
-        """Never waits. Callbacks must not call it."""
+    def run_until(self, is_done: Callable[[], object]) -> None:
+        """For a task that is about to park until a callback has run: run rounds in its step, for as long as nothing
+        else happens. So a lone caller gets its answer without a turn of trio."""
+        while not is_done() and self.sleep() and self._context.run(self.run_round):
+            pass
+
+    def run_round(self) -> bool:
+        """Never waits. Callbacks must not call it. Returns whether there were any."""
         assert not self.is_busy
         poller, self.is_busy = self.poller, True
         try:
             flush_at = time.monotonic() + _FLUSH_S
-            for fd, news in poller.begin_round():
+            for fd, news in (all_news := poller.begin_round()):
                 if time.monotonic() > flush_at:
                     poller.flush()
                     flush_at = time.monotonic() + _FLUSH_S
@@ -70,6 +80,7 @@ class Reactor:
         finally:
             self.is_busy = False
             poller.end_round()
+        return bool(all_news)
 
     def run_fired(self) -> None:
         fired, self.is_busy = self.fired, True

@@ -53,6 +53,25 @@ async def test_of_tasks_that_are_woken_together_only_the_last_may_wait(autojump_
     assert counts == [0, 0, 1]
 
 
+async def test_a_caller_waits_in_its_step_only_while_that_delays_nothing_else(autojump_clock, nursery):
+    shim, source = await installed()
+    source.is_there()
+    assert 1 < sum(source.sleep() for _ in range(100)) < 100, "trio gets a turn"
+    await trio.sleep(1)
+    with trio.move_on_after(0.25):
+        assert source.sleep()
+        assert shim.lingered_s[-1] == 0.25
+        autojump_clock.jump(0.25)
+        assert not source.sleep()
+        await trio.sleep_forever()
+    nursery.start_soon(trio.sleep_forever)
+    assert not source.sleep()
+    await trio.sleep(1)
+    assert source.sleep()
+    shim.linger = lambda *_: True
+    assert not source.sleep(), "a request of the kernel waits"
+
+
 class Kernel:
     """A source of requests, each of which takes a second, and workers like those of pyfuse3."""
 

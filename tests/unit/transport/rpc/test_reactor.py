@@ -4,6 +4,7 @@ import os
 import random
 import socket
 from collections import Counter
+from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
@@ -242,4 +243,19 @@ async def test_the_error_of_a_trigger_reaches_its_task_also_if_that_is_cancelled
     fd = os.eventfd(1)
     with pytest.raises(KeyError), trio.CancelScope() as scope:
         await Trigger(fail, fd).run()
+    os.close(fd)
+
+
+async def test_a_task_runs_rounds_in_its_step_without_lending_them_its_context():
+    mine, seen, fd, loop = ContextVar("mine", default=False), [], os.eventfd(0), reactor.current()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Trigger(lambda: seen.append((os.eventfd_read(fd), mine.get())), fd).run)
+        await trio.testing.wait_all_tasks_blocked()
+        mine.set(True)
+        loop.sleep = lambda: True
+        loop.run_until(lambda: False)  # a round without news ends it
+        loop.sleep = lambda: os.eventfd_write(fd, 1) is None
+        loop.run_until(lambda: len(seen) == 2)
+        assert seen == [(1, False)] * 2
+        nursery.cancel_scope.cancel()
     os.close(fd)
