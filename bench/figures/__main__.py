@@ -1,4 +1,4 @@
-"""Measures all that docs/reference/performance.md shows, in at most 14 minutes, and writes it there.
+"""Measures all that docs/reference/performance.md shows, in at most an hour, and writes it there.
 
 It needs root, MooseFS, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
 .shoal/figures. The pages and the picture are written from all results there, so a part can be repeated by its name.
@@ -23,10 +23,11 @@ RESULTS = ROOT / ".shoal/figures"
 PARTS = {
     "everyday": "--only programs,calls --systems shoalfs,moosefs,holder,three,kubernetes,squash,local --seconds 0.75",
     "node": "--only node --systems shoalfs,moosefs,kubernetes,local",
-    "cluster": "--only mounts,shared,links --systems shoalfs,moosefs",
+    "cluster": "--only mounts,shared,ranks,links --systems shoalfs,moosefs",
     "options": "--only options --systems shoalfs",
+    "million": "--only million --systems shoalfs --timeout 1200",
 }
-ROW_TIMEOUT_S = 60
+ROW_TIMEOUT_S = 180
 ENDING_S = 20  # to remove the last cluster and to write the pages
 
 
@@ -38,8 +39,8 @@ def parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
-    parser.add_argument("--minutes", type=float, default=14, help="for the whole run; default: 14")
-    parser.add_argument("--rounds", type=int, default=1, help="turns of each system; more need more --minutes")
+    parser.add_argument("--minutes", type=float, default=60, help="for the whole run; default: 60")
+    parser.add_argument("--rounds", type=int, default=3, help="turns of each system; default: 3")
     parser.add_argument("--write-only", action="store_true", help="measure nothing; write the results that are kept")
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - PARTS.keys():
@@ -55,7 +56,7 @@ def measure(part: str, rounds: int, left_s: float) -> bool:
     """Returns whether all its rows have a result."""
     began_s, path = time.monotonic(), RESULTS / f"{part}.json"
     more = f"--rounds {rounds} --timeout {ROW_TIMEOUT_S} --stop-after {left_s:.0f}"
-    command = [sys.executable, "-m", "bench", "peers", *PARTS[part].split(), *more.split(), "--json", path]
+    command = [sys.executable, "-m", "bench", "peers", *more.split(), *PARTS[part].split(), "--json", path]
     path.unlink(missing_ok=True)
     code = subprocess.run(command, cwd=ROOT).returncode
     print(f"{part}: {time.monotonic() - began_s:.0f} s{', with failures' * bool(code)}", flush=True)

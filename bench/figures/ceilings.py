@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from bench.figures.tables import FAILED, NOT_MEASURED, TIMED, marked
+from bench.figures.tables import FAILED, NOT_MEASURED, TIMED, marked, two_digits
 
 HEAD = "| Job | One mount | One chunkserver | The leader, for the cluster |\n|---|---|---|---|"
 
@@ -27,11 +27,6 @@ def _block(name: str) -> re.Pattern[str]:
     return re.compile(rf"<!-- figures {name} -->\n.*?<!-- end -->", re.DOTALL)
 
 
-def _two_digits(value: float) -> str:
-    rounded = float(f"{value:.2g}")
-    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
-
-
 def _ceiling(cell: str, unit: Unit) -> str:
     """``cell``: microseconds of all threads, and in brackets those of Python's."""
     if (found := re.search(r"\(([\d,.]+)", cell)) is None:
@@ -39,7 +34,7 @@ def _ceiling(cell: str, unit: Unit) -> str:
     if not (thread_us := float(found[1].replace(",", ""))):
         return "none"
     rate = 1e6 / thread_us / unit.items
-    return f"{_two_digits(rate)} {unit.name} ({_two_digits(rate / unit.of_accelerator)})"
+    return f"{two_digits(rate)} {unit.name} ({two_digits(rate / unit.of_accelerator)})"
 
 
 def updated(scale: str, performance: str) -> str:

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from statistics import geometric_mean, median
 
-from bench.peers.report import number, times_as_fast
+from bench.peers.report import times_as_fast
 from bench.peers.rows import DEFAULTS
 
 SYSTEMS = {
@@ -51,6 +51,14 @@ class Line:
         own = [turn for turn in self.turns if turn["system"] == system]
         return median(map(pick, own)) if own and not any("failed" in turn for turn in own) else None
 
+    def cell(self, system: str) -> str:
+        """The median, and how far the farthest turn is from it."""
+        middle = self.figure(system)
+        values = [turn.get("value") for turn in self.turns if turn["system"] == system]
+        if not middle or len(values) == 1:
+            return _cell(middle)
+        return f"{_cell(middle)}±{max(abs(value / middle - 1) for value in values):.0%}"
+
     def us(self, system: str, process: str, kind: str = "cpu") -> str:
         return _cell(self.figure(system, lambda turn: turn["us"][process][kind]))
 
@@ -60,22 +68,28 @@ class Line:
         return times_as_fast(self.unit, ours, theirs) if ours and theirs else None
 
     def cells(self) -> dict[str, str]:
-        found = {SYSTEMS[system]: _cell(self.figure(system)) for system in self.systems}
+        found = {SYSTEMS[system]: self.cell(system) for system in self.systems}
         return dict.fromkeys(("shoalfs", "MooseFS"), "") | {"Ratio": _ratio(self.ratio("shoalfs", "moosefs"))} | found
 
 
+def two_digits(value: float) -> str:
+    rounded = float(f"{value:.2g}")
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
+
+
 def _cell(value: float | None) -> str:
-    return FAILED if value is None else number(value)
+    return FAILED if value is None else two_digits(value)
 
 
 def _ratio(value: float | None) -> str:
-    return "" if value is None else f"{value:.2f}"
+    return "" if value is None else two_digits(value)
 
 
 def lines_of(runs: list[dict]) -> list[Line]:
     turns = defaultdict(list)
     for turn in (turn for run in runs for turn in run["results"]):
-        turns[turn["row"]].append(turn)
+        if not turn.get("is_input"):
+            turns[turn["row"]].append(turn)
     return [*map(Line, turns.values())]
 
 
@@ -92,9 +106,20 @@ def _speeds(lines: list[Line]) -> Table:
     return [{"Workload": line.title, "Unit": line.unit} | line.cells() for line in lines]
 
 
+def _million(lines: list[Line]) -> Table:
+    return [
+        {
+            "Workload": line.title,
+            "Files per second": line.cell("shoalfs"),
+            "The leader's Python, us": line.us("shoalfs", "mds", "python"),
+        }
+        for line in lines
+    ]
+
+
 def _links(lines: list[Line]) -> Table:
     return [
-        {"MiB/s": line.title} | line.cells() | {"The links carry": number(line.row["links_rate"])} for line in lines
+        {"MiB/s": line.title} | line.cells() | {"The links carry": two_digits(line.row["links_rate"])} for line in lines
     ]
 
 
@@ -125,7 +150,7 @@ def _options(lines: list[Line]) -> Table:
     found = defaultdict(dict)
     for line in lines:
         heading = line.title.capitalize() + ", MiB/s" * (line.unit == "MiB/s")
-        found[line.row["variant"]][heading] = _cell(line.figure("shoalfs"))
+        found[line.row["variant"]][heading] = line.cell("shoalfs")
     return [{"With": variant} | cells for variant, cells in found.items()]
 
 
@@ -163,6 +188,8 @@ TABLES: dict[str, tuple[Callable[[list[Line]], Table], str | None]] = {
     "times": (_times, "node"),
     "mounts": (_mounts, "mounts"),
     "shared": (_speeds, "shared"),
+    "ranks": (_speeds, "ranks"),
+    "million": (_million, "million"),
     "links": (_links, "links"),
     "options": (_options, "options"),
     "slowdowns": (_slowdowns, None),

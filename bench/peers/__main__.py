@@ -114,7 +114,7 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
 
 def can_run(name: str, row: Row) -> bool:
     if name == "moosefs":
-        return not row.setup.is_coded and row.table != "options"
+        return not row.setup.is_coded and row.table not in ("options", "million")
     return name != "local" or row.table in ("programs", "node")
 
 
@@ -158,14 +158,16 @@ class Run:
         """Row by row, so that the systems meet a machine of the same speed: that of a virtual one changes by half."""
         setups, restarts = [*dict.fromkeys(row.setup for row in chosen.values())], Counter()
         for number, (key, row), name in product(range(self.arguments.rounds), chosen.items(), systems):
-            if not can_run(name, row):
+            if not can_run(name, row) or (row.is_input and number):
                 continue
+            is_kept = row.is_input or any(chosen[need].is_input for need in row.needs)
+            directory = row.table if is_kept else f"round{number}-{setups.index(row.setup)}"
             system, left_s = systems[name], self.end_s - time.monotonic()
             if isinstance(system, str) or left_s <= 0:
                 self._fail(key, name, system if left_s > 0 else "no time was left")
             elif missing := [need for need in row.needs if (need, name) in self.failures]:
                 self._fail(key, name, f"it needs {missing[0]}")
-            elif not self._measure(name, system, key, f"round{number}-{setups.index(row.setup)}", left_s):
+            elif not self._measure(name, system, key, directory, left_s):
                 restarts[name] += 1
                 can_restart = restarts[name] <= RESTARTS_MAX and time.monotonic() < self.end_s
                 systems[name] = _restarted(system) if can_restart else "its mounts have failed twice"

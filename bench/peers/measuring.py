@@ -93,11 +93,16 @@ def _started(system: System, row: Row, clients: list[Host], seconds: float, dire
     other = system.point_on(system.clients_for(row.setup)[-1]) / directory
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with ExitStack() as stack:
-        ranks = []
+        ranks, ring = [], [os.pipe() for _ in range(row.ranks)]  # for their barriers
         for number in range(row.ranks):
             host = clients[number % len(clients)]
-            command = [*host.prefix, f"OTHER={other}", system.python, "-P", rank.__file__, str(USER)]
-            ranks.append(stack.enter_context(subprocess.Popen(command, cwd=system.point_on(host) / directory, **pipes)))
+            ends = ring[number - 1][0], ring[number][1]
+            variables = [f"OTHER={other}", f"RING={ends[0]} {ends[1]}"]
+            command = [*host.prefix, *variables, system.python, "-P", rank.__file__, str(USER)]
+            process = subprocess.Popen(command, cwd=system.point_on(host) / directory, pass_fds=ends, **pipes)
+            ranks.append(stack.enter_context(process))
+            for end in ends:
+                os.close(end)
             stack.callback(ranks[-1].kill)
             _say(
                 ranks[-1:], [row.program.__name__, [number, row.ranks, seconds * row.limit or math.inf], row.arguments]

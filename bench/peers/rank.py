@@ -11,9 +11,9 @@ from shoalfs.cli.bench import rank, workloads
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[2]))
-    from bench.peers import calls, programs
+    from bench.peers import calls, programs, together
 
     os.setgroups([])
     os.setgid(int(sys.argv[1]))
     os.setuid(int(sys.argv[1]))
-    rank.serve((vars(workloads) | vars(programs) | {"repeat": calls.repeat}).__getitem__)
+    rank.serve((vars(workloads) | vars(programs) | vars(together) | {"repeat": calls.repeat}).__getitem__)

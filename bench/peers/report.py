@@ -90,7 +90,9 @@ def as_json(rows: dict[str, Row], results: Results, failures: Failures, settings
     def about(key: str, name: str) -> dict[str, object]:
         row = rows[key]
         found = {"row": key, "system": name, "unit": unit_of(row), "setup": row.setup._asdict()}
-        return found | {field: getattr(row, field) for field in ("table", "title", "variant", "mounts", "links_rate")}
+        return found | {
+            field: getattr(row, field) for field in ("table", "title", "variant", "mounts", "links_rate", "is_input")
+        }
 
     found = []
     for key, row in rows.items():

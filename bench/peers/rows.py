@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import calls, programs
+from bench.peers import calls, programs, together
 from bench.peers.systems import Setup
 
 from shoalfs.cli.bench import workloads as w
@@ -17,8 +17,10 @@ TABLES = {
     "node": "data sets and checkpoints; one mount and one server",
     "mounts": "one epoch that 1, 4 and 12 mounts share; four servers, two copies",
     "shared": "four mounts in one directory and one file; the same cluster",
+    "ranks": "the ranks of a job on four mounts; the same cluster",
     "links": f"one mount, and a crowd of twelve; the same cluster with links of {LINK_MBIT} Mbit/s",
     "options": "one mount with each option that could make it slower; one server",
+    "million": "an epoch of a million files, on shoalfs only; one mount and one server",
 }
 DEFAULTS = "the defaults"
 OPTIONS = {
@@ -39,7 +41,7 @@ class Row(NamedTuple):
     """``unit``: what the program counts; empty: the row is in seconds. ``ranks``: its processes, which go to the first
     ``mounts`` mounts in turn. ``needs``: rows that make what it uses. ``limit``: the row ends after so many times
     --seconds; 0: when its work is done. ``is_cold``: no mount may have cached its files. ``variant``: how it differs
-    from the rows with the same title."""
+    from the rows with the same title. ``is_input``: it runs in the first round only, and later ones use its files."""
 
     title: str
     unit: str
@@ -50,6 +52,7 @@ class Row(NamedTuple):
     limit: float = 0
     mounts: int = 1
     is_cold: bool = False
+    is_input: bool = False
     variant: str = ""
     setup: Setup = Setup()
     table: str = ""
@@ -83,10 +86,12 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
     found |= table("node", Setup(), _node(scaled))
     found |= table("mounts", CLUSTER, _mounts(scaled), "mounts_")
     found |= table("shared", CLUSTER, _shared(scaled), "shared_")
+    found |= table("ranks", CLUSTER, _ranks(scaled), "ranks_")
     found |= table("links", CLUSTER._replace(mbit=LINK_MBIT), _links(scaled, CLUSTER._replace(**changes)), "links_")
     for key, (title, setup) in OPTIONS.items():
         found |= table("options", setup, _under_option(scaled), f"with_{key}_", title)
-    return found
+    write, epoch = _data_set(4, scaled(1_000_000), "write")
+    return found | table("million", Setup(), {"write": write._replace(is_input=True), "epoch": epoch}, "million_")
 
 
 def _programs(inputs: Path) -> Rows:
@@ -148,6 +153,37 @@ def _shared(scaled: Callable[[int], int]) -> Rows:
         "one": creating("create small files in one directory", "one"),
         "parts": writing("write their parts of one file", "parts", interleaved=False),
         "interleaved": writing("write one file, interleaved", "interleaved", interleaved=True),
+    }
+
+
+def _ranks(scaled: Callable[[int], int]) -> Rows:
+    def row(title: str, unit: str, program: Callable, count: int, **arguments: object) -> Row:
+        return Row(title, unit, program, {"count": scaled(count), **arguments}, 4, mounts=4)
+
+    write, _ = _data_set(21, count := scaled(32_000), "write")
+    part = row(
+        f"cold epoch, a 32nd each of {count:,} files of 21 KiB",
+        "files",
+        together.part_of_epoch,
+        32_000,
+        kib=21,
+        share=8,
+    )
+    return {
+        "checkpoints": row("save small checkpoints into one directory", "shards", together.small_checkpoints, 20),
+        "cache": row("share a compile cache under locks", "entries", together.compile_cache, 60),
+        "outputs": row(
+            "write outputs to one directory",
+            "files",
+            w.create_files,
+            250,
+            directory="outputs",
+            size=60_000,
+            hashed=True,
+        ),
+        "log": row("append to one log", "lines", together.common_log, 200),
+        "write": write._replace(is_input=True),
+        "epoch": part._replace(ranks=16, needs=("write",), is_cold=True),
     }
 
 

@@ -29,9 +29,9 @@ def row(table, title, unit="calls/s", variant="", **systems):
     ]
 
 
-def test_ratio_is_of_medians(written):
-    results = row("shared", "work", shoalfs=[9_000, 100, 3_000], moosefs=[1_500])
-    assert written("shared", results)[2:] == ["| work | calls/s | 3,000 | 1,500 | 2.00 |"]
+def test_medians_have_two_digits_and_their_spread(written):
+    results = row("shared", "work", shoalfs=[3_310, 2_710, 3_010], moosefs=[1_500])
+    assert written("shared", results)[2:] == ["| work | calls/s | 3,000±10% | 1,500 | 2.0 |"]
 
 
 def test_table_without_results_keeps_no_old_figure(written):
@@ -41,13 +41,13 @@ def test_table_without_results_keeps_no_old_figure(written):
 def test_fewer_seconds_are_faster_also_in_the_mean(written):
     results = row("programs", "a", "s", shoalfs=[2], moosefs=[16]) + row("programs", "b", "s", shoalfs=[2], moosefs=[1])
     first, _, means = written("programs", results)[2:]
-    assert (first, means.endswith("| 2.00 | 1.00 | |")) == ("| a | 2.00 | 16.0 | 8.00 |", True)
+    assert (first, means.endswith("| 2.0 | 1.0 | |")) == ("| a | 2.0 | 16 | 8.0 |", True)
 
 
 def test_failed_row_is_shown_and_the_mean_says_so(written):
     results = row("calls", "a", shoalfs=[900, None], moosefs=[100]) + row("calls", "b", shoalfs=[300], moosefs=[100])
     first, _, means = written("calls", results)[2:]
-    assert (first, "| 3.00 (1 of 2) |" in means) == ("| a | failed | 100 | |", True)
+    assert (first, "| 3.0 (1 of 2) |" in means) == ("| a | failed | 100 | |", True)
 
 
 def test_slowdowns_above_two_are_named_for_each_cause(written):
