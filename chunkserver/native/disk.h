@@ -9,8 +9,8 @@
 #pragma once
 
 #include "rows.h"
-#include "timing.h"
 #include "transport/native/constants.h"
+#include "transport/native/timing.h"
 
 #define DISK_VISITS_MAX 16
 #define SUSPECTS_MAX 16

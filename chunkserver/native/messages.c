@@ -130,10 +130,3 @@ void answer_reply(struct answer *answer, const struct request *request)
             add_payload(answer, read->data, read->size);
     frame_encode(answer->head, &answer->frame);
 }
-
-/* Without a text, for which the receiver takes that of the code. */
-void answer_error(struct answer *answer, uint64_t request_id, enum code code)
-{
-    begin(answer, (struct frame){.kind = FRAME_ERROR, .status = code, .request_id = request_id});
-    frame_encode(answer->head, &answer->frame);
-}

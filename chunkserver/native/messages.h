@@ -15,7 +15,7 @@ struct request {
     size_t count;
     struct blocks reads[GET_MANY_CHUNKS_MAX];
     const unsigned char *permits[GET_MANY_CHUNKS_MAX]; /* in ``control``; NULL: it is missing, or of another size */
-    unsigned char control[FRAME_CONTROL_BYTES_MAX];
+    const unsigned char *control;
 };
 
 struct answer {
@@ -30,4 +30,3 @@ enum code request_decode(struct request *request);
 
 /* For a request that was carried out. */
 void answer_reply(struct answer *answer, const struct request *request);
-void answer_error(struct answer *answer, uint64_t request_id, enum code code);

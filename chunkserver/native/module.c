@@ -1,41 +1,15 @@
 /*
- * What Python calls; interface.py describes each function. Servers, connections and disks are capsules. The context of
- * a server's capsule is the set of its connections, and NULL once it has stopped; that of a connection's is its
- * channel.
+ * What Python calls; interface.py describes each function. Disks are capsules.
  */
-#include <Python.h>
+#include "transport/rpc/read_module.h"
 
-#include "server.h"
-#include "transport/native/tls_session.h"
+#include "gets.h"
+#include "permits.h"
 
-struct served {
-    struct server *server;
-    PyObject *connections;
-};
-
-/* Converters for "O&". */
+/* A converter for "O&". */
 static int as_disk(PyObject *capsule, struct disk **disk)
 {
     return (*disk = PyCapsule_GetPointer(capsule, "disk")) != NULL;
-}
-
-static int as_connection(PyObject *capsule, struct connection **connection)
-{
-    return (*connection = PyCapsule_GetPointer(capsule, "connection")) != NULL;
-}
-
-static int as_server(PyObject *capsule, struct served *served)
-{
-    if (!(served->server = PyCapsule_GetPointer(capsule, "server")))
-        return false;
-    if (!(served->connections = PyCapsule_GetContext(capsule)))
-        PyErr_SetString(PyExc_ValueError, "the server has stopped");
-    return served->connections != NULL;
-}
-
-static PyObject *from_timing(const struct timing *timing)
-{
-    return PyBytes_FromStringAndSize((const char *)timing, timing->total_ns ? sizeof *timing : 0);
 }
 
 /* --- disks --- */
@@ -138,47 +112,9 @@ static PyObject *disk_report(PyObject *Py_UNUSED(module), PyObject *capsule)
 
 /* --- connections --- */
 
-static void close_stream(struct connection *connection)
+static void free_permits(void *permits)
 {
-    if (connection->stream)
-        stream_close(connection->stream);
-    connection->stream = NULL;
-}
-
-static void drop_connection(PyObject *capsule)
-{
-    struct connection *connection = PyCapsule_GetPointer(capsule, "connection");
-
-    close_stream(connection);
-    Py_XDECREF((PyObject *)PyCapsule_GetContext(capsule));
-    permits_free(connection->permits);
-    mutex_destroy(&connection->mutex);
-    free(connection);
-}
-
-static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
-{
-    struct connection *connection;
-    struct tls_session *session;
-    PyObject *capsule, *channel;
-    int fd;
-
-    if (!PyArg_ParseTuple(arguments, "iO&O", &fd, as_tls_session, &session, &channel))
-        return NULL;
-    if (!(connection = calloc(1, sizeof *connection)) ||
-        !(capsule = PyCapsule_New(connection, "connection", drop_connection))) {
-        free(connection);
-        return PyErr_NoMemory();
-    }
-    mutex_init(&connection->mutex);
-    if (!(connection->stream = stream_adopt(fd, session, true))) {
-        PyErr_SetFromErrno(PyExc_OSError);
-        Py_DECREF(capsule);
-        return NULL;
-    }
-    stream_use_channel(connection->stream, channel_in(channel));
-    PyCapsule_SetContext(capsule, Py_NewRef(channel));
-    return capsule;
+    permits_free(permits);
 }
 
 static PyObject *set_access(PyObject *Py_UNUSED(module), PyObject *arguments)
@@ -192,21 +128,11 @@ static PyObject *set_access(PyObject *Py_UNUSED(module), PyObject *arguments)
                           &name_bytes, &serials, &serials_bytes))
         return NULL;
     mutex_lock(&connection->mutex);
+    connection->free_access = free_permits;
     connection->is_unlimited = is_unlimited;
-    permits_free(connection->permits);
-    connection->permits = permits_new(key, key_bytes, name, name_bytes, serials, serials_bytes);
+    permits_free(connection->access);
+    connection->access = permits_new(key, key_bytes, name, name_bytes, serials, serials_bytes);
     mutex_unlock(&connection->mutex);
-    Py_RETURN_NONE;
-}
-
-static PyObject *interrupt(PyObject *Py_UNUSED(module), PyObject *capsule)
-{
-    struct connection *connection;
-
-    if (!as_connection(capsule, &connection))
-        return NULL;
-    if (connection->stream)
-        stream_interrupt(connection->stream);
     Py_RETURN_NONE;
 }
 
@@ -214,35 +140,7 @@ static PyObject *interrupt(PyObject *Py_UNUSED(module), PyObject *capsule)
 
 static PyObject *start(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(nothing))
 {
-    PyObject *connections, *capsule;
-    struct server *server;
-    int ended_fd;
-
-    if (!(server = server_new(&ended_fd)))
-        return PyErr_SetFromErrno(PyExc_OSError);
-    if (!(connections = PySet_New(NULL)) || !(capsule = PyCapsule_New(server, "server", NULL))) {
-        Py_XDECREF(connections);
-        server_stop(server);
-        return NULL;
-    }
-    PyCapsule_SetContext(capsule, connections);
-    return Py_BuildValue("Ni", capsule, ended_fd);
-}
-
-static PyObject *stop(PyObject *Py_UNUSED(module), PyObject *capsule)
-{
-    struct served served;
-    bool is_freed;
-
-    if (!as_server(capsule, &served))
-        return NULL;
-    PyCapsule_SetContext(capsule, NULL);
-    Py_BEGIN_ALLOW_THREADS
-    is_freed = server_stop(served.server);
-    Py_END_ALLOW_THREADS
-    if (is_freed)
-        Py_DECREF(served.connections);
-    Py_RETURN_NONE;
+    return read_module_start(&get_service, disks_new());
 }
 
 static PyObject *set_disks(PyObject *Py_UNUSED(module), PyObject *arguments)
@@ -258,89 +156,18 @@ static PyObject *set_disks(PyObject *Py_UNUSED(module), PyObject *arguments)
     for (Py_ssize_t at = 0; at < PyList_GET_SIZE(list); at++)
         if (!as_disk(PyList_GET_ITEM(list, at), &disks[at]))
             return NULL;
-    server_set_disks(served.server, disks, PyList_GET_SIZE(list));
+    disks_set(server_context(served.server), disks, PyList_GET_SIZE(list));
+    /* So disks that hang cannot take every thread. */
+    server_allow_threads(served.server, PyList_GET_SIZE(list) * DISK_VISITS_MAX);
     Py_RETURN_NONE;
 }
-
-static PyObject *serve(PyObject *Py_UNUSED(module), PyObject *arguments)
-{
-    struct connection *connection;
-    struct served served;
-    PyObject *capsule;
-
-    if (!PyArg_ParseTuple(arguments, "O&O", as_server, &served, &capsule) || !as_connection(capsule, &connection) ||
-        PySet_Add(served.connections, capsule))
-        return NULL;
-    server_add(served.server, connection);
-    Py_RETURN_NONE;
-}
-
-/* Appends its report to the list, unless it is idle. False, with an exception. */
-static bool report_on(const struct served *served, PyObject *capsule, int64_t slow_before_ms, PyObject *list)
-{
-    struct connection *connection = PyCapsule_GetPointer(capsule, "connection");
-    int64_t since_ms = connection->on_peer_since_ms;
-    long long on_peer_ms = since_ms ? stream_now_ms() - since_ms : 0;
-    bool is_in_the_way = since_ms && Py_MAX(since_ms, stream_taken_ms(connection->stream)) < slow_before_ms;
-    bool is_busy = connection->is_busy, is_appended;
-    struct connection_report report;
-    PyObject *item;
-
-    mutex_lock(&connection->mutex);
-    report = connection->report;
-    connection->report = (struct connection_report){0};
-    mutex_unlock(&connection->mutex);
-    if (report.error) {
-        close_stream(connection);
-        PySet_Discard(served->connections, capsule);
-    } else if (!is_busy && !report.requests && !report.declined && !report.malformed) {
-        return true;
-    }
-    item = Py_BuildValue("OiNNL(KKKK)(NN)", capsule, report.error, PyBool_FromLong(is_busy),
-                         PyBool_FromLong(is_in_the_way), on_peer_ms, report.requests, report.expired, report.declined,
-                         report.malformed, from_timing(&report.get), from_timing(&report.get_many));
-    is_appended = item && !PyList_Append(list, item);
-    Py_XDECREF(item);
-    return is_appended;
-}
-
-static PyObject *reports(PyObject *Py_UNUSED(module), PyObject *arguments)
-{
-    PyObject *connections, *list;
-    int64_t slow_before_ms;
-    struct served served;
-    int slow_ms;
-
-    if (!PyArg_ParseTuple(arguments, "O&i", as_server, &served, &slow_ms) ||
-        !(connections = PySequence_List(served.connections)))
-        return NULL;
-    slow_before_ms = server_is_exhausted(served.server) ? stream_now_ms() - slow_ms : 0;
-    list = PyList_New(0);
-    for (Py_ssize_t at = 0; list && at < PyList_GET_SIZE(connections); at++)
-        if (!report_on(&served, PyList_GET_ITEM(connections, at), slow_before_ms, list))
-            Py_CLEAR(list);
-    Py_DECREF(connections);
-    return list;
-}
-
-#define METHOD(name, flags) {#name, name, flags, NULL}
 
 static PyMethodDef methods[] = {
-    METHOD(open_disk, METH_VARARGS),
-    METHOD(close_disk, METH_O),
-    METHOD(drop_rows, METH_VARARGS),
-    METHOD(set_target, METH_VARARGS),
-    METHOD(longest_s, METH_O),
-    METHOD(disk_report, METH_O),
-    METHOD(adopt, METH_VARARGS),
-    METHOD(set_access, METH_VARARGS),
-    METHOD(interrupt, METH_O),
-    METHOD(start, METH_NOARGS),
-    METHOD(stop, METH_O),
-    METHOD(set_disks, METH_VARARGS),
-    METHOD(serve, METH_VARARGS),
-    METHOD(reports, METH_VARARGS),
-    {0},
+    METHOD(open_disk, METH_VARARGS),  METHOD(close_disk, METH_O),
+    METHOD(drop_rows, METH_VARARGS),  METHOD(set_target, METH_VARARGS),
+    METHOD(longest_s, METH_O),        METHOD(disk_report, METH_O),
+    METHOD(set_access, METH_VARARGS), METHOD(start, METH_NOARGS),
+    METHOD(set_disks, METH_VARARGS),  {0},
 };
 
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_chunk_reads", .m_size = -1,
@@ -348,5 +175,5 @@ static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_chunk
 
 PyMODINIT_FUNC PyInit__chunk_reads(void)
 {
-    return PyModule_Create(&definition);
+    return read_module_create(&definition);
 }

@@ -11,10 +11,11 @@ from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import MIB
 from shoalfs.base.machine_memory import room_bytes
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.chunkserver.native.interface import Extension, add_timing, extension
+from shoalfs.chunkserver.native.interface import Extension, extension
 from shoalfs.chunkserver.store.index import Index, IndexDamaged
 from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.chunkserver.store.target_dir import TargetDirectory
+from shoalfs.transport.native.serving import add_timing
 
 _log: Final = logging.getLogger("shoal.chunkserver.native")
 _ROWS_BYTES_MIN: Final = 64 * MIB  # a million rows

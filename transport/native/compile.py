@@ -75,7 +75,7 @@ def _run(*command: str | Path) -> str:
 
 
 MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
-CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
+CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads", other_folders=("transport/rpc",))
 READ_ENGINE = Extension("fs/engine", "_read_engine")
 PAYLOADS = Extension("transport/carriers", "_payloads", other_folders=("transport/wire",))
 APPENDER = Extension("mds/raft", "_appender")

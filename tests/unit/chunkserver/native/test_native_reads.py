@@ -29,13 +29,13 @@ from shoalfs.base.errors import (
     TargetDown,
 )
 from shoalfs.base.limits import KIB, MIB
-from shoalfs.chunkserver import native_reads
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, SYNC, GetChunk, GetChunks, SyncChunks
 from shoalfs.chunkserver.native import interface
 from shoalfs.chunkserver.store import native_disk, record
 from shoalfs.chunkserver.store.index import IndexDamaged, Row, pack
 from shoalfs.fs.engine import _read_engine
 from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
+from shoalfs.transport.rpc import read_threads
 from shoalfs.transport.wire.frame import Kind
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, GetActivity, GetLinks
 
@@ -241,7 +241,7 @@ async def test_revocation_ends_an_open_connection(tmp_path):
 
 
 async def test_idle_connections_are_bounded_and_have_no_thread(tmp_path, monkeypatch):
-    monkeypatch.setattr(native_reads, "READ_CONNECTIONS_MAX", 100)
+    monkeypatch.setattr(read_threads, "READ_CONNECTIONS_MAX", 100)
     monkeypatch.setattr("shoalfs.transport.rpc.server.CONNECTIONS_MAX", 5)
     threads = native_threads()
     async with gated_server(tmp_path) as server:
@@ -265,9 +265,9 @@ async def test_stalled_peers_lose_the_threads_that_others_need(tmp_path, monkeyp
     async with gated_server(tmp_path) as server:
         for _ in range(96):
             (await server.socket()).sendall(frame(FIRST_BYTE)[:-1])
-        monkeypatch.setattr(native_reads, "SLOW_READER_MS", 100)
+        monkeypatch.setattr(read_threads, "SLOW_READER_MS", 100)
         await until(lambda: server.count("slow_readers_closed"))
-        monkeypatch.setattr(native_reads, "SLOW_READER_MS", 600_000)
+        monkeypatch.setattr(read_threads, "SLOW_READER_MS", 600_000)
         assert await server.ask(GET, FIRST_BYTE) is ChunkMissing
 
 

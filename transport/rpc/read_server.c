@@ -1,4 +1,4 @@
-#include "server.h"
+#include "transport/rpc/read_server.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -7,96 +7,61 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "messages.h"
-#include "transport/native/threads.h"
-#include "transport/native/constants.h"
-
 #define IDLE_MS 10000
 #define STOP_MS 1000
 
 struct server {
     int epoll_fd, stop_fd, ended_fd;
+    const struct read_service *service;
+    void *context;
     struct mutex mutex; /* for the rest */
-    size_t threads, idle_threads, disk_count;
-    struct disk *disks[DISKS_MAX];
+    size_t threads, idle_threads, more_threads;
 };
 
 /* The memory of a thread. It is mapped, so only the pages count that its requests have needed. */
 struct worker {
-    struct record_buffers buffers;
     struct server *server;
-    struct answer answer;
-    struct request request;
+    size_t mapped_bytes;
+    struct iovec error_part;
+    unsigned char error[FRAME_HEADER_BYTES], control[FRAME_CONTROL_BYTES_MAX];
+    _Alignas(PAGE_BYTES) unsigned char memory[];
 };
 
 /* --- one request --- */
 
-static bool is_allowed(struct connection *connection, const struct request *request)
+/* Without a text, for which the receiver takes that of the code. */
+static void answer_error(struct worker *worker, struct exchange *exchange, uint64_t request_id, int code)
 {
-    bool allowed = true;
-
-    mutex_lock(&connection->mutex);
-    for (size_t at = 0; !connection->is_unlimited && allowed && at < request->count; at++)
-        allowed = permits_allow(connection->permits, request->permits[at], request->reads[at].range.chunk);
-    mutex_unlock(&connection->mutex);
-    return allowed;
-}
-
-static struct disk *take_disk(struct server *server, uint64_t target)
-{
-    struct disk *disk = NULL;
-
-    mutex_lock(&server->mutex);
-    for (size_t at = 0; target && !disk && at < server->disk_count; at++)
-        if (server->disks[at]->target == target)
-            disk = disk_retain(server->disks[at]);
-    mutex_unlock(&server->mutex);
-    return disk;
-}
-
-static enum code carry_out(struct worker *worker, struct connection *connection)
-{
-    struct request *request = &worker->request;
-    struct disk *disk;
-    enum code code;
-
-    if (!request->frame.deadline_ms)
-        return DEADLINE_EXCEEDED;
-    if (!is_allowed(connection, request) || !(disk = take_disk(worker->server, request->target)))
-        return DECLINED;
-    if (request->frame.method == METHOD_GET)
-        code = records_get(disk, request->reads, &worker->buffers) ? request->reads->code : DECLINED;
-    else
-        code = records_get_many(disk, request->reads, request->count, &worker->buffers) ? OK : DECLINED;
-    disk_release(disk);
-    return code;
+    frame_encode(worker->error, &(struct frame){.kind = FRAME_ERROR, .status = code, .request_id = request_id});
+    worker->error_part = (struct iovec){worker->error, sizeof worker->error};
+    exchange->parts = &worker->error_part;
+    exchange->count = 1;
+    exchange->payload_bytes = 0;
 }
 
 /* It is counted before it is sent, so a client that has its answer finds it in the counters. */
-static void make_answer(struct worker *worker, struct connection *connection)
+static void make_answer(struct worker *worker, struct exchange *exchange)
 {
+    struct connection *connection = exchange->connection;
     struct connection_report *report = &connection->report;
-    struct request *request = &worker->request;
     int64_t began_ns = now_ns();
-    enum code decoded = request_decode(request), code = decoded ? decoded : carry_out(worker, connection);
-    bool is_late = !decoded && now_ns() - began_ns > request->frame.deadline_ms * NS_PER_MS;
+    int code = worker->server->service->answer(worker->server->context, worker->memory, exchange);
+    int64_t took_ns = now_ns() - began_ns;
+    bool is_late = exchange->method >= 0 && took_ns >= exchange->frame.deadline_ms * NS_PER_MS;
 
     if (is_late)
-        code = DEADLINE_EXCEEDED;
+        code = CODE_DEADLINE_EXCEEDED;
     if (code)
-        answer_error(&worker->answer, request->frame.request_id, code);
-    else
-        answer_reply(&worker->answer, request);
+        answer_error(worker, exchange, exchange->frame.request_id, code);
     mutex_lock(&connection->mutex);
-    if (code == DECLINED) {
+    if (code == CODE_DECLINED) {
         report->declined++;
-    } else if (decoded) {
+    } else if (exchange->method < 0) {
         report->malformed++;
     } else {
         report->requests++;
         report->expired += is_late;
-        timing_add(request->frame.method == METHOD_GET ? &report->get : &report->get_many, now_ns() - began_ns, code,
-                   worker->answer.frame.payload_bytes);
+        timing_add(&report->timings[exchange->method], took_ns, code, exchange->payload_bytes);
     }
     mutex_unlock(&connection->mutex);
 }
@@ -105,24 +70,24 @@ static void make_answer(struct worker *worker, struct connection *connection)
 static int serve_request(struct worker *worker, struct connection *connection)
 {
     int64_t deadline_ms = (connection->on_peer_since_ms = stream_now_ms()) + STALL_TIMEOUT_MS;
-    struct frame *frame = &worker->request.frame;
-    struct answer *answer = &worker->answer;
+    struct exchange exchange = {.connection = connection, .control = worker->control, .method = -1};
+    struct frame *frame = &exchange.frame;
     unsigned char header[FRAME_HEADER_BYTES];
     int error;
 
     if ((error = stream_receive(connection->stream, header, sizeof header, deadline_ms)))
         return error;
     if (!frame_decode(header, frame) || frame->kind != FRAME_REQUEST || !frame->request_id || frame->payload_bytes) {
-        answer_error(answer, 0, PROTOCOL_VIOLATION);
-        stream_send(connection->stream, answer->parts, answer->count, 0);
+        answer_error(worker, &exchange, 0, CODE_PROTOCOL_VIOLATION);
+        stream_send(connection->stream, exchange.parts, exchange.count, 0);
         return EBADMSG;
     }
-    if ((error = stream_receive(connection->stream, worker->request.control, frame->control_bytes, deadline_ms)))
+    if ((error = stream_receive(connection->stream, worker->control, frame->control_bytes, deadline_ms)))
         return error;
     connection->on_peer_since_ms = 0;
-    make_answer(worker, connection);
+    make_answer(worker, &exchange);
     connection->on_peer_since_ms = stream_now_ms();
-    return stream_send(connection->stream, answer->parts, answer->count, STALL_TIMEOUT_MS);
+    return stream_send(connection->stream, exchange.parts, exchange.count, STALL_TIMEOUT_MS);
 }
 
 /* --- connections --- */
@@ -159,15 +124,17 @@ static void *work(void *argument);
 
 static bool start_thread(struct server *server)
 {
-    struct worker *worker = mmap(NULL, sizeof *worker, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    size_t size = sizeof(struct worker) + server->service->memory_bytes;
+    struct worker *worker = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     pthread_t thread;
 
     assert_not_held(&server->mutex);
     if (worker == MAP_FAILED)
         return false;
     worker->server = server;
+    worker->mapped_bytes = size;
     if (thread_start(&thread, 0, work, worker)) {
-        munmap(worker, sizeof *worker);
+        munmap(worker, worker->mapped_bytes);
         return false;
     }
     pthread_detach(thread);
@@ -180,7 +147,7 @@ static void ensure_idle_thread(struct server *server)
     bool is_needed;
 
     mutex_lock(&server->mutex);
-    is_needed = !server->idle_threads && server->threads < SPARE_THREADS + server->disk_count * DISK_VISITS_MAX;
+    is_needed = !server->idle_threads && server->threads < READ_THREADS + server->more_threads;
     server->threads += is_needed;
     server->idle_threads += is_needed;
     mutex_unlock(&server->mutex);
@@ -221,14 +188,14 @@ static void *work(void *argument)
     struct worker *worker = argument;
     struct server *server = worker->server;
 
-    pthread_setname_np(pthread_self(), "shoal-get");
+    pthread_setname_np(pthread_self(), server->service->thread_name);
     for (struct connection *connection; (connection = wait_for_work(server));) {
         serve(worker, connection);
         mutex_lock(&server->mutex);
         server->idle_threads++;
         mutex_unlock(&server->mutex);
     }
-    munmap(worker, sizeof *worker);
+    munmap(worker, worker->mapped_bytes);
     return NULL;
 }
 
@@ -241,17 +208,23 @@ static void destroy(struct server *server)
     for (size_t at = 0; at < sizeof fds / sizeof *fds; at++)
         if (fds[at] >= 0)
             close(fds[at]);
+    server->service->free_context(server->context);
     mutex_destroy(&server->mutex);
     free(server);
     errno = error;
 }
 
-struct server *server_new(int *ended_fd)
+struct server *server_new(const struct read_service *service, void *context, int *ended_fd)
 {
     struct server *server = calloc(1, sizeof *server);
 
-    if (!server)
+    if (!server) {
+        service->free_context(context);
+        errno = ENOMEM;
         return NULL;
+    }
+    server->service = service;
+    server->context = context;
     mutex_init(&server->mutex);
     server->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     server->stop_fd = eventfd(0, EFD_CLOEXEC);
@@ -275,7 +248,6 @@ static bool has_threads(struct server *server)
 
 bool server_stop(struct server *server)
 {
-    server_set_disks(server, NULL, 0);
     eventfd_write(server->stop_fd, 1);
     for (int64_t until_ms = stream_now_ms() + STOP_MS; has_threads(server); usleep(1000))
         if (stream_now_ms() > until_ms)
@@ -284,20 +256,16 @@ bool server_stop(struct server *server)
     return true;
 }
 
-void server_set_disks(struct server *server, struct disk *const *disks, size_t count)
+void *server_context(const struct server *server)
 {
-    struct disk *old[DISKS_MAX];
-    size_t old_count = server->disk_count; /* only this thread changes them */
+    return server->context;
+}
 
-    for (size_t at = 0; at < old_count; at++)
-        old[at] = server->disks[at];
+void server_allow_threads(struct server *server, size_t more)
+{
     mutex_lock(&server->mutex);
-    for (size_t at = 0; at < count; at++)
-        server->disks[at] = disk_retain(disks[at]);
-    server->disk_count = count;
+    server->more_threads = more;
     mutex_unlock(&server->mutex);
-    for (size_t at = 0; at < old_count; at++)
-        disk_release(old[at]);
 }
 
 void server_add(struct server *server, struct connection *connection)
