@@ -38,6 +38,7 @@ MAPPED_LEASES: Final = Feature("mapped-leases", 11)  # of a connection alone: se
 PROMISES: Final = Feature("promises", 12)
 SILENT_SESSIONS: Final = Feature("silent-sessions", 12)
 PARTIAL_LEASES: Final = Feature("partial-leases", 12)
+READER_NODES: Final = Feature("reader-nodes", 12)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -53,6 +54,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PROMISES,
     SILENT_SESSIONS,
     PARTIAL_LEASES,
+    READER_NODES,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

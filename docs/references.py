@@ -307,7 +307,9 @@ def _finding() -> Finding:
 def _status() -> object:
     links = {Server("mds 1", "address"): _of(Links)}
     nodes = status.Nodes({1: BackupStatus("directory", 1, "text")}, {1: "name"})
-    return status.as_json(_of(MdsStatus), {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)
+    found = _of(MdsStatus)
+    found = msgspec.structs.replace(found, raft=msgspec.structs.replace(found.raft, readers=(2,)))
+    return status.as_json(found, {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)
 
 
 def _top() -> object:

@@ -291,7 +291,7 @@ async def _serve(
         metadata.install(service)
         state.map_rows, state.history = map_rows, lambda: machine.history
         history = HistoryService(store, state, batcher, metadata, network, service)
-        GroupService(raft, cluster_id).install(service)
+        GroupService(raft, cluster_id, lambda: machine.cluster_version).install(service)
         dumps = DumpServer(store, Path(options.data_dir, DUMPING))
         dumps.install(service, metadata.leading)
         backups = Backups(store, options.table)

@@ -117,6 +117,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     garbage_grace_ms: Annotated[int, Meta(ge=2 * SESSION_TTL_MS)] = GARBAGE_GRACE_MS_DEFAULT
     """How long an unreferenced chunk is kept before it is deleted. The delay protects clients that still read the
     chunk, and commits that are retried after a lost reply."""
+    reader: bool = False
+    """The node joins its group as a reader: it answers reads of metadata, and never votes. Used only to join."""
     read_lease: bool = True
     """The leader serves reads without contacting its followers while its lease is valid. Set it to `false` if the rates
     of the nodes' monotonic clocks may differ by more than 15 %: each read then waits for a round trip to a quorum."""

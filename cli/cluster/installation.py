@@ -43,6 +43,7 @@ class MachineOptions:
     port: int
     data_dir: str | None
     rack: str
+    is_reader: bool = False
 
 
 class Installation:
@@ -100,7 +101,8 @@ class Installation:
 
     def mds_table(self, options: MachineOptions, host: str) -> dict[str, Any]:
         data_dir = os.path.abspath(options.data_dir or self.state.at("mds"))
-        return {"listen": address_of(host, options.port), "data_dir": data_dir}
+        reader = {"reader": True} if options.is_reader else {}
+        return {"listen": address_of(host, options.port), "data_dir": data_dir, **reader}
 
     def chunkserver_table(
         self, options: MachineOptions, host: str, cluster_id: str, existing: Sequence[Any] = ()

@@ -91,6 +91,8 @@ def _check_options(role: str, options: MachineOptions) -> None:
         raise UserError("this token is for a storage machine: name its disks with --disk PATH")
     if options.disks and "chunkserver" not in RIGHTS[role]:
         raise UserError(f"--disk: this token is for a {role}: make one with `shoal cluster token create storage`")
+    if options.is_reader and role != "metadata":
+        raise UserError(f"--reader: this token is for a {role}: make one with `shoal cluster token create metadata`")
     if options.data_dir and role != "metadata":
         raise UserError(f"--data-dir: this token is for a {role} machine, which keeps no metadata: leave it out")
 
@@ -139,8 +141,8 @@ def _ask_with_own_vote(local: Installation, ask: Callable[[], Awaitable[Enrolled
 
 
 def wait_serving(local: Installation) -> None:
-    """Wait until this machine's metadata node votes and its targets are up, and note the metadata nodes. Raises
-    ShoalError."""
+    """Wait until this machine's metadata node votes or reads and its targets are up, and note the metadata nodes.
+    Raises ShoalError."""
     trio.run(_wait_serving, local, local.load(), local.kinds())
 
 
@@ -162,8 +164,10 @@ async def _not_serving(leader: LeaderFinder, config: Config, kinds: list[str]) -
     """The first kind of server that the cluster is not using yet; empty if there is none."""
     targets = (await leader.call(GET_MAP, GetMap())).body.targets
     if "mds" in kinds:
-        members = (await leader.call(GET_GROUP, GetGroup())).body.members.members
-        if not any(member.is_voter and member.client_address == config.mds.listen for member in members):
+        group = (await leader.call(GET_GROUP, GetGroup())).body
+        following = {one.node for one in group.followers if one.match_index}
+        serving = group.members.voters | following.intersection(group.members.readers)
+        if not any(one.node in serving and one.client_address == config.mds.listen for one in group.members.members):
             return "mds"
     table = config.chunkserver
     up = sum(target.address == table.listen and target.state is not TargetState.DOWN for target in targets)

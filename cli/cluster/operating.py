@@ -164,7 +164,7 @@ async def remove(local: Installation, name: str, *, keeps_targets: bool = False)
     roster, status = await roster_and_status(local)
     machine = _named(roster, name)
     node = _node_of(machine, roster, status)
-    others = [address for number, address in status.raft.members if number != node]
+    others = [address for number, address in status.raft.voting.items() if number != node]
     if not others:
         raise UserError(f"{name} has the only metadata node: first add another with `shoal cluster add-metadata`")
     if not keeps_targets:

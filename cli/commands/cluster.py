@@ -4,6 +4,7 @@ import enum
 import socket
 import sys
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Final
 
@@ -140,6 +141,9 @@ def join(
     port: PortOption = _PORT,
     data_dir: DataDirOption = None,
     rack: RackOption = "",
+    reader: Annotated[
+        bool, typer.Option("--reader", help="With a token for metadata: the node answers reads, and never votes.")
+    ] = False,
     state: StateOption = None,
 ) -> None:
     """Join a cluster in the role that the token grants, and set up this machine's certificate, configuration and
@@ -147,12 +151,10 @@ def join(
     parsed = join_token.read(sys.stdin) if token == "-" else join_token.parse(token)  # noqa: S105
     if parsed.name and name not in (None, parsed.name):
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
-    local = joining.join(
-        parsed, _machine_options(name or parsed.name, address, disk, port, data_dir, rack), StateDir(state)
-    )
+    options = _machine_options(name or parsed.name, address, disk, port, data_dir, rack)
+    local = joining.join(parsed, replace(options, is_reader=reader), StateDir(state))
     say(f"joined {local.name} as {parsed.role}: mount it with `shoal mount -d {local.name}: MNT`")
-    nodes = len(local.load().mount.mds)
-    if parsed.role == Role.METADATA and nodes % 2 == 0:
+    if parsed.role == Role.METADATA and not reader and (nodes := _voting_nodes(local)) % 2 == 0:
         say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: run `shoal cluster add-metadata`")
 
 
@@ -161,7 +163,7 @@ def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = Non
     """Print the join commands that grow the metadata group to 3 nodes, or to 5, so that it survives one more failure.
     Run each command on a new machine, or on one that has joined as storage."""
     local = _existing(config, state)
-    nodes = len(trio.run(operating.roster_and_status, local)[1].raft.members)
+    nodes = _voting_nodes(local)
     missing = 1 + nodes % 2
     say(
         f"for {nodes + missing} metadata nodes, of which {(nodes + missing) // 2} may fail, run each line on a machine:"
@@ -371,6 +373,10 @@ def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: Up
 
 def _existing(config: str | None, state: str | None) -> Installation:
     return Installation.existing(config, StateDir(state))
+
+
+def _voting_nodes(local: Installation) -> int:
+    return len(trio.run(operating.roster_and_status, local)[1].raft.voting)
 
 
 def _machine_options(

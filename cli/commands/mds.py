@@ -86,10 +86,13 @@ def join(
         ),
     ] = None,
     data_dir: DataDirOption = None,
+    reader: Annotated[
+        bool, typer.Option("--reader", help="Only answer reads, and never vote; default: mds.reader.")
+    ] = False,
 ) -> None:
     """Join an existing metadata group, and run the node. It gets a new number, copies all metadata, and votes once it
     has caught up. If the data directory has already joined, this is the same as `run`."""
-    settings = Settings("mds", config, {"mds.listen": listen, "mds.data_dir": data_dir})
+    settings = Settings("mds", config, {"mds.listen": listen, "mds.data_dir": data_dir, "mds.reader": reader or None})
     chosen = settings.config
     known = chosen.mount.mds or tuple(chosen.mds.peers.values())
     asked = [str(_address("--mds", text)) for text in mds] if mds else [str(address) for address in known]
@@ -196,7 +199,9 @@ async def _join_and_run(
     *,
     task_status: trio.TaskStatus[str],
 ) -> None:
-    await join_group(Path(options.data_dir), asked, address, options.cluster_id, carriers)
+    await join_group(
+        Path(options.data_dir), asked, address, options.cluster_id, carriers, is_reader=options.table.reader
+    )
     await server.run(options, carriers, task_status=task_status)
 
 

@@ -116,8 +116,8 @@ _COLUMNS: Final = {
 
 
 def describe(seen: Mapping[int, GroupStatus | None]) -> list[dict[str, Any]]:
-    """One row for each member. ``state`` is leader, voter, learner, "needs snapshot" or down; ``lag`` is in entries,
-    None if unknown."""
+    """One row for each member. ``state`` is leader, voter, learner, reader, "needs snapshot" or down; ``lag`` is in
+    entries, None if unknown."""
     answers = [answer for answer in seen.values() if answer is not None]
     leaders = [answer for answer in answers if answer.leader == answer.node]
     leader = max(leaders, key=lambda answer: answer.term, default=None)
@@ -137,7 +137,7 @@ def describe(seen: Mapping[int, GroupStatus | None]) -> list[dict[str, Any]]:
         elif member.node in behind:
             word = "needs snapshot"
         else:
-            word = "voter" if member.is_voter else "learner"
+            word = members.role_of(member)
         row: dict[str, Any] = {"node": member.node, "address": member.client_address, "state": word}
         for name in ("term", "base_index", "last_index", "durable_index", "commit_index", "applied_index", "lease_ms"):
             row[name] = None if answer is None else getattr(answer, name)

@@ -148,6 +148,8 @@ async def _raise_if_no_quorum(operator: Operator, addresses: tuple[str, ...]) ->
     except PeerUnreachable:
         return
     known = {int(member.node): member for status in seen.values() if status for member in status.members.members}
+    readers = {node for status in seen.values() if status for node in status.members.readers}
+    seen = {node: status for node, status in seen.items() if node not in readers}
     down = [known[node].client_address for node, status in sorted(seen.items()) if status is None and node in known]
     if 2 * len(down) >= len(seen):
         raise ShoalError(
@@ -191,9 +193,12 @@ def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
         )
     if not found.map.targets:
         reasons.append("no chunkserver has registered: only small files can be written")
-    spare = sum(members.values()) - (len(members) // 2 + 1)
+    voting = {node: up for node, up in members.items() if node not in found.raft.readers}
+    spare = sum(voting.values()) - (len(voting) // 2 + 1)
     last = "" if spare > 0 else "; quorum is lost if one more node fails"
-    reasons += [f"mds {node} does not answer: start it{last}" for node, up in sorted(members.items()) if not up]
+    reasons += [f"mds {node} does not answer: start it{last}" for node, up in sorted(voting.items()) if not up]
+    silent = [node for node in found.raft.readers if not members.get(node, True)]
+    reasons += [f"mds {node} does not answer: start it, or remove this reader" for node in silent]
     reasons += targets_away(found)
     if found.repair.lost_chunks:
         reasons.append(
@@ -247,6 +252,7 @@ def as_json(
             {"node": node, "address": address, "up": members.get(node, False), "machine": nodes.machines.get(node, "")}
             for node, address in found.raft.members
         ],
+        "readers": list(found.raft.readers),
         "pools": [row | {"replicas": row["data"] + row["parity"]} for row in pool.describe(found)],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
         "groups": len(found.map.groups),
@@ -307,7 +313,7 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
     print_line(f"off-site   {snapshots.backups(found.snapshots, time.time_ns())}")
     print_line(f"network    {connections.summary(exact['links'], exact['links_left_out'])}")
     print_line()
-    members_shown = [member | {"state": _role(member, found.raft.leader)} for member in exact["members"]]
+    members_shown = [member | {"state": _role(member, found)} for member in exact["members"]]
     for rows, titles in (
         (members_shown, _MEMBERS),
         (exact["pools"], _POOLS),
@@ -398,7 +404,9 @@ def _in_all(trashed_bytes: int | None) -> str:
     return f" ({size(trashed_bytes)})" if trashed_bytes else ""
 
 
-def _role(member: Mapping[str, Any], leader: int) -> str:
+def _role(member: Mapping[str, Any], found: MdsStatus) -> str:
     if not member["up"]:
         return "down"
-    return "leader" if member["node"] == leader else "follower"
+    if member["node"] in found.raft.readers:
+        return "reader"
+    return "leader" if member["node"] == found.raft.leader else "follower"

@@ -21,7 +21,7 @@ def risks(found: MdsStatus) -> list[str]:
 
 
 def _of_group(found: MdsStatus) -> list[str]:
-    machines = Counter(_machine(address) for _, address in found.raft.members)
+    machines = Counter(_machine(address) for address in found.raft.voting.values())
     count, (fullest, there) = machines.total(), machines.most_common(1)[0]
     if 2 * (count - there) > count:
         return []

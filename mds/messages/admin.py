@@ -23,6 +23,12 @@ class RaftStatus(Message, frozen=True):
     commit_index: int
     applied_index: int
     members: tuple[tuple[int, str], ...]
+    readers: tuple[int, ...] = ()  # the members that never vote
+
+    @property
+    def voting(self) -> dict[int, str]:
+        """The other members, with those that will vote once they have caught up."""
+        return {node: address for node, address in self.members if node not in self.readers}
 
 
 class TargetUsage(Message, frozen=True):

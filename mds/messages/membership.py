@@ -25,6 +25,7 @@ class Members(Message, frozen=True):
     next_node: int
     # The filesystem's incarnation (see mds/raft/incarnations.py). Empty in a log entry: the same as before the entry.
     incarnation: bytes = b""
+    readers: tuple[NodeId, ...] = ()  # members that never become voters
 
     def get(self, node: NodeId) -> Member | None:
         for member in self.members:
@@ -52,7 +53,10 @@ class Members(Message, frozen=True):
 
     def described(self) -> str:
         """For people: "1, 2, 4 (learner)"."""
-        return ", ".join(f"{m.node}" if m.is_voter else f"{m.node} (learner)" for m in self.members)
+        return ", ".join(f"{m.node}" if m.is_voter else f"{m.node} ({self.role_of(m)})" for m in self.members)
+
+    def role_of(self, member: Member) -> str:
+        return "voter" if member.is_voter else "reader" if member.node in self.readers else "learner"
 
     def objection(self, node: NodeId, log_id: bytes) -> str:
         """Why messages of this node are rejected; empty if they are accepted.
@@ -130,6 +134,8 @@ class GroupStatus(Message, frozen=True):
 
 _OPERATORS: Final = frozenset({ADMIN})
 JOIN: Final = Method(310, "group.join", Join, Joined, roles=frozenset({MDS}))
+# A method of its own, because an older leader would ignore a field, and make the node a voter.
+JOIN_READER: Final = Method(315, "group.join_reader", Join, Joined, roles=frozenset({MDS}))
 LEAVE: Final = Method(311, "group.leave", Leave, Nothing, roles=_OPERATORS)
 TRANSFER_LEADER: Final = Method(312, "group.transfer_leader", TransferLeader, Nothing, roles=_OPERATORS)
 GET_GROUP: Final = Method(313, "group.get", GetGroup, GroupStatus, roles=frozenset({ADMIN, MDS}))

@@ -1,18 +1,22 @@
 """Requests of operators and new nodes to the metadata group: join, leave, transfer of leadership, status.
 
 A change that would cost the group its quorum is refused before it is proposed, because it could not be undone. A new
-node joins as a learner, which cannot harm, and becomes a voter once it has caught up.
+node joins as a learner, which cannot harm, and becomes a voter once it has caught up, unless it is a reader.
 """
 
 import logging
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from shoalfs.base.errors import BadMessage, NotAllowed
 from shoalfs.base.ids import NodeId
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import READER_NODES
 from shoalfs.mds.messages.membership import (
     GET_GROUP,
     JOIN,
+    JOIN_READER,
     LEAVE,
     TRANSFER_LEADER,
     WHO_LEADS,
@@ -40,34 +44,39 @@ LOG_ID_BYTES: Final = 16
 class GroupService:
     """Answers JOIN, LEAVE and TRANSFER_LEADER while this node leads, the others always."""
 
-    def __init__(self, raft: RaftNode, cluster_id: bytes) -> None:
+    def __init__(self, raft: RaftNode, cluster_id: bytes, cluster_version: Callable[[], int]) -> None:
+        self._cluster_version = cluster_version
         self._raft = raft
         self._cluster_id = cluster_id
 
     def install(self, service: Service) -> None:
         service.add(JOIN, self._join)
+        service.add(JOIN_READER, partial(self._join, is_reader=True))
         service.add(LEAVE, self._leave)
         service.add(TRANSFER_LEADER, self._transfer_leader)
         service.add(GET_GROUP, self._get_group)
         service.add(WHO_LEADS, self._who_leads, self._answer_who_leads)
 
-    async def _join(self, call: Call, request: Join, payload: memoryview) -> Joined:
+    async def _join(self, call: Call, request: Join, payload: memoryview, *, is_reader: bool = False) -> Joined:
         """Raises as RaftNode.change_members, and NotAllowed."""
         addresses = (request.peer_address, request.client_address)
         if len(request.log_id) != LOG_ID_BYTES or any(not 0 < len(a) <= ADDRESS_BYTES_MAX for a in addresses):
             raise BadMessage("a node that joins names its log and its addresses")
 
         def added(members: Members) -> Members:
-            return with_learner(members, *addresses, request.log_id)[0]
+            return with_learner(members, *addresses, request.log_id, is_reader=is_reader)[0]
 
         await self._raft.read_barrier()
+        if is_reader and not READER_NODES.is_in(self._cluster_version()):
+            raise NotAllowed("the cluster takes no reader before `shoal cluster upgrade finish`")
         members = self._raft.members
         if added(members) is members:
             members = await self._raft.settled_members()
         else:
             members = await self._raft.change_members(added)
-        node = with_learner(members, *addresses, request.log_id)[1]
-        log.info("node %d at %s joins as a learner, as %s asked", node, request.peer_address, call.connection)
+        node = with_learner(members, *addresses, request.log_id, is_reader=is_reader)[1]
+        role = "reader" if is_reader else "learner"
+        log.info("node %d at %s joins as a %s, as %s asked", node, request.peer_address, role, call.connection)
         return Joined(node, self._cluster_id, members)
 
     async def _leave(self, call: Call, request: Leave, payload: memoryview) -> Nothing:

@@ -298,7 +298,7 @@ class RaftMember:
         changed = change(self.members)
         assert is_step(self.members, changed), (self.members, changed)
         # A member that joined with a release without incarnations gets the incarnation here.
-        members = Members(self._journal.last_index + 1, changed.members, changed.next_node, self.members.history)
+        members = msgspec.structs.replace(changed, index=self._journal.last_index + 1, incarnation=self.members.history)
         key = self._append(MEMBERS + encode_members(members), now)
         self._history.appended(members)
         self._follow_members()
@@ -564,11 +564,12 @@ class RaftMember:
 
         Leases depend on this: a member that helped to renew one helps no other leader before it has expired.
         """
-        if self.is_leader and self._leading is not None:
-            heard_at = self._leading.confirmed_at(self._now)
-        else:
-            heard_at = max(self._started_at, self._leader_heard_at)
-        return self._now < heard_at + self._times.election_min
+        heard_at = self.led_at(self._now)
+        return self._now < (heard_at if self.is_leader else max(self._started_at, heard_at)) + self._times.election_min
+
+    def led_at(self, now: float) -> float:
+        """When this node last heard a leader or, as the leader, a quorum."""
+        return self._leading.confirmed_at(now) if self.is_leader and self._leading else self._leader_heard_at
 
     def term_changed(self) -> None:
         """Called by the core."""
@@ -628,7 +629,7 @@ class RaftMember:
             return
         leading.answered(sender, answer, log_id, self._now)
         self._core.note_answer(sender, self._now)
-        if leading.followers[sender].next_index <= self._journal.last_index:
+        if leading.is_due(sender):
             leading.send_entries(sender, self._now, self.commit_index)
 
     def _consider_giving_up(self) -> None:

@@ -6,7 +6,7 @@ committed or not (Ongaro, "Consensus: Bridging Theory and Practice", chapter 4);
 One voter at a time is added or removed, so that any majority before and any majority after have a node in common. A new
 node begins as a learner: it gets the log, but neither votes nor counts. Numbers are never reused. A random id in the
 log's files binds a member to its log: a node that comes back with another log has lost its disk and its votes, and is
-refused.
+refused. A reader is a learner for good.
 
 Before the first entry, the members are those in this node's configuration, and other nodes may have others. Then the
 incarnation is a seed, which stands for the filesystem that this node would found. See `mds/raft/member.py`.
@@ -23,7 +23,7 @@ from shoalfs.base.limits import NODE_MAX
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft.incarnations import INCARNATION_BYTES, made_of
 
-MEMBERS_MAX: Final = 15  # of the metadata group, with learners; more voters only make it slower
+MEMBERS_MAX: Final = 15  # of the metadata group, with learners and readers; more voters only make it slower
 
 V = TypeVar("V", int, float)
 
@@ -44,10 +44,17 @@ def founding(members: Members, content: Iterable[bytes], chance: bytes, restored
     return msgspec.structs.replace(members, incarnation=made_of(parts, restored_ns))
 
 
-def with_learner(members: Members, peer_address: str, client_address: str, log_id: bytes) -> tuple[Members, NodeId]:
+def with_learner(
+    members: Members, peer_address: str, client_address: str, log_id: bytes, *, is_reader: bool = False
+) -> tuple[Members, NodeId]:
     """Add a new member under a new number. For a log that was added before, returns that member. Raises NotAllowed."""
     known = next((member for member in members.members if log_id and member.log_id == log_id), None)
     if known is not None:
+        if is_reader != (known.node in members.readers):
+            raise NotAllowed(
+                f"this node has begun to join as a {members.role_of(known)}: repeat that command, or first run "
+                f"`shoal mds leave {known.node}`"
+            )
         return members, known.node
     node = NodeId(members.next_node)
     if len(members.members) >= MEMBERS_MAX:
@@ -60,7 +67,9 @@ def with_learner(members: Members, peer_address: str, client_address: str, log_i
             "mds.data_dir; if they are lost, remove it first with `shoal mds leave`"
         )
     joined = Member(node, peer_address, client_address, False, log_id)
-    return msgspec.structs.replace(members, members=(*members.members, joined), next_node=node + 1), node
+    readers = (*members.readers, node) if is_reader else members.readers
+    grown = msgspec.structs.replace(members, members=(*members.members, joined), next_node=node + 1, readers=readers)
+    return grown, node
 
 
 def promoted(members: Members, node: NodeId) -> Members:
@@ -83,7 +92,7 @@ def without(members: Members, node: NodeId) -> Members:
     if members.voters == {node}:
         raise NotAllowed(f"node {node} is the only voting member, and holds all metadata: let another node join first")
     rest = tuple(other for other in members.members if other.node != node)
-    return msgspec.structs.replace(members, members=rest)
+    return msgspec.structs.replace(members, members=rest, readers=tuple(one for one in members.readers if one != node))
 
 
 def is_step(old: Members, new: Members) -> bool:

@@ -42,12 +42,15 @@ from shoalfs.mds.raft.member import RaftMember
 from shoalfs.mds.raft.messages import PEER, Appended, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
+from shoalfs.mds.raft.replication import PROMOTE_LAG_ENTRIES_MAX
 from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
 from shoalfs.transport.rpc.reactor import Trigger
 from shoalfs.transport.rpc.service import Call, Done, Service
 
 log: Final = logging.getLogger("shoal.mds.raft")
+
+CONTACT_SECONDS: Final = 5.0  # a node that hears no leader for so long serves no reads: it would miss revocations
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
 _RESTING_TICK_SECONDS: Final = 0.05  # of a leader without proposals: it has no timer but that of its heartbeats
@@ -132,6 +135,7 @@ class RaftNode:
         self._tick_at = math.inf
         self._writer = LogWriter(journal, self._clock, self._synced)
         self._trigger = Trigger(self._advance)
+        self._announced_index = 0
         self._has_unsent = False
         self._must_step = False  # for a message
         self._reports = Reports(self._guard, journal, self._group_clock, self._clock())
@@ -220,6 +224,7 @@ class RaftNode:
             commit_index=guard.commit_index,
             applied_index=guard.applied_index,
             members=tuple((member.node, member.client_address) for member in guard.members.members),
+            readers=guard.members.readers,
         )
 
     # --- the group ------------------------------------------------------------------------------------------
@@ -273,6 +278,23 @@ class RaftNode:
         since = self._clock() - self._times.election_max
         heard = [peer for peer, follower in self._guard.followers.items() if follower.answered_at > since]
         return frozenset([self.node, *heard])
+
+    def prepare_readers(self) -> tuple[str, ...]:
+        """Have the other members apply what this leader has, without waiting for the next entry or heartbeat. Returns
+        the addresses of those that keep up."""
+        guard = self._guard
+        if guard.followers and guard.applied_index > self._announced_index:
+            self._announced_index = guard.applied_index
+            guard.ask_round(self._clock())
+            self._trigger.fire()
+        least = max(1, guard.applied_index - PROMOTE_LAG_ENTRIES_MAX)
+        near = self.alive() & {peer for peer, follower in guard.followers.items() if follower.match_index >= least}
+        return tuple(member.client_address for member in guard.members.members if member.node in near)
+
+    def contact_s(self) -> float:
+        """What is left of CONTACT_SECONDS."""
+        now = self._clock()
+        return max(0.0, self._guard.led_at(now) + CONTACT_SECONDS - now)
 
     def group_status(self) -> GroupStatus:
         guard, log_, now = self._guard, self._journal, self._clock()

@@ -20,6 +20,8 @@ from shoalfs.mds.raft.messages import Append, Appended, Body
 from shoalfs.mds.raft.progress import Follower, fitting
 
 PROMOTE_LAG_ENTRIES_MAX: Final = 1_024  # a learner that is no further behind votes; it catches up in milliseconds
+# A reader gets entries so many at a time, or with a heartbeat: a message for each would slow the commits.
+READER_ENTRIES_MIN: Final = 16
 
 _match_index: Final[Callable[[Follower], int]] = attrgetter("match_index")
 
@@ -84,7 +86,7 @@ class Leadership:
             if not member.log_id and log_id and len(self._members.members) > 1:
                 return partial(bound, node=member.node, log_id=log_id)
         for member in self._members.members:
-            if not member.is_voter and member.node in self.followers:
+            if self._members.role_of(member) == "learner" and member.node in self.followers:
                 follower = self.followers[member.node]
                 lacks = self._journal.last_index - follower.match_index
                 if lacks <= PROMOTE_LAG_ENTRIES_MAX and follower.answered_at > now - recent:
@@ -99,7 +101,13 @@ class Leadership:
 
     def send_all(self, now: float, commit_index: int) -> None:
         for peer in self.followers:
-            self.send_entries(peer, now, commit_index)
+            if self.is_due(peer):
+                self.send_entries(peer, now, commit_index)
+
+    def is_due(self, peer: NodeId) -> bool:
+        """Whether the follower should be sent entries before the next heartbeat."""
+        unsent = self._journal.last_index + 1 - self.followers[peer].next_index
+        return unsent >= (READER_ENTRIES_MIN if peer in self._members.readers else 1)
 
     def send_entries(self, peer: NodeId, now: float, commit_index: int) -> int:
         """Send the follower what it was not sent yet, as far as the limits allow. Returns the number of messages."""

@@ -2,7 +2,7 @@
 
 It asks any member, gets a number that no node had before, fetches the whole store as a snapshot, and creates a log
 under that number. From then on it starts like every other node. It begins as a learner; the leader makes it a voter
-when it has caught up.
+when it has caught up, unless it joins as a reader.
 
 Durable steps, in the node's directory; after a crash the same command continues with them:
 
@@ -25,12 +25,12 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import Overloaded, UserError
+from shoalfs.base.errors import Overloaded, UnknownMethod, UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import REQUEST_TIMEOUT_MS_DEFAULT, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import MDS
-from shoalfs.mds.messages.membership import JOIN, Join, Joined
+from shoalfs.mds.messages.membership import JOIN, JOIN_READER, Join, Joined
 from shoalfs.mds.raft.admin import LOG_ID_BYTES
 from shoalfs.mds.raft.journal import create_journal, read_owner
 from shoalfs.mds.raft.messages import peer_name
@@ -47,7 +47,9 @@ JOINING: Final = "joining"
 JOINED: Final = "joined"
 
 
-async def join(directory: Path, asked: list[str], address: str, cluster_id: bytes, carriers: Carriers) -> None:
+async def join(
+    directory: Path, asked: list[str], address: str, cluster_id: bytes, carriers: Carriers, *, is_reader: bool = False
+) -> None:
     """Make ``directory`` that of a new member of the group to which ``asked`` belong. Does nothing if it is a member's
     already.
 
@@ -65,7 +67,10 @@ async def join(directory: Path, asked: list[str], address: str, cluster_id: byte
     log_id = await trio.to_thread.run_sync(_log_id, directory)
     async with open_network(carriers, Hello(cluster_id=cluster_id, role=MDS, name="mds-new")) as network:
         leader = LeaderFinder(network, asked, REQUEST_TIMEOUT_MS_DEFAULT)
-        joined: Joined = (await leader.call(JOIN, Join(log_id, address, address))).body
+        try:
+            joined = (await leader.call(JOIN_READER if is_reader else JOIN, Join(log_id, address, address))).body
+        except UnknownMethod as error:
+            raise UserError(f"mds: the leader at {leader.address} knows no readers: upgrade the cluster") from error
         giver = leader.address
     log.info("joining cluster %s as node %d", joined.cluster_id.hex(), joined.node)
     await trio.to_thread.run_sync(lambda: shutil.rmtree(directory / INSTALLING, ignore_errors=True))

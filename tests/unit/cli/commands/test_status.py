@@ -134,13 +134,23 @@ def test_a_group_of_fragments_is_broken_with_fewer_than_it_takes():
     assert word(PlacementGroup(1, 1, (1, 3, 4), (2,), 1, (0,))) == "broken", "who is leaving has the same one"
 
 
+def test_readers_do_not_count_for_the_quorum():
+    found = cluster(UP, UP, UP)
+    found = msgspec.structs.replace(found, raft=msgspec.structs.replace(found.raft, readers=(4, 5, 6, 7)))
+    assert list(assess(found, {1: True, 2: False, 3: True, 4: True, 5: True, 6: True, 7: False}).reasons) == [
+        "mds 2 does not answer: start it; quorum is lost if one more node fails",
+        "mds 7 does not answer: start it, or remove this reader",
+    ]
+
+
 def test_json_has_stable_keys():
     found = cluster(UP, UP)
     health = assess(found, BOTH)
     exact = as_json(found, {1: True, 2: False}, health, {})
     assert list(exact) == [
         "health", "reasons", "risks", "notes", "cluster_id", "leader", "leader_address", "term", "applied_index",
-        "map_epoch", "members", "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes",
+        "map_epoch", "members", "readers",
+        "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes",
         "orphans", "garbage_chunks", "trashed", "trashed_bytes", "deletions_held", "repair", "capacity_bytes",
         "used_bytes", "counters", "links", "links_left_out", "metadata", "tiers", "backups", "snapshots",
         "off_site_backups",

@@ -277,3 +277,21 @@ async def test_leader_with_a_fast_clock_uses_the_clocks_of_the_others(tmp_path, 
         while f"the clock of node {leader.node} is 10" not in caplog.text:
             await trio.sleep(0.01)
     assert "behind" not in caplog.text
+
+
+async def test_only_members_that_keep_up_are_readers_and_one_that_is_cut_off_stops(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.raft.node.CONTACT_SECONDS", 0.3)
+    monkeypatch.setattr("shoalfs.mds.raft.node.PROMOTE_LAG_ENTRIES_MAX", 2)
+    async with three(tmp_path) as group:
+        leader = await group.leader()
+        dead, other = (raft for raft in group.nodes.values() if raft is not leader)
+        group.stop(dead.node)
+        for _ in range(5):
+            await leader.propose(b"x")
+        monkeypatch.setattr(leader._guard._core, "_SyncObj__sendAppendEntries", lambda: None)  # no heartbeats
+        assert leader.prepare_readers() == (f"client-of-{other.node}",)
+        await group.all_applied(5)
+        assert min(leader.contact_s(), other.contact_s()) > 0
+        group.stop(leader.node)
+        await trio.sleep(0.5)
+        assert (leader.contact_s(), other.contact_s()) == (0, 0)

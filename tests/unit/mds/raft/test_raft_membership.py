@@ -22,6 +22,7 @@ from shoalfs.mds.raft.membership import (
     without,
 )
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, Dismissed, PeerMessage, StandNow, Vote
+from shoalfs.mds.raft.replication import READER_ENTRIES_MIN
 from unit.mds.raft.test_member import EMPTY, Group, Node, bodies
 
 THREE = founders(Member(n, f"p{n}", f"c{n}") for n in (3, 1, 2))
@@ -143,6 +144,24 @@ def join(group):
     change(group, partial(add, log_id=node.journal.log_id))
     settle(group)
     return node
+
+
+def test_a_reader_gets_entries_in_bulk_and_is_never_promoted(group):
+    node = group.nodes[4] = Node(group.directory, 4, 3, group.now)
+    change(group, lambda members: with_learner(members, "p", "c", node.journal.log_id, is_reader=True)[0])
+    settle(group)
+    lags = []
+    for _ in range(READER_ENTRIES_MIN + 1):
+        group.propose(b"x")
+        group.pump()
+        lags.append(group.leader().commit_index - node.journal.last_index)
+    assert lags == [*range(1, READER_ENTRIES_MIN), 0, 1]
+    settle(group)
+    assert node.machine.applied == group.nodes[1].machine.applied
+    while (due := group.leader().due_change(group.now)) is not None:
+        change(group, due)
+        settle(group)
+    assert (node.guard.members.voters, node.guard.members.readers) == ({1, 2, 3}, (4,))
 
 
 def test_a_learner_gets_everything_and_counts_for_nothing(group):

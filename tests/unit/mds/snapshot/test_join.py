@@ -12,7 +12,7 @@ from shoalfs.base.errors import BadMessage, NotAllowed, ShoalError, UserError, W
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
-from shoalfs.mds.messages.membership import GET_GROUP, JOIN, LEAVE, GetGroup, Join, Leave
+from shoalfs.mds.messages.membership import GET_GROUP, JOIN, JOIN_READER, LEAVE, GetGroup, Join, Leave
 from shoalfs.mds.raft.journal import read_owner
 from shoalfs.mds.server import run
 from shoalfs.mds.snapshot import install
@@ -173,3 +173,37 @@ async def test_nobody_leaves_if_the_rest_could_not_agree(tmp_path, monkeypatch):
         assert (await ask(carriers, GET_GROUP, GetGroup())).members.nodes == (1,)
         second.cancel()
         await write(carriers, 3, b"alone again")
+
+
+async def test_a_reader_follows_without_a_vote_holds_up_no_commit_and_can_leave(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.raft.node._MEMBERS_SECONDS", 0.01)
+    async with one_node(tmp_path) as (carriers, _):
+        await joining.join(tmp_path / "new", [FIRST], NEW, b"", carriers, is_reader=True)
+        async with trio.open_nursery() as reader:
+            await reader.start(run, node_options(str(tmp_path / "new"), NEW), carriers)
+            await write(carriers, 20, b"beside")
+            last = (await ask(carriers, GET_GROUP, GetGroup())).last_index
+            assert (await members_when(carriers, lambda status: status.applied_index >= last, NEW)).readers == (2,)
+            await trio.sleep(0.7)  # a learner would be promoted
+            reader.cancel_scope.cancel()
+        await write(carriers, 5, b"without")
+        status = (await ask(carriers, m.STATUS, m.GetStatus())).raft
+        assert (status.readers, status.voting) == ((2,), {1: FIRST})
+        assert (await ask(carriers, GET_GROUP, GetGroup())).members.described() == "1, 2 (reader)"
+        with pytest.raises(NotAllowed, match="only voting member"):
+            await ask(carriers, LEAVE, Leave(1))
+        await ask(carriers, LEAVE, Leave(2))
+        members = (await ask(carriers, GET_GROUP, GetGroup())).members
+        assert (members.nodes, members.readers) == ((1,), ())
+
+
+async def test_a_reader_needs_the_new_version_and_cannot_repeat_its_join_as_a_voter(tmp_path, monkeypatch):
+    request = Join(bytes(16), NEW, NEW)
+    async with one_node(tmp_path) as (carriers, _):
+        with monkeypatch.context() as patch:
+            patch.setattr("shoalfs.mds.ops.state_machine.Machine.cluster_version", 11)
+            with pytest.raises(NotAllowed, match="upgrade finish"):
+                await ask(carriers, JOIN_READER, request, m.MDS)
+        assert [(await ask(carriers, JOIN_READER, request, m.MDS)).node for _ in range(2)] == [2, 2]
+        with pytest.raises(NotAllowed, match="as a reader"):
+            await ask(carriers, JOIN, request, m.MDS)
