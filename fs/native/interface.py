@@ -282,6 +282,9 @@ class Creates(Protocol):
     def numbers_left(self) -> int:
         """How many inode numbers are unused."""
 
+    def wake_for_made(self, fd: int, /) -> bool:
+        """Write to this eventfd (-1: none) when the next file is created. False: it may have files now."""
+
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
         """Take over this file, the files of this directory, or all files (0); with a closed one also all that were
         closed before it. Closed ones come first, in the order of their closes. Each has the fields of :class:`Made`.

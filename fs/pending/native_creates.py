@@ -42,6 +42,7 @@ from shoalfs.mds.messages import acl
 log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
+_REST_S: Final = 0.25  # between two ticks while no file is created
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
@@ -149,6 +150,7 @@ class NativeCreates:
         self._granted: dict[int, m.Inode] = {}
         self._creators = _MappedCreators(self._native, core, self._granted, self._take_node)
         self.admit = self._creators.admit
+        self._rest = trio.CancelScope()  # is cancelled by each sign that files are being created
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
@@ -159,18 +161,33 @@ class NativeCreates:
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
-        while True:
-            await self._work.wait()
-            self._work = trio.Event()
-            while self._granted:
-                await trio.sleep(_TICK_S)
-                await self._give_numbers()
-                if self._must_pause:
-                    self.revoke(None)
-                else:
-                    self._take_due()
-                    self._limit()
-                self._commit_records()
+        wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        try:
+            while True:
+                await self._work.wait()
+                self._work = trio.Event()
+                while self._granted:
+                    await self._tick(wake)
+        finally:
+            os.close(wake)
+
+    async def _tick(self, wake: int) -> None:
+        self._rest = trio.CancelScope()
+        await trio.sleep(_TICK_S)
+        await self._give_numbers()
+        if self._must_pause:
+            self.revoke(None)
+        else:
+            self._take_due()
+            self._limit()
+        self._commit_records()
+        try:
+            if not self._rest.cancel_called and self._native.wake_for_made(wake):
+                with self._rest, trio.move_on_after(_REST_S):
+                    await trio.lowlevel.wait_readable(wake)
+                    os.eventfd_read(wake)
+        finally:
+            self._native.wake_for_made(-1)
 
     @property
     def _must_pause(self) -> bool:
@@ -233,11 +250,13 @@ class NativeCreates:
             self._limit()
             self.describe(inode)
             self._work.set()
+            self._rest.cancel()
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
         the directory may have been granted since."""
         if self._granted:
+            self._rest.cancel()  # it may take a new range of inode numbers
             self._native.may_exist(self._handles.node_of(directory), name)
 
     def revoke(self, directory: InodeId | None) -> None:
@@ -332,6 +351,7 @@ class NativeCreates:
             self._adopt(made, in_use=node)
 
     def _adopt(self, fields: list[tuple[Any, ...]], in_use: int = 0) -> None:
+        self._rest.cancel()
         files = [Made._make((*one, self._creators.mapped.get(one[0]))) for one in fields]
         with self._records.taking([made.ino for made in files]):
             self._adopt_all(files, in_use)

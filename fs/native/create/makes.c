@@ -3,6 +3,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <string.h>
+#include <sys/eventfd.h>
 #include <sys/stat.h>
 
 #include "cache/kept_opens.h"
@@ -149,6 +150,8 @@ bool make_here(struct session *session, struct request *request)
     file->entry = name;
     makes->handles++;
     makes->next++;
+    if (makes->wake >= 0 && !eventfd_write(makes->wake, 1))
+        makes->wake = -1;
     show_in_directory(session, file);
     return reply_created(session, request, file);
 }
@@ -157,6 +160,7 @@ void makes_init(struct makes *makes)
 {
     makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
     makes->files.limit_bytes = makes->files.bytes_max = MADE_BYTES_ALL_MAX;
+    makes->wake = -1;
     TAILQ_INIT(&makes->files.open);
     TAILQ_INIT(&makes->files.closed);
 }
@@ -322,6 +326,13 @@ static PyObject *numbers_left(PyObject *module, PyObject *Py_UNUSED(args))
     return PyLong_FromUnsignedLongLong(makes->end - makes->next);
 }
 
+static PyObject *wake_for_made(PyObject *module, PyObject *args)
+{
+    struct makes *makes = &session_of(module)->makes;
+
+    return PyArg_ParseTuple(args, "i", &makes->wake) ? PyBool_FromLong(!makes->files.count) : NULL;
+}
+
 static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct makes *makes = &session_of(module)->makes;
@@ -338,6 +349,7 @@ PyMethodDef makes_methods[] = {
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
     {"limit_made", limit_made, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
+    {"wake_for_made", wake_for_made, METH_VARARGS, NULL},
     {"made", made, METH_NOARGS, NULL},
     {0},
 };

@@ -359,6 +359,9 @@ class CompiledPart:
     def numbers_left(self) -> int:
         return len(self.inodes)
 
+    def wake_for_made(self, fd: int, /) -> bool:
+        return False
+
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
         meant = [made for made in self.made.values() if node in (0, made.node, made.parent)]
         closed = [made for made in self.made.values() if made.is_closed]

@@ -177,11 +177,15 @@ def _check_copies(maker: Maker) -> None:
     shim.give_numbers(FIRST + COUNT, COUNT)
     assert maker.create(b"early") is None, "the directory is not recorded"
     shim.made_recorded()
+    wake = os.eventfd(0, os.EFD_NONBLOCK)
+    assert shim.wake_for_made(wake)
     for name, data, closes in (b"n" * 255, bytes(range(250)) * 40, True), (b"open", b"short", False):
         node, handle, _ = maker.create(name)
         assert maker.ask(WRITE, write_body(handle, 0, data), node)
         assert maker.ask(SETATTR, set_body(mode=0o600), node)
         assert not closes or maker.ask(RELEASE, close_body(handle), node)
+    assert (os.eventfd_read(wake), shim.wake_for_made(-1)) == (1, False)
+    os.close(wake)
     taken = shim.take_made(ALL)
     assert maker.create(b"late") is None, "their slots are still needed"
     assert shim.keep_made(fd, 4096, 0) == [(4000, file) for file in taken]
