@@ -73,9 +73,12 @@ class KeptMade(MadeRecords):
             files.unsynced.put(inode.ino, inode)
             files.journal.add_accepted(inode.ino, made.data, made.written_ns)
         if not made.is_closed:
-            access = made.flags & os.O_ACCMODE
-            read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(made.flags & os.O_DIRECT)
-            files.handles.files.put(made.handle, OpenFile(unique, inode, read, write, False, False, is_direct))
+            self.opened(made, inode, unique)
+
+    def opened(self, made: Made, inode: m.Inode, unique: int = 0) -> None:
+        access = made.flags & os.O_ACCMODE
+        read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(made.flags & os.O_DIRECT)
+        self._files.handles.files.put(made.handle, OpenFile(unique, inode, read, write, False, False, is_direct))
 
     def filled_plain(self, made: Made, inode: m.Inode) -> None:
         dated_ns = None if inode.mtime_ns == made.written_ns else inode.mtime_ns

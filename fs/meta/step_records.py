@@ -74,6 +74,9 @@ class MadeRecords:
     def filled_plain(self, made: Made, inode: m.Inode) -> None:
         """Likewise, a plain one (`fs/data/plain_files.py`). A FileData that it gets later takes these records over."""
 
+    def opened(self, made: Made, inode: m.Inode) -> None:
+        """It has become a step, and its handle is open."""
+
     def committed_plain(self, ino: InodeId) -> None:
         """The leader has it. :meth:`StepRecords.commit` must follow without an await."""
 

@@ -70,6 +70,7 @@ class Made(NamedTuple):
     attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
     directory_ns: int
     is_flushed: bool  # a close has returned since its last write, but the kernel may not have released it yet
+    is_synced: bool  # it is taken over for an fsync
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
 
     def request(self, parent: InodeId) -> m.Create:
@@ -282,8 +283,8 @@ class Creates(Protocol):
     def numbers_left(self) -> int:
         """How many inode numbers are unused."""
 
-    def wake_for_made(self, fd: int, /) -> bool:
-        """Write to this eventfd (-1: none) when the next file is created. False: it may have files now."""
+    def wake_at_close(self, fd: int, /) -> bool:
+        """Write to this eventfd (-1: none) when the next file is closed. False: it may have closed ones now."""
 
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
         """Take over this file, the files of this directory, or all files (0); with a closed one also all that were

@@ -50,6 +50,8 @@ class Closing:
     async def close(self, file: FileData) -> None:
         """close(2) of a writer: commit what was written. If no other client can see the file before that, it returns
         as soon as it is in the queue (`fs/pending/closed_files.py`)."""
+        if not (file.is_dirty or file.ino in self._queue.files or self._must_report(file)):
+            return
         if file.ino in self._queue.files and not file.committed_inode.nlink and not self._must_report(file):
             return  # no client will ever open it
         if not file.size_bytes and self._data_steps.takes(file):

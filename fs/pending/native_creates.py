@@ -42,7 +42,7 @@ from shoalfs.mds.messages import acl
 log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
-_REST_S: Final = 0.25  # between two ticks while no file is created
+_REST_S: Final = 0.25  # between two ticks while no file is closed
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
@@ -150,7 +150,7 @@ class NativeCreates:
         self._granted: dict[int, m.Inode] = {}
         self._creators = _MappedCreators(self._native, core, self._granted, self._take_node)
         self.admit = self._creators.admit
-        self._rest = trio.CancelScope()  # is cancelled by each sign that files are being created
+        self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
@@ -182,12 +182,12 @@ class NativeCreates:
             self._limit()
         self._commit_records()
         try:
-            if not self._rest.cancel_called and self._native.wake_for_made(wake):
+            if not self._rest.cancel_called and self._native.wake_at_close(wake):
                 with self._rest, trio.move_on_after(_REST_S):
                     await trio.lowlevel.wait_readable(wake)
                     os.eventfd_read(wake)
         finally:
-            self._native.wake_for_made(-1)
+            self._native.wake_at_close(-1)
 
     @property
     def _must_pause(self) -> bool:
@@ -351,8 +351,9 @@ class NativeCreates:
             self._adopt(made, in_use=node)
 
     def _adopt(self, fields: list[tuple[Any, ...]], in_use: int = 0) -> None:
-        self._rest.cancel()
         files = [Made._make((*one, self._creators.mapped.get(one[0]))) for one in fields]
+        if not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT:
+            self._rest.cancel()
         with self._records.taking([made.ino for made in files]):
             self._adopt_all(files, in_use)
 
@@ -396,8 +397,22 @@ class NativeCreates:
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
             self._closes.add_plain(inode, data)
             self._records.filled_plain(made, inode)
-        else:
+        elif not (made.is_synced and self._adopt_synced(made, directory)):
             self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns, directory_ns))
+
+    def _adopt_synced(self, made: Made, directory: m.Inode) -> bool:
+        """An fsync commits what a close would. So go on as if a small file had been closed, and opened again."""
+        if made.is_flushed or len(made.data) > directory.inline_bytes_max:
+            return False
+        self.take_closed()
+        if not (inodes := self._make_steps([made.whole_request(directory.ino, made.data, made.directory_ns)])):
+            return False
+        file = self._files.file(inodes[0])
+        file.refresh(inodes[0], made.data)
+        self._handles.hold(file.ino)
+        self._records.opened(made, inodes[0])
+        self._adopt_handle(made, file)
+        return True
 
     def _adopt_pending(self, made: Made, inode: m.Inode) -> None:
         """Go on as if the file had been created, written and perhaps closed in Python."""
@@ -414,6 +429,9 @@ class NativeCreates:
         if made.is_closed:
             self._release(file)
         else:
-            handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
-            handle.is_direct = bool(made.flags & os.O_DIRECT)
-            self._handles.adopt(made.handle, handle)
+            self._adopt_handle(made, file)
+
+    def _adopt_handle(self, made: Made, file: FileData) -> None:
+        handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
+        handle.is_direct = bool(made.flags & os.O_DIRECT)
+        self._handles.adopt(made.handle, handle)

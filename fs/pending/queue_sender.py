@@ -216,7 +216,8 @@ class QueueSender:
                             await self._hurry.wait()
                     now_s = trio.current_time()
                     self._add_entries([one for one in queue.files.values() if one.is_due(now_s)], NOTHING)
-                    await self._send_batch()
+                    if self._hurry.is_set() or not self._is_sending:
+                        await self._send_batch()
                 self._work, self._hurry = trio.Event(), trio.Event()
         finally:
             self.has_ended = True

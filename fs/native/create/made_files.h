@@ -26,6 +26,7 @@ struct made_file {
     uint32_t first_uid;
     size_t kept_slot; /* of its copy */
     bool flushed; /* it is among the closed files: a close has returned since its last write */
+    bool synced; /* it is being handed over for an fsync */
     /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;
     uint64_t unique; /* the kernel's number of its CREATE */

@@ -9,11 +9,15 @@ void hand_over_concerned(struct session *session, const struct request *request)
     struct makes *makes = &session->makes;
     uint64_t node;
     struct grant *grant;
+    struct made_file *file;
     PyObject *done;
 
     if ((!makes->grants.count && !makes->files.count) || !concerned(session, request, &node))
         return;
     grant = granted_find(&makes->grants, node);
+    file = made_files_find(&makes->files, node);
+    if (file)
+        file->synced = request->header.opcode == FUSE_FSYNC;
     assert_not_held(&session->records.lock);
     done =
         PyObject_CallFunction(makes->taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
@@ -55,13 +59,13 @@ static PyObject *attributes_of(const struct made_file *file)
 
 PyObject *made_tuple(const struct made_file *file)
 {
-    return Py_BuildValue("Ky#KKIIIIINLLy#NLN", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+    return Py_BuildValue("Ky#KKIIIIINLLy#NLNN", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
                          (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
                          (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid,
                          (unsigned int)file->gid, PyBool_FromLong(file->closed), (long long)file->made_ns,
                          (long long)file->written_ns, file->data ? file->data : "", (Py_ssize_t)file->size,
                          attributes_of(file), (long long)file->directory_ns,
-                         PyBool_FromLong(file->flushed || file->closed));
+                         PyBool_FromLong(file->flushed || file->closed), PyBool_FromLong(file->synced));
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */

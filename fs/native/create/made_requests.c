@@ -3,6 +3,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <string.h>
+#include <sys/eventfd.h>
 #include <sys/stat.h>
 
 #include "core/askers.h"
@@ -132,5 +133,7 @@ bool close_made(struct session *session, struct request *request)
             return file->closed = false;
     }
     made_files_flush(&session->makes.files, file);
+    if (session->makes.wake >= 0 && !eventfd_write(session->makes.wake, 1))
+        session->makes.wake = -1;
     return reply_with(request, NULL, 0);
 }

@@ -3,7 +3,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <string.h>
-#include <sys/eventfd.h>
 #include <sys/stat.h>
 
 #include "cache/kept_opens.h"
@@ -150,8 +149,6 @@ bool make_here(struct session *session, struct request *request)
     file->entry = name;
     makes->handles++;
     makes->next++;
-    if (makes->wake >= 0 && !eventfd_write(makes->wake, 1))
-        makes->wake = -1;
     show_in_directory(session, file);
     return reply_created(session, request, file);
 }
@@ -326,11 +323,11 @@ static PyObject *numbers_left(PyObject *module, PyObject *Py_UNUSED(args))
     return PyLong_FromUnsignedLongLong(makes->end - makes->next);
 }
 
-static PyObject *wake_for_made(PyObject *module, PyObject *args)
+static PyObject *wake_at_close(PyObject *module, PyObject *args)
 {
     struct makes *makes = &session_of(module)->makes;
 
-    return PyArg_ParseTuple(args, "i", &makes->wake) ? PyBool_FromLong(!makes->files.count) : NULL;
+    return PyArg_ParseTuple(args, "i", &makes->wake) ? PyBool_FromLong(TAILQ_EMPTY(&makes->files.closed)) : NULL;
 }
 
 static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
@@ -349,7 +346,7 @@ PyMethodDef makes_methods[] = {
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
     {"limit_made", limit_made, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
-    {"wake_for_made", wake_for_made, METH_VARARGS, NULL},
+    {"wake_at_close", wake_at_close, METH_VARARGS, NULL},
     {"made", made, METH_NOARGS, NULL},
     {0},
 };

@@ -15,6 +15,6 @@ struct makes {
     uint64_t next, end; /* reserved inode numbers */
     unsigned long long first_handle;
     uint64_t handles; /* also the number of files created */
-    int wake; /* an eventfd for the next file; -1: none */
+    int wake; /* an eventfd for the next close; -1: none */
     PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
 };

@@ -72,6 +72,7 @@ class MadeFile:
     attributes: tuple[int | None, ...] | None = None
     directory_ns: int = 0
     is_flushed: bool = False
+    is_synced: bool = False
 
 
 @dataclass
@@ -359,7 +360,7 @@ class CompiledPart:
     def numbers_left(self) -> int:
         return len(self.inodes)
 
-    def wake_for_made(self, fd: int, /) -> bool:
+    def wake_at_close(self, fd: int, /) -> bool:
         return False
 
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
@@ -486,6 +487,12 @@ class Programs:
         if node is None or not self._compiled.close(node):
             await self._vfs.files.flush(number)
             await self._vfs.files.release(number)
+
+    async def fsync(self, number: int) -> None:
+        if (made := self._compiled.made.get(self._nodes.get(number, 0))) is not None:
+            made.is_synced = True
+            self._compiled.give(made.node)
+        await self._vfs.files.fsync(number)
 
     async def fsyncdir(self, directory: InodeId) -> None:
         self._compiled.give(directory)

@@ -178,13 +178,13 @@ def _check_copies(maker: Maker) -> None:
     assert maker.create(b"early") is None, "the directory is not recorded"
     shim.made_recorded()
     wake = os.eventfd(0, os.EFD_NONBLOCK)
-    assert shim.wake_for_made(wake)
+    assert shim.wake_at_close(wake)
     for name, data, closes in (b"n" * 255, bytes(range(250)) * 40, True), (b"open", b"short", False):
         node, handle, _ = maker.create(name)
         assert maker.ask(WRITE, write_body(handle, 0, data), node)
         assert maker.ask(SETATTR, set_body(mode=0o600), node)
         assert not closes or maker.ask(RELEASE, close_body(handle), node)
-    assert (os.eventfd_read(wake), shim.wake_for_made(-1)) == (1, False)
+    assert (os.eventfd_read(wake), shim.wake_at_close(-1)) == (1, False)
     os.close(wake)
     taken = shim.take_made(ALL)
     assert maker.create(b"late") is None, "their slots are still needed"
@@ -233,6 +233,7 @@ def _check_one_file(maker: Maker) -> None:
     assert made == (
         *(DIRECTORY, b"one", node, handle, 0o664, 0o22, flags, OWNER, 100, True),
         *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns, True),
+        False,
     )
     assert maker.shim.take_made(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"
@@ -241,7 +242,7 @@ def _check_one_file(maker: Maker) -> None:
     node, handle, _ = maker.create(b"two", flags=os.O_WRONLY | os.O_EXCL | os.O_TRUNC)
     assert maker.shim.take_closed(10, time.time_ns() - 10**9) == [], "not so old yet"
     (made,) = maker.shim.take_closed(0, time.time_ns() + 10**9)
-    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None, made[10], False))
+    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None, made[10], False, False))
     assert maker.ask(WRITE, write_body(handle, 0, b"x"), node) is None
     assert maker.ask(RELEASE, close_body(handle), node) is None
     assert not maker.concerned
@@ -317,6 +318,7 @@ def _check_what_is_not_made(maker: Maker) -> None:
         maker.taken.clear()
         assert maker.asks_for(opcode, body(handle), node) == [(node, False)], (opcode, number)
         (made,) = (Made(*one) for one in maker.taken)
+        assert made.is_synced == (opcode == FSYNC)
         assert (made.name, made.is_closed, made.data) == (b"once%d" % number, False, b"ab")
     node, handle, _ = maker.create(b"reader", flags=os.O_RDONLY)
     assert maker.asks_for(WRITE, write_body(handle, 0, b"x"), node) == [(node, False)]
@@ -372,7 +374,11 @@ def _check_order_of_closes(maker: Maker) -> None:
     maker.taken.clear()
     assert maker.ask(SETATTR, set_body(mode=0o100600), second[0]) is None
     taken = [*maker.taken, *maker.shim.take_made(ALL)]
-    assert [(one[2], one[-1]) for one in taken] == [(second[0], True), (first[0], True), (third[0], False)]
+    assert [(one[2], Made(*one).is_flushed) for one in taken] == [
+        (second[0], True),
+        (first[0], True),
+        (third[0], False),
+    ]
     maker.taken.clear()
 
 
@@ -533,7 +539,7 @@ def _check_history(maker: Maker) -> None:
     files: dict[int, list] = {}  # parent, name, handle, is closed, data
 
     def check(taken: list[tuple]) -> None:
-        for parent, name, node, handle, *_, is_closed, _, _, data, _, _, _ in taken:
+        for parent, name, node, handle, *_, is_closed, _, _, data, _, _, _, _ in taken:
             assert files.pop(node) == [parent, name, handle, is_closed, data]
 
     for _ in range(30_000):

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 import trio
 
+from harness.native.compiled_part import Programs
 from shoalfs.base.errors import DeadlineExceeded
 from shoalfs.base.limits import INLINE_BYTES_DEFAULT
 from shoalfs.fs.pending import change_queue, queue_sender
@@ -268,3 +269,25 @@ async def test_a_sync_sends_its_batch_itself_and_the_queue_repeats_it_after_a_ca
     await sync(one)
     assert attempts == [(attempts[0][0], True), (attempts[0][0], False)]
     assert await one.read_file(b"f", top) == b"data"
+
+
+@pytest.mark.parametrize("size_bytes", [0, 4, INLINE_BYTES_DEFAULT + 1])
+async def test_an_fsync_commits_an_open_file_after_earlier_closes_and_its_handle_goes_on(mount, cluster, size_bytes):  # noqa: F811
+    one, top = mount
+    programs, data = Programs(one.vfs, one.compiled), b"x" * size_bytes
+    ino, handle = await programs.create(top, b"synced", os.O_RDWR)
+    await programs.write(handle, data)
+    make(one, top, b"closed before")
+    sent = counted(one)
+    await programs.fsync(handle)
+    assert one.pending.counts[:2] == (0, 0)
+    assert size_bytes > INLINE_BYTES_DEFAULT or changes(sent) == [m.Op.STEPS]
+    assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == size_bytes
+    await one.vfs.files.write(handle, size_bytes, b"more")
+    async with cluster.client() as other:
+        assert await other.read_file(b"synced", top) == data + b"more"
+        await other.vfs.unlink(ROOT, top, b"synced")
+    await one.vfs.files.write(handle, size_bytes, b"last")
+    await programs.fsync(handle)
+    assert bytes(await one.vfs.files.read(handle, 0, 1 << 20)) == data + b"last"
+    await programs.close(handle)
