@@ -67,7 +67,7 @@ class DirectoryPages:
         listing = self._vfs.listings.get(handle)
         directory, listing.wants_attributes = listing.ino, cookie > 0
         self._vfs.replies.listing_continued(handle)
-        dots = self._dots(await self._vfs.attributes.getattr(directory))[cookie:] if cookie < _DOTDOT else []
+        dots = self._dots(await self._vfs.attributes.directory(directory))[cookie:] if cookie < _DOTDOT else []
         room_bytes = size_bytes
         for count, dot in enumerate(dots):
             room_bytes -= wire.entry_bytes(dot[0])

@@ -4,10 +4,11 @@ from collections.abc import Callable
 from typing import Final
 
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CONTENDED_CHANGES_MAX
 
 _FILES_MAX: Final = 4_096
 
-_Until = dict[InodeId, float]
+_Until = dict[InodeId, tuple[float, int]]  # a time, and a number of writes
 
 
 class ContendedFiles:
@@ -15,19 +16,27 @@ class ContendedFiles:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._until_s = _Until()
+        self._until = _Until()
 
     def __contains__(self, ino: InodeId) -> bool:
-        return self._clock() < self._until_s.get(ino, 0.0)
+        return ino in self._until and self._clock() < self._until[ino][0]
+
+    def skips_request(self, ino: InodeId) -> bool:
+        """A write has no lease. After some, the leader may have found that this mount is the only writer."""
+        if ino not in self:
+            return False
+        until_s, writes = self._until[ino]
+        self._until[ino] = until_s, writes - 1
+        return writes > 0
 
     def add(self, ino: InodeId, for_ms: int) -> None:
         self.discard(ino)
-        self._until_s[ino] = self._clock() + for_ms / 1000
-        if len(self._until_s) > _FILES_MAX:
-            del self._until_s[next(iter(self._until_s))]
+        self._until[ino] = self._clock() + for_ms / 1000, CONTENDED_CHANGES_MAX
+        if len(self._until) > _FILES_MAX:
+            del self._until[next(iter(self._until))]
 
     def discard(self, ino: InodeId) -> None:
-        self._until_s.pop(ino, None)
+        self._until.pop(ino, None)
 
     def clear(self) -> None:
-        self._until_s.clear()
+        self._until.clear()

@@ -14,7 +14,7 @@ from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
 from shoalfs.fs.meta.replies_in_flight import Overtaken, RepliesInFlight
 from shoalfs.fs.native.interface import Part, Tables
-from shoalfs.mds.messages import Inode, Invalidate
+from shoalfs.mds.messages import WHOLE_FILE, Inode, Invalidate
 
 Names = Sequence[tuple[InodeId, bytes | None]]
 """Each with its directory. None: all names in it."""
@@ -111,12 +111,14 @@ class Recalls:
     async def recall(self, request: Invalidate) -> list[Overtaken]:
         """Another client is about to change these."""
         before = {ino: self._cache.inode(ino) for ino in request.inodes}
+        directories = {directory for directory, name in request.names if name != WHOLE_FILE}.union(request.directories)
+        directories = {one for one in directories if one not in self._cache.shared.leased}
+        self._cache.shared.recalled(request.directories)
         self._cache.drop(request.names, request.inodes, request.directories)
         self.check(request)
         held = [ino for ino in before if ino in self._handles.held]
         for ino in held:
             self._on_open_file(ino, before[ino])
-        directories = {directory for directory, _ in request.names}.union(request.directories)
         overtaken = self._replies.invalidate(request.inodes, directories)
         # A write that waits for the leader has pages locked, and may need an acknowledgement like this one. The kernel
         # locks them before it sends the write.

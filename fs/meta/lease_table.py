@@ -17,7 +17,7 @@ from typing import Final
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
-from shoalfs.fs.meta.shared_directories import SharedDirectories
+from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.mds.messages import Inode
 
 Name = tuple[InodeId, bytes]
@@ -107,7 +107,7 @@ class LeaseCache:
         # so
         # they have a bound of their own.
         self.filled: set[InodeId] = set()
-        self.shared = SharedDirectories()
+        self.shared = SharedInodes()
 
     # --- using -------------------------------------------------------------------------------------------------------
 
@@ -285,6 +285,7 @@ class LeaseCache:
             asking.names.update(names)
             asking.inodes.update(inodes)
             asking.directories.update(directories)
+        self.shared.drop(names, inodes)
         for ino in inodes:
             self._inodes.pop(ino, None)
         for directory in directories:
@@ -307,7 +308,6 @@ class LeaseCache:
         for asking in self._asking:
             asking.writes.add(ino)
         self.writes.discard(ino)
-        self.shared.recalled(ino)
 
     def drop_all(self) -> None:
         """Invalidate everything except write leases."""

@@ -33,6 +33,7 @@ from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.replies_in_flight import Overtaken
+from shoalfs.fs.meta.shared_view import SharedView
 from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
@@ -47,6 +48,7 @@ _USED_MAX: Final = 10_000  # inodes in one renewal, about 60 KB
 _OVERTAKEN_MAX = 5  # requests; then others change the directory all the time, and any reply is as good
 _LOOK_S = 0.1  # while the leases are about to expire, or replies and names need it
 _IDLE_LOOK_S = 0.5  # the longest delay before the native extension learns of a renewal
+_AHEAD_S_MAX = 1.0
 _LOOKS_PER_LEASE = 10
 
 
@@ -126,6 +128,7 @@ class MetadataCache:
         self._used: set[InodeId] = set()
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self.contended = ContendedFiles(clock)
+        self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
         self._asking_to_write: dict[InodeId, trio.Event] = {}
 
     @cached_property
@@ -225,13 +228,13 @@ class MetadataCache:
                 self.hits += 1
                 return None
             if isinstance(ino, Unknown):
-                ino = self._listener.claimed(parent, name)
-            inode = None if isinstance(ino, Unknown) else self.known(ino) or self._cache.shared.rights_of(ino)
+                ino = self._cache.shared.name(parent, name) or self._listener.claimed(parent, name)
+            inode = None if isinstance(ino, Unknown) else self.known(ino) or self.shared.directory(ino)
             if inode is not None:
                 self.hits += 1
                 return inode
         with self._cache.asking() as asking:
-            request = m.Lookup(who, parent, name, self.session, with_content)
+            request, sent_s = m.Lookup(who, parent, name, self.session, with_content), self._clock()
             found = (await self.read_in_session(m.LOOKUP, request)).body
             if is_list(parent) and found.inode is not None and self._views.is_reused(found.inode):
                 self.drop_everything()
@@ -240,6 +243,10 @@ class MetadataCache:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
                 self._learn(asking, found.inode)
+            if found.single_leased and found.inode is not None:
+                self.shared.learn_name(asking, parent, name, found.inode.ino)
+            if found.rights_leased and found.inode is not None:
+                self.shared.learn(asking, found.inode, sent_s, is_whole=found.inode.is_file)
         self._looked_up(request, found)
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
@@ -260,14 +267,17 @@ class MetadataCache:
         """The attributes. Raises ShoalError."""
         left = _OVERTAKEN_MAX
         while True:
-            known = self.known(ino)
+            known = self.known(ino) or self.shared.whole_file(ino)
             if known is not None:
                 self.hits += 1
                 return known
             with self._cache.asking() as asking:
-                entry = (await self.read_in_session(m.GETATTR, m.GetAttr(ino, self.session))).body
+                request, sent_s = m.GetAttr(ino, self.session, answered=self._cache.shared.stats(ino)), self._clock()
+                entry = (await self.read_in_session(m.GETATTR, request)).body
                 if entry.leased:
                     self._learn(asking, entry.inode)
+                elif entry.rights_leased:
+                    self.shared.learn(asking, entry.inode, sent_s, is_whole=entry.inode.is_file)
             left -= 1
             if not left or not asking.is_overtaken(entry.inode):
                 return self._listener.view(entry.inode)
@@ -387,18 +397,23 @@ class MetadataCache:
         ino: InodeId,
         wanted: Callable[[], m.WantedRange | None] = lambda: None,
         on_range: Callable[[m.WriteLeased], None] = lambda answer: None,
+        *,
+        appends: bool = False,
+        replaces: bool = False,
     ) -> None:
         """Request the write lease of a file that is open here, unless it was contended a moment ago.
         :meth:`has_write_lease` says whether it was granted. ``on_range`` is called if only the range is, which
-        ``wanted`` returns when the request is sent. Raises ShoalError."""
+        ``wanted`` returns when the request is sent. The flags are those of LeaseWrite. Raises ShoalError."""
         while (asked := self._asking_to_write.get(ino)) is not None:
             await asked.wait()  # another write has requested it; concurrent requests would disturb each other
-        if self.has_write_lease(ino) or ino in self.contended:
+        if self.has_write_lease(ino) or (appends and self.shared.rights_of(ino)) or self.contended.skips_request(ino):
             return
         self._asking_to_write[ino] = answered = trio.Event()
         try:
             with self._cache.asking() as asking:
-                answer = (await self.read_in_session(m.LEASE_WRITE, m.LeaseWrite(self.session, ino, wanted()))).body
+                request = m.LeaseWrite(self.session, ino, wanted(), appends=appends, replaces=replaces)
+                answer = (await self.read_in_session(m.LEASE_WRITE, request)).body
+                self.contended.discard(ino)
                 self._cache.shared.note(ino, is_shared=answer.is_shared)
                 self._cache.has_quotas = answer.has_quotas
                 if self._handles.holders(ino):
@@ -407,6 +422,8 @@ class MetadataCache:
                     self._cache.learn_write(asking, ino)
                 elif answer.end_bytes and asking.may_learn_write(ino):
                     on_range(answer)
+                elif answer.rights_leased and answer.inode is not None:
+                    self.shared.learn(asking, answer.inode, self._clock())
                 elif answer.through_ms:
                     self.contended.add(ino, answer.through_ms)
         finally:
@@ -435,7 +452,9 @@ class MetadataCache:
             for request in requests:
                 self.invalidate_doubtful(request)
 
-        with self._cache.asking() as asking, self._listener.changing(requests):
+        names = [name for request in requests for name in m.names_of(request)]
+        names += [(ino, m.WHOLE_FILE) for request in requests if (ino := getattr(request, "ino", None))]
+        with self._cache.asking() as asking, self._listener.changing(requests), self._cache.shared.changing(names):
             try:
                 answers, directories = await self._session.change(op, requests, reply, doubt, session)
                 found: list[tuple[Effects, bool]] = []
@@ -496,7 +515,10 @@ class MetadataCache:
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
+        ahead_s = self._cache.shared.ahead_s(request.directories, self._clock())
         overtaken = await self.recalls.recall(request)
+        if ahead_s > 0:
+            await trio.sleep(min(ahead_s, _AHEAD_S_MAX))  # or the leader's next time could be an earlier one
         await self._wait_for_replies(overtaken, [*request.names, *((ino, None) for ino in request.directories)])
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))

@@ -242,7 +242,9 @@ class PendingChanges:
             # Its old content is committed whole first, or the truncation could not wait for the new one.
             await self._closes.wait_for(file.ino)
             await self._commits.commit_these(self._queue.files.keys() & {file.ino})
-        await self._core.metadata.request_write_lease(file.ino)
+        has_nothing_to_lose = not file.size_bytes and file.parent in self._core.cache.shared
+        if not has_nothing_to_lose and self._core.metadata.known(file.ino) is not None:  # or others are changing it
+            await self._core.metadata.request_write_lease(file.ino, replaces=True)
 
     async def before_write(self, ino: InodeId) -> None:
         if ino in self._queue.files and ino in self._queue:

@@ -59,7 +59,7 @@ class ClaimedNames:
         if directory is None:
             return None
         has_room = self._commits.is_usable(wanted.ino) and len(self._queue.files) < NEW_FILES_MAX
-        allowed = self._view.allowed(request) if is_valid and has_room else None
+        allowed = self._view.allowed_in(directory, request) if is_valid and has_room else None
         if allowed is not None and can_be_made(directory, request.mode, self._session.map):
             self._native.may_exist(request.parent, request.name)
             return self._creates.add_asked(directory, replace(allowed, ino=wanted.ino), time.time_ns(), None)
@@ -80,7 +80,9 @@ class ClaimedNames:
         if directory is None or not is_valid or self.name(*old) != ino:
             return None
         self._native.take_closed()
-        if self._view.allowed(request) is None or not self._queue.rename_file(ino, request.new_name, None):
+        if self._view.allowed_in(directory, request) is None or not self._queue.rename_file(
+            ino, request.new_name, None
+        ):
             return None
         self._cache.own_name(*old, None)
         self._cache.own_name(*new, ino)
@@ -97,27 +99,26 @@ class ClaimedNames:
         if name in self._queue.files.named or name in self._asked:
             return None, False  # the leader would take the name from the earlier claim, which a file relies on
         self._asked.add(name)
+        sent_s = self._metadata.shared.clock()
         try:
             with self._cache.asking() as asking:
                 reply = (await self._metadata.read_in_session(m.CLAIM, request)).body
         finally:
             self._asked.remove(name)
         self._cache.shared.note(parent, is_shared=reply.is_shared)
+        if reply.directory is not None:
+            self._cache.has_quotas = reply.has_quotas
+        if reply.rights_leased and reply.directory is not None:
+            self._metadata.shared.learn(asking, reply.directory, sent_s)
         is_free = asking.may_learn_name(*name) and not self._view.is_changing(name)
         if reply.directory is None or not (is_free and asking.may_learn_write(parent) and self._metadata.left_s()):
             return reply.directory, False
-        self._cache.shared.claimed_in(reply.directory)
         return reply.directory, True
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
         """The claimed file of that name, while no other client can have changed the name."""
         ino = self._queue.files.named.get((directory, name)) if directory in self._queue.files.claimed else None
         return ino if ino is not None and self._queue.files[ino].is_claimed and self._metadata.left_s() else UNKNOWN
-
-    def rights_of(self, directory: InodeId) -> m.Inode | None:
-        """A shared directory with its present owner, mode and access control lists, but an earlier size and times."""
-        rights = self._cache.shared.rights_of(directory)
-        return rights if rights is not None and self._metadata.left_s() else None
 
     def reported(self) -> list[m.ClaimedName]:
         """For a new leader."""

@@ -262,7 +262,7 @@ class DirectoryLeases:
                 self._work.set()
 
     async def _ask(self, directory: InodeId) -> None:
-        if directory in self._own or directory in self._asking:
+        if self.owns(directory) or directory in self._cache.shared.leased:
             return
         self._new.pop(directory, None)
         self._asking[directory] = trio.Event()
@@ -276,7 +276,8 @@ class DirectoryLeases:
             self._records.commit()
             await self._metadata.request_write_lease(directory)
             if not self._metadata.has_write_lease(directory):
-                self._not_soon(directory)
+                if directory not in self._cache.shared:  # then the leader says when that ends
+                    self._not_soon(directory)
                 self._cache.drop_write(directory)
                 self._releases.add(directory)  # the request has opened it at the leader
                 return

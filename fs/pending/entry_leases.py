@@ -70,9 +70,11 @@ class EntryLeases:
 
     def closed(self, ino: InodeId) -> bool:
         """The last handle on the file is closed. Returns whether its write lease is kept. Not under a quota, which the
-        leader has to check at an open."""
+        leader has to check at an open, nor in a shared directory, where no step could use it."""
         cache = self._cache
         inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
+        if inode is not None and inode.parent in cache.shared:
+            inode = None
         has_name = inode is not None and self._queue.shown(inode).nlink and ino not in self._queue.files
         if has_name and self.has_room and not cache.has_quotas and ino not in self._releases:
             self.born(ino)

@@ -50,6 +50,14 @@ class LeasedView:
         """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""
         return self._ids.allowed(request, self._rights_of, self._child, maker) if self._ids.maps_ids else request
 
+    def allowed_in(self, directory: m.Inode, request: R) -> R | None:
+        """As :meth:`allowed`, under a claim that has come with this directory."""
+
+        def rights_of(ino: InodeId) -> m.Inode | None:
+            return directory if ino == directory.ino else self._rights_of(ino)
+
+        return self._ids.allowed(request, rights_of, self._child, None) if self._ids.maps_ids else request
+
     def _rights_of(self, ino: InodeId) -> m.Inode | None:
         inode = self._cache.inode(ino) or self._cache.shared.rights_of(ino)
         return None if inode is None else self._queue.shown(inode)

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import ShoalError, TargetDown
 from shoalfs.base.ids import InodeId
@@ -112,6 +113,7 @@ class WriteRecalls:
             self._directories.recalled(ino)
             for one in (ino, *others):
                 self._end_leases(one)
+        made = self._queue.files.made_in(ino)
         await self._running.wait()
         with trio.move_on_after(session.ttl_ms * WRITE_BACK_TTLS / 1000):
             work = self._work.get(key := (ino, request.serial))
@@ -125,8 +127,16 @@ class WriteRecalls:
                 for one in (ino, *work.reply.released):
                     self._owed.discard(one)
                     self._ranges.committed(one)
-                return work.reply
+                return replace(work.reply, released=(*work.reply.released, *self._released(made)))
         return m.WrittenBack(done=False, progress=self._progress())
+
+    def _released(self, files: list[InodeId]) -> list[InodeId]:
+        """Those whose RELEASE may travel with the reply that is sent in this step. Their reader is next."""
+        session = self._session
+        if session.has_doubtful or session.locks.has_unsent:
+            return []
+        closed = [ino for ino in files if ino in self._releases and not self._handles.is_held(ino)]
+        return [ino for ino in closed if ino not in self._cache.writes and self._keeps_nothing(ino)]
 
     def _progress(self) -> int:
         """The leader fences a mount at which this stands still. One that waits for servers, or for room, is not at

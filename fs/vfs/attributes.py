@@ -71,9 +71,15 @@ class Attributes:
         """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`."""
         if ino in self._plain.dirty:
             return self._metadata.shown(self._plain.shown(ino))
+        if (running := self._metadata.shared.stat(ino)) is not None:
+            return running
         found = await self.getattr(ino)
         await self.update_kernel(ino, is_for_read=is_for_read)
-        return found
+        return self._metadata.shared.stat(ino) or found
+
+    async def directory(self, ino: InodeId) -> m.Inode:
+        """As :meth:`getattr`, for a caller that needs neither the size nor the times."""
+        return self._metadata.shared.directory(ino) or await self.getattr(ino)
 
     async def update_kernel(self, ino: InodeId, *, is_for_read: bool = False) -> None:
         """As :meth:`ChangingFiles.update_kernel`."""
@@ -174,6 +180,12 @@ class Attributes:
         return self._metadata.left_s() if self._metadata.keeps_name(parent, name, ino) else 0.0
 
     # --- views -------------------------------------------------------------------------------------------------------
+
+    def last_shown(self, ino: InodeId) -> m.Inode | None:
+        """A shared file with its present rights, and with the size and times that the kernel has got last."""
+        rights = self._metadata.shared.rights_of(ino)
+        file = None if rights is None else self._file_table.find(ino)
+        return file.committed_inode if rights and file and file.committed_inode.version >= rights.version else None
 
     def newest(self, inode: m.Inode) -> m.Inode:
         """The newest known state of the inode, if ``inode`` was received some time ago."""

@@ -130,6 +130,8 @@ class DirectoryLoader:
         if inode is None or not inode.parent or not inode.nlink:
             return False
         self._contents_left = min(max(self._contents_left, 0) + 2, _CONTENTS_MAX)
+        if inode.parent in self._core.cache.shared:
+            return True
         directory, parent = self._misses.directory(inode.parent, now_s), self._core.cache.inode(inode.parent)
         if parent is not None and not is_open:
             self._load_whole(parent)

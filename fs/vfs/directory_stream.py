@@ -277,6 +277,9 @@ class DirectoryStreams:
         directory = self._cache.inode(request.ino)
         if directory is not None and directory.size_bytes > request.count > FIRST_ENTRIES:
             request = msgspec.structs.replace(request, count=FIRST_ENTRIES)
+        if directory is None and request.ino in self._cache.shared.leased:
+            # Without their names, leases on the entries would save no request, and cost a recall each.
+            request = msgspec.structs.replace(request, is_uncached=True)
         listing = await self.metadata.readdir(request)
         if directory is not None:
             self._keep(request.who, directory, listing)

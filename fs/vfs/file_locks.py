@@ -1,8 +1,8 @@
 """FileLocks: the file locks of programs, with the commits and invalidations that they need.
 
 The holder of a lock must see what the previous holder wrote. So this mount commits what it has written to a file, and
-to closed files that the lock may protect, before it releases or weakens a lock. After it has got a lock it requests the
-attributes again; if other clients have changed the file, the kernel's pages are invalidated before the program
+to closed files that the lock may protect, before it releases or weakens a lock. A lock comes with the present
+attributes; if other clients have changed the file, the kernel's pages are invalidated before the program
 continues. NFS does the same.
 
 fcntl(2) locks end when their owner closes *any* descriptor of the file. flock(2) locks end with the last close of the
@@ -94,7 +94,7 @@ class FileLocks:
         with trio.CancelScope(shield=True):
             # The lock is granted: an interrupt comes too late.
             try:
-                await self._files.revalidate(lock.ino)
+                await self._files.revalidate(lock)
             except ShoalError:
                 await self._unlock(lock.ino, lock.owner, flock=lock.flock)
                 raise

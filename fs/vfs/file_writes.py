@@ -133,7 +133,7 @@ class FileWrites:
         file, ino = handle.file, handle.file.ino
         if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
-                await self._metadata.request_write_lease(ino)
+                await self._metadata.request_write_lease(ino, appends=True)
             if self._metadata.room.has_quotas and self._metadata.has_write_lease(ino):
                 await self._pending.credits.reserve(file, file.size_bytes + len(data), len(data))
             if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:

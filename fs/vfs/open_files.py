@@ -100,7 +100,8 @@ class OpenFiles:
             # Without steps the client does not know how its ids are mapped, and so who may write.
             may_know = self._session.takes_steps or flags & os.O_ACCMODE == os.O_RDONLY
             only_appends = flags & (os.O_ACCMODE | os.O_APPEND | os.O_TRUNC) == os.O_WRONLY | os.O_APPEND
-            needs_bytes = not (only_appends and ino in self._metadata.contended)  # else the leader finds the end
+            is_contended = ino in self._metadata.contended or ino in self._cache.shared.leased
+            needs_bytes = not (only_appends and is_contended)  # else the leader finds the end
             inode, inline = self._open_here(who, ino, flags, needs_bytes=needs_bytes) if may_know else None, None
             is_scanned = inode is None and flags & os.O_ACCMODE != os.O_WRONLY and self._scans.missed(ino)
             if is_scanned and not flags & (os.O_ACCMODE | os.O_TRUNC):
@@ -181,7 +182,7 @@ class OpenFiles:
 
         The kernel has checked the permission, with leased attributes and access control lists, but without the grants.
         """
-        inode = self._metadata.known(ino)
+        inode = self._metadata.known(ino) or (None if needs_bytes else self._attributes.last_shown(ino))
         access = flags & os.O_ACCMODE
         if inode is None or not self._session.ids.may_open(who, inode, access != os.O_WRONLY, access != os.O_RDONLY):
             return None
@@ -403,6 +404,10 @@ class OpenFiles:
         except ShoalError as error:
             log.warning("a lock is released before earlier closes are committed: %s", error)
 
-    async def revalidate(self, ino: InodeId) -> None:
-        """Bring the kernel's pages up to date, also those that are mapped."""
-        await self._attributes.stat(ino, is_for_read=True)
+    async def revalidate(self, lock: m.Lock) -> None:
+        """The lock was just granted: bring the kernel's pages up to date, also those that are mapped."""
+        if (inode := self._session.locks.take_inode(lock)) is None:
+            await self._attributes.stat(lock.ino, is_for_read=True)
+        else:
+            self._attributes.seen(inode)
+            await self._attributes.update_kernel(lock.ino, is_for_read=True)

@@ -76,6 +76,10 @@ class Vfs:
 
     async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
         """As :meth:`lookup`, but None if there is no such name."""
+        if self._cache.shared.leased:
+            ino = self._cache.shared.name(parent, name) or self._cache.name(parent, name)
+            if isinstance(ino, int) and (shared := self.attributes.last_shown(InodeId(ino))) is not None:
+                return self.attributes.seen(shared)
         await self._scans.before_lookup(parent, name)
         inode = await self._metadata.lookup(who, parent, name, with_content=self._scans.expects_opens)
         if inode is None and await self._pending.make_room(parent):
@@ -149,6 +153,7 @@ class Vfs:
         name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name: its
         new name is on disk when the file or the directory is synced, like its creation. Returns what has moved."""
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
+        was_uncached = self._cache.shared.leased >= {parent, new_parent}
         renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
         if isinstance(renamed, int):
             self.changed(renamed)
@@ -156,7 +161,8 @@ class Vfs:
         if renamed is None:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
-        if not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
+        is_uncached = was_uncached and self._cache.shared.leased >= {parent, new_parent}
+        if not is_uncached and not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
             self.kernel.forget_names()  # the kernel has moved the entry with its timeout
         await self._replaced(renamed)
         self.changed(*(inode.ino for inode in (renamed.moved, renamed.other) if inode is not None))
@@ -275,7 +281,7 @@ class Vfs:
 
     async def parent_of(self, ino: InodeId) -> m.Inode:
         """The inode behind `..` of an open directory."""
-        return await self.attributes.getattr((await self.attributes.getattr(ino)).parent)
+        return await self.attributes.directory((await self.attributes.directory(ino)).parent)
 
     async def fsyncdir(self, number: int) -> None:
         """Commit the pending files of the directory, and all earlier changes of names."""

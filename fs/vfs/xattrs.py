@@ -53,11 +53,14 @@ class Xattrs:
         self._derived = derived
         self._seen = seen
 
+    async def _rights_of(self, ino: InodeId) -> m.Inode:
+        return self._metadata.shared.rights_of(ino) or await self._metadata.getattr(ino)
+
     async def get(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes:
         """As getxattr(2). The cached inode is enough for attributes that it cannot have, and for access control lists,
         which the kernel requests before it checks permissions."""
         if name in m.ACL_NAMES:
-            inode = self._pending.claims.rights_of(ino) or await self._metadata.getattr(ino)
+            inode = await self._rights_of(ino)
             try:
                 return inode.access_lists[name]
             except KeyError:
@@ -67,14 +70,14 @@ class Xattrs:
             return value
         if name == m.USAGE_XATTR:
             await self._pending.commit_closed()
-        if _may_be_absent(name) and not (await self._metadata.getattr(ino)).xattr_bytes:
+        if _may_be_absent(name) and not (await self._rights_of(ino)).xattr_bytes:
             self._metadata.offer_bare(ino)
             raise PosixError(errno.ENODATA)
         return (await self._metadata.read(m.GETXATTR, m.GetXattr(who, ino, name))).body.value
 
     async def list(self, who: m.Credentials, ino: InodeId) -> tuple[bytes, ...]:
         """As listxattr(2)."""
-        inode = await self._metadata.getattr(ino)
+        inode = await self._rights_of(ino)
         if not inode.xattr_bytes:
             self._metadata.offer_bare(ino)
             return tuple(inode.access_lists)

@@ -129,6 +129,7 @@ class SessionOwner:
     writes: Callable[[], Iterable[InodeId]] = tuple  # those of them with written bytes kept under a write lease
     claims: Callable[[], Iterable[ClaimedName]] = tuple  # and its parts of shared directories and files
     ranges: Callable[[], Iterable[LeasedRange]] = tuple
+    shown_ns: Callable[[], Iterable[tuple[InodeId, int]]] = tuple  # and the running times of directories
     take_used: Callable[[], tuple[InodeId, ...]] = tuple  # the leased inodes that were used since the last call
     on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
@@ -141,7 +142,8 @@ class SessionOwner:
     def report(self) -> Renew:
         """What a new leader has to know, without the session."""
         opens, writes = tuple(self.opens()), tuple(self.writes())
-        return Renew(NO_SESSION, opens, writes, claims=tuple(self.claims()), ranges=tuple(self.ranges()))
+        claims, ranges, shown_ns = tuple(self.claims()), tuple(self.ranges()), tuple(self.shown_ns())
+        return Renew(NO_SESSION, opens, writes, claims=claims, ranges=ranges, shown_ns=shown_ns)
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ def answer(reach: Reach, inode: m.Inode, request: Request) -> Message:
     if isinstance(request, m.Access) and request.mask & permission.WRITE:
         raise reach.refusal()
     if isinstance(request, m.GetAttr):
-        return m.Entry(_blank(inode))
+        return m.Stat(_blank(inode))
     return m.XattrNames(()) if isinstance(request, m.ListXattr) else Nothing()
 
 

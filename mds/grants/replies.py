@@ -157,7 +157,7 @@ def _shown(reach: Reach, message: Any, files: list[InodeId]) -> Any:
             continue
         if not reach.may_lease(inode):
             files.append(inode.ino)
-            fields |= {flag: False for flag in ("leased", "write_leased") if hasattr(message, flag)}
+            fields |= {flag: False for flag in ("leased", "write_leased", "rights_leased") if hasattr(message, flag)}
         if (shown := _inode(reach, inode)) is not inode:
             fields[name] = shown
     return replace(message, **fields) if fields else message

@@ -8,7 +8,7 @@ recorded in the same task step as the read to which it belongs, so that no unlin
 import errno
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -19,7 +19,7 @@ import trio
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import NotAllowed, NotLeader, Overloaded, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.limits import READS_NOTED_MAX
+from shoalfs.base.limits import CLOSED_BYTES_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.mds import messages as m
@@ -31,6 +31,7 @@ from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
+from shoalfs.mds.leader.locked_files import LockedFiles
 from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
@@ -39,11 +40,13 @@ from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leader.turns import BULK_ITEMS, Turns
 from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
-from shoalfs.mds.leases.sharing import ATTRIBUTES
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
+from shoalfs.mds.leases.signals import Signal, Taskless, in_task
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.note_reads import is_news
+from shoalfs.mds.ops.write_set import child_of
 from shoalfs.mds.query import history, reads, scans, trash
 from shoalfs.mds.query.stored_replies import (
     StoredFetchedMany,
@@ -62,6 +65,8 @@ from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
+_Handler = Callable[[Call, Any, memoryview], Coroutine[Any, Any, Any]]
+
 LATE_READS_PER_TURN: Final = 8
 
 _READS_PER_STEP: Final = 4  # entries or files that are read in the time in which one step is applied
@@ -75,6 +80,8 @@ in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel r
 them."""
 _SMALL = {m.Lookup, m.GetAttr, m.Open, m.Claim}
 """Requests for which a program waits."""
+_PERIODIC = {m.Renew, m.Heartbeat, m.GetStatus}
+"""Requests whose number depends on time, and not on what programs do."""
 _LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
 _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
@@ -85,10 +92,14 @@ def _recalls_first(request: Any) -> bool:
     return (type(request) is m.LeaseFree and request.recalls) or (type(request) is m.GetAttr and request.is_by_handle)
 
 
-def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[tuple[InodeId, bytes | None]]]:
+def _settled_before(
+    store: Readable, coherence: Coherence, request: Any
+) -> tuple[SessionId, Iterable[tuple[InodeId, bytes | None]]]:
     """The session, and what other sessions must have committed first: inodes, each with a name in it as for
     :meth:`Coherence.settle`. A listing need not show files that were created after its first page."""
     if type(request) is m.Lookup:
+        if request.parent in coherence.sharing.inodes:
+            return request.session, _name_and_file(store, request)
         return request.session, ((request.parent, request.name),)
     if type(request) is m.LookupMany and request.session:
         return request.session, request.items
@@ -97,6 +108,17 @@ def _settled_before(store: Readable, request: Any) -> tuple[SessionId, Iterable[
     if type(request) not in _SETTLING:
         return SessionId(0), ()
     return request.session, ((request.ino, None if type(request) is m.ReadDir and not request.cookie else ATTRIBUTES),)
+
+
+def _name_and_file(store: Readable, request: m.Lookup) -> Iterator[tuple[InodeId, bytes]]:
+    """In a shared directory, a small file that is about to be opened comes with its name, even if it is new."""
+    yield request.parent, request.name
+    if request.with_content:
+        with store.read() as txn:
+            ino = child_of(txn, request.parent, request.name)
+        file = None if ino is None else _find(store, ino)
+        if file is not None and file.is_file and file.size_bytes <= CLOSED_BYTES_MAX:
+            yield file.ino, ATTRIBUTES
 
 
 def _names_of(store: Readable, path: bytes) -> Iterator[tuple[InodeId, bytes]]:
@@ -125,6 +147,19 @@ def _readdir_many(coherence: Coherence, txn: BulkTxn, request: m.ReadDirMany, en
     return StoredListings(tuple(listings))
 
 
+async def _date(batcher: GroupCommit, is_current: Callable[[], bool], ino: InodeId, dated: Callable[[], None]) -> None:
+    """See :class:`Dating`."""
+    ended = trio.Event()
+
+    def applied(_index: int, _outcomes: list[m.Outcome]) -> None:
+        dated()
+        ended.set()
+
+    command = m.command_of(m.Op.DATE_DIRECTORY, m.DateDirectory(ino))
+    batcher.begin(SessionId(0), [command], applied, lambda _: ended.set(), is_current)
+    await ended.wait()
+
+
 class MdsService:
     def __init__(
         self,
@@ -147,10 +182,11 @@ class MdsService:
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
-        self._writes = WriteLeases(store.read, state, self._quotas, self._lead, self.leads, self._hear, now_ms)
+        self._writes = WriteLeases(store.read, state, self._quotas, self.leading, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._bulk = BulkReads(now_ms)
         self._turns = Turns()
+        self._taskless = Taskless()
         self._reservations = Reservations()
         self.counters: Counter[str] = Counter()
 
@@ -196,26 +232,40 @@ class MdsService:
         locks = LockService(
             self._state.locks,
             self._state.sessions,
-            self._lead,
+            self.leading,
             self._hear,
             self._now_ms,
-            partial(_find, self._shown),
-            lambda ino: self._coherence.table.writer(ino),
-            lambda session, ino: self._coherence.settle(session, ino),
+            LockedFiles(self._state, partial(_find, self._shown)),
+            self.leads,
         )
         locks.install(service)
-        InsightService(self._state, locks.holdups, self._lead).install(service)
-        TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
-        service.add(m.LEASE_WRITE, self._writes.lease_write, self._writes.lease_write_now)
+        InsightService(self._state, locks.holdups, self.leading).install(service)
+        TierService(self._store, self._state, self.leading, self._hear, self._now_ms).install(service)
+        service.add(m.LEASE_WRITE, self._writes.lease_write, partial(self._without_task, self._writes.lease_write))
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)
 
     async def run(self) -> None:
         """Send invalidations and recalls to clients, and evict from caches, until cancelled. Must be running."""
         async with trio.open_nursery() as self._pushes:
+            self._pushes.start_soon(self._taskless.run)
             await self._caches.run()
 
     # --- answering with and without waiting --------------------------------------------------------------------------
+
+    def _without_task(self, handler: _Handler, call: Call, request: Any, payload: memoryview, done: Done[Any]) -> bool:
+        """A prompt for a handler that waits as `mds/leases/signals.py` allows. The handler ends as its task would."""
+        session = getattr(request, "session", 0)
+        if not session or not self.leads() or self._state.sessions.unreported:
+            return False
+        connection, recalls, deadline = call.connection, self._coherence.recalls, call.arrived + call.timeout_s
+
+        def is_wanted() -> bool:
+            is_connected = connection in self._service.accepted and recalls.link(session) in (connection, None)
+            return is_connected and trio.current_time() < deadline
+
+        self._taskless.start(handler(call, request, payload), done, is_wanted)
+        return True
 
     def _reader(self, function: Callable[[BulkTxn, Q], Any]) -> Callable[[Call, Q, memoryview], Any]:
         """Answers from one consistent view of the store, once this is known to have everything that was acknowledged
@@ -227,7 +277,7 @@ class MdsService:
             await self._lead_with_room(request)
             if (reply := await self._look(function, call, request)) is not None:
                 return reply
-            session, concerned = _settled_before(self._shown, request)
+            session, concerned = _settled_before(self._shown, self._coherence, request)
             for ino, name in concerned:
                 if self._coherence.must_settle(session, ino, name):
                     self._hear_asking(call, request)
@@ -256,7 +306,8 @@ class MdsService:
         return reply
 
     def _prompt_reader(self, function: Callable[[BulkTxn, Q], Any]) -> Prompt[Q, Any]:
-        """As :meth:`_reader`, but without waiting, while the lease holds."""
+        """As :meth:`_reader`, but without a task, while the lease holds."""
+        handler = self._reader(function)
 
         def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
             if not self.leads():
@@ -265,10 +316,10 @@ class MdsService:
                 return False
             if self._must_make_room(request) or _recalls_first(request):
                 return False
-            session, concerned = _settled_before(self._shown, request)
+            session, concerned = _settled_before(self._shown, self._coherence, request)
             for ino, name in concerned:
                 if self._coherence.must_settle(session, ino, name):
-                    return False
+                    return self._without_task(handler, call, request, payload, done)
             reply = self._read(function, call, request)
             # The lease is checked again after reading, because the process may have been stopped in between.
             if not self._log.may_serve_reads():
@@ -286,16 +337,22 @@ class MdsService:
         return self._is_overdue() and not isinstance(request, m.Renew)
 
     async def _lead_with_room(self, request: object) -> None:
-        """As :meth:`_lead`. The group is not asked again in the queue: only a few would pass in each of its rounds."""
-        await self._lead()
+        """As :meth:`leading`. The group is not asked again in the queue: only a few would pass in each round."""
+        await self.leading()
         if self._must_make_room(request):
             term = self._state.term
-            async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
-                if self._log.term_as_leader() != term:
-                    await self._lead()
+
+            async def queue() -> None:
+                async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
+                    if self._log.term_as_leader() != term:
+                        await self.leading()
+
+            await in_task(queue)
 
     def _read(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
+        if type(request) in _PERIODIC:
+            self.counters["periodic"] += 1
         self._state.sessions.hear(self._now_ms())
         self._hear_asking(call, request)
         with self._store.read() as txn:
@@ -328,19 +385,19 @@ class MdsService:
         return self._log.may_serve_reads() and self._state.term == self._log.term_as_leader()
 
     async def leading(self) -> None:
-        """Return once it is certain that this node leads and has all that was acknowledged. Raises NotLeader."""
-        await self._lead()
-
-    async def _lead(self) -> None:
-        """Return once a request that came before this call may be answered, with the memory of this leadership."""
+        """Return once a request that came before this call may be answered, with the memory of this leadership.
+        Raises NotLeader."""
         if not self._log.may_serve_reads():
-            await self._log.read_barrier()
+            await in_task(self._log.read_barrier)
         term = self._log.term_as_leader()
         if term and term != self._state.term:
             with self._store.read() as txn:
-                coherence = Coherence(
-                    self._pushes, self._state.sessions, lambda: self._log.term_as_leader() == term, self._now_ms
-                )
+
+                def is_current() -> bool:
+                    return self._log.term_as_leader() == term
+
+                dating = Dating(self._batcher.now_ns, partial(_date, self._batcher, is_current))
+                coherence = Coherence(self._pushes, self._state.sessions, is_current, self._now_ms, dating)
                 self._state.lead(txn, term, self._now_ms(), coherence)
             self._caches.changed.set()
 
@@ -358,6 +415,13 @@ class MdsService:
                 raise
             found = None
         reply = self._coherence.looked_up(request, found)
+        session, sharing = request.session, self._coherence.sharing
+        is_shared = found is not None and (reply.is_shared or found.ino in sharing.inodes)
+        if found is not None and is_shared and self._writes.leases_partly(txn, session):
+            single = sharing.lease_name(session, request.parent, request.name, found)
+            rights = sharing.lease_for_stat(session, found)
+            shown = sharing.shown(txn, found)
+            reply = msgspec.structs.replace(reply, inode=shown, single_leased=single, rights_leased=rights)
         if found is None or not (request.with_content and reply.leased):
             return reply
         return msgspec.structs.replace(reply, content=reads.content_of(txn, found))
@@ -367,13 +431,16 @@ class MdsService:
         found, payload = reads.lookup_many(txn, request)
         return (self._coherence.found_many(request, found) if request.session else found), payload
 
-    def _getattr(self, txn: ReadTxn, request: m.GetAttr) -> m.Entry:
+    def _getattr(self, txn: ReadTxn, request: m.GetAttr) -> m.Stat:
         self.counters["questions"] += 1
         inode = reads.getattr_(txn, request).inode
-        coherence = self._coherence
-        if coherence.sharing.used(request.session, inode.ino):
-            return m.Entry(coherence.sharing.shown(txn, inode))
-        return m.Entry(inode, coherence.lease(request.session, inode))
+        session, coherence = request.session, self._coherence
+        version, stats = request.answered
+        coherence.conflicts.read(inode.ino, session, stats if version == inode.version else 0, is_poll=inode.is_dir)
+        if inode.ino not in coherence.sharing.inodes:
+            return m.Stat(inode, coherence.lease(session, inode))
+        rights_leased = self._writes.leases_partly(txn, session) and coherence.sharing.lease_for_stat(session, inode)
+        return m.Stat(coherence.sharing.shown(txn, inode), rights_leased=rights_leased)
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         self.counters["questions"] += 1
@@ -455,7 +522,7 @@ class MdsService:
     async def _note_reads(self, call: Call, request: m.NoteReads, payload: memoryview) -> Nothing:
         """Returns when the access times are set. Several mounts read the same files, so known times are not
         proposed."""
-        await self._lead()
+        await self.leading()
         self._hear(call, request.session)
         with self._store.read() as txn:
             news = tuple(read for read in request.reads[:READS_NOTED_MAX] if is_news(txn, read))
@@ -468,7 +535,7 @@ class MdsService:
 
     async def _mutate(self, call: Call, request: m.Mutate, payload: memoryview) -> Any:
         request = authorised(request, call.peer.role, call.connection.proved)
-        await self._lead()
+        await self.leading()
         self._state.sessions.hear(self._now_ms())
         self._check_owner(call, request)
         _count_written(call, request)
@@ -481,7 +548,7 @@ class MdsService:
             raise PosixError(errno.EWOULDBLOCK)
         else:
             admission = admitted
-        answered = trio.Event()
+        answered = Signal()
         answer: StoredMutated | ShoalError = SessionGone()
 
         def done(found: StoredMutated | ShoalError) -> None:
@@ -503,7 +570,7 @@ class MdsService:
         self._check_owner(call, request)
         admission = self._coherence.admit_now(request.session, request.commands, self._store.read)
         if admission is None:
-            return False
+            return self._without_task(self._mutate, call, request, payload, done)
         _count_written(call, request)
         self._submit(request, admission, done)
         return True
@@ -585,7 +652,7 @@ class MdsService:
 
     async def _evict(self, call: Call, request: m.EvictSession, payload: memoryview) -> Nothing:
         """Ends a session once its client has dropped all caches, or once its TTL is over."""
-        await self._lead()
+        await self.leading()
         session = request.session
         self._state.sessions.hear(self._now_ms())
         if not self._state.sessions.knows(session):

@@ -1,7 +1,6 @@
 """WriteLeases: answers the requests for the right to keep changes uncommitted: LEASE_WRITE, LEASE_FREE and CLAIM."""
 
 import errno
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Final
@@ -13,20 +12,19 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
     CLOSED_BYTES_MAX,
     FILE_SIZE_BYTES_MAX,
-    LEASED_ENTRIES_MAX,
     RANGE_AHEAD_BYTES_MAX,
     RANGE_REPEATS_MAX,
     RANGES_PER_SESSION_MAX,
     RECALLED_ENTRIES_MAX,
 )
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
-from shoalfs.base.versions import SHARED_WRITES
+from shoalfs.base.versions import PARTIAL_LEASES, SHARED_WRITES
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
-from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.leases.coherence import THROUGH_MS, Coherence
 from shoalfs.mds.leases.sharing import Shared
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
@@ -35,7 +33,7 @@ from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
-from shoalfs.transport.rpc.service import Call, Done
+from shoalfs.transport.rpc.service import Call
 
 _RESERVED: Final = frozenset({*dentry.DOTS, SNAPSHOTS_NAME})
 _RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and the write is committed at once
@@ -46,8 +44,12 @@ def takes_shared_writes(txn: ReadTxn) -> bool:
     return SHARED_WRITES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
+def takes_partial_leases(txn: ReadTxn) -> bool:
+    return PARTIAL_LEASES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
 class WriteLeases:
-    """``lead``, ``leads`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`."""
+    """``lead`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`."""
 
     def __init__(
         self,
@@ -55,7 +57,6 @@ class WriteLeases:
         state: LeaderState,
         quotas: QuotaLeases,
         lead: Callable[[], Awaitable[None]],
-        leads: Callable[[], bool],
         hear: Callable[[Call, SessionId], None],
         now_ms: Callable[[], int],
     ) -> None:
@@ -63,7 +64,6 @@ class WriteLeases:
         self._state = state
         self._quotas = quotas
         self._lead = lead
-        self._leads = leads
         self._hear = hear
         self._now_ms = now_ms
 
@@ -72,12 +72,16 @@ class WriteLeases:
         assert self._state.coherence is not None
         return self._state.coherence
 
+    def leases_partly(self, txn: ReadTxn, session: SessionId) -> bool:
+        """Whether the session may get partial leases."""
+        is_known = bool(session) and not self._state.sessions.in_grace(session)
+        return is_known and self._state.setting(txn, takes_partial_leases)
+
     def claim(self, txn: ReadTxn, request: m.Claim) -> m.Claimed:
-        session, wanted = request.session, request.claimed
-        shared = self._coherence.sharing.inodes.get(wanted.parent)
+        session, wanted, sharing = request.session, request.claimed, self._coherence.sharing
+        shared = sharing.inodes.get(wanted.parent)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return m.Claimed(None, is_shared=False)
-        shared.used(session, self._now_ms(), changes=True)
         if request.unused:
             claims.end(session, request.unused)
         may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
@@ -89,12 +93,15 @@ class WriteLeases:
         if directory is None or not self._is_free(txn, directory, wanted.name):
             return m.Claimed(None)
         if not claims.add(
-            session, wanted.ino, wanted.name, self._now_ms(), time.time_ns(), is_rename=request.is_rename
+            session, wanted.ino, wanted.name, self._now_ms(), sharing.now_ns(), is_rename=request.is_rename
         ):
             return m.Claimed(None)
-        if directory.size_bytes < LEASED_ENTRIES_MAX and not request.is_rename:
-            shared.lately.claims += 1
-        return m.Claimed(directory)
+        sharing.changed(shared, session)
+        if not self.leases_partly(txn, session):
+            claims.caching.add(session)
+            return m.Claimed(directory, has_quotas=has_quotas(txn))
+        rights_leased = sharing.lease_rights(session, directory)
+        return m.Claimed(sharing.shown(txn, directory), rights_leased=rights_leased, has_quotas=has_quotas(txn))
 
     def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
         """Whether a file could get the name, unless it is claimed."""
@@ -138,27 +145,6 @@ class WriteLeases:
             raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
         return self._quotas.lease_free(txn, request)
 
-    def lease_write_now(
-        self, call: Call, request: m.LeaseWrite, payload: memoryview, done: Done[m.WriteLeased]
-    ) -> bool:
-        """As :meth:`lease_write`, for a file or range that no other session holds."""
-        if not self._leads():
-            return False
-        self._hear(call, request.session)
-        session, ino, coherence = request.session, request.ino, self._coherence
-        with self._view() as txn:
-            inode, wanted, answer = self._begin(txn, request)
-            shared = coherence.sharing.inodes.get(ino)
-            if answer is None and inode.is_file and shared is None and coherence.may_write_at_once(session, ino):
-                answer = m.WriteLeased(granted=True)
-            elif answer is None and shared is not None and wanted is not None and shared.may_grant(session):
-                is_free = not self._state.sessions.in_grace(session) and not _in_the_way(shared, session, wanted)
-                answer = self._add_range(shared, session, wanted, inode) if is_free else None
-            if answer is None or not self._leads():
-                return False
-            done(replace(answer, has_quotas=has_quotas(txn)))
-        return True
-
     async def lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
         """A file that the session has open, even if it has not reported that before; a directory counts as open from
         now on."""
@@ -167,20 +153,28 @@ class WriteLeases:
         session, ino, coherence = request.session, request.ino, self._coherence
         with self._view() as txn:
             inode, wanted, refusal = self._begin(txn, request)
-        if refusal is not None:
-            return refusal
+            if refusal is not None:
+                return refusal
+            if inode.is_file and coherence.may_write_at_once(session, ino):
+                return m.WriteLeased(granted=True, has_quotas=has_quotas(txn))
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
-            answer = await coherence.lease_write(session, ino, directory=inode.is_dir)
+            answer = await coherence.lease_write(session, ino, directory=inode.is_dir, replaces=request.replaces)
+            if request.appends and (shared := coherence.sharing.inodes.get(ino)) is not None:
+                await shared.ready.wait()
         else:
             await shared.ready.wait()
             for _ in range(_RECALLS_MAX):
-                await coherence.sharing.wait_for(session, shared, _in_the_way(shared, session, wanted))
+                if holders := _in_the_way(shared, session, wanted):
+                    await coherence.sharing.wait_for(session, shared, holders)
             answer = self._add_range(shared, session, wanted, self._stored(ino))
         await self._lead()
         if coherence.is_over:
             raise NotLeader  # the leadership that granted the lease has ended
         with self._view() as txn:
+            if request.appends and inode.is_file and shared is not None and self.leases_partly(txn, session):
+                inode = inodes.load(txn, ino)
+                answer = replace(answer, inode=inode, rights_leased=coherence.sharing.lease_rights(session, inode))
             return replace(answer, has_quotas=has_quotas(txn))
 
     def _begin(self, txn: BulkTxn, request: m.LeaseWrite) -> tuple[m.Inode, m.WantedRange | None, m.WriteLeased | None]:
@@ -210,20 +204,23 @@ class WriteLeases:
             is_written = coherence.table.writer(ino) not in (None, session) or coherence.table.others_change(
                 session, ino
             )
-            if not is_written and not coherence.table.written_by_many(ino, self._now_ms()):
+            if not is_written and not coherence.conflicts.is_contended(ino):
                 return None
             await coherence.settle(session, ino)
             if coherence.is_over or self._stored(ino).storage is not m.Storage.EXTENTS:
                 return None
-        return coherence.sharing.share(ino, ByteRanges)
+        return coherence.sharing.share(ino, ByteRanges, session)
 
     def _add_range(self, shared: Shared, session: SessionId, wanted: m.WantedRange, inode: m.Inode) -> m.WriteLeased:
         ranges, start = shared.parts, wanted.start_bytes
         assert isinstance(ranges, ByteRanges)
-        shared.used(session, self._now_ms(), changes=True)
+        if inode.storage is not m.Storage.EXTENTS:  # a commit to inline bytes concerns all of them
+            return m.WriteLeased(granted=False, through_ms=THROUGH_MS)
+        self._coherence.sharing.changed(shared, session)
         if wanted.is_first:
             ranges.begin_again(session, wanted.serial)
-        if ranges.is_full or not shared.may_grant(session) or not self._state.sessions.knows(session):
+        is_cached = shared.leases.has_name(m.WHOLE_FILE)  # the commit that follows a refusal recalls that
+        if is_cached or ranges.is_full or not shared.may_grant(session) or not self._state.sessions.knows(session):
             return m.WriteLeased(granted=False)
         end = min(wanted.end_bytes + min(wanted.ahead_bytes, RANGE_AHEAD_BYTES_MAX), FILE_SIZE_BYTES_MAX)
         end = ranges.add(session, start, end, wanted.serial)
@@ -243,14 +240,19 @@ class WriteLeases:
         self._coherence.restore_writes(session, report.writes)
         for one in report.claims[:CLAIMS_PER_SESSION_MAX]:
             if _is_kind(txn, one.parent, is_dir=True) and child_of(txn, one.parent, one.name) is None:
-                shared = sharing.share(one.parent, Claims, is_needed=True)
+                shared = sharing.share(one.parent, Claims, session, is_needed=True)
                 if shared is not None and isinstance(shared.parts, Claims):
-                    shared.parts.add(session, one.ino, one.name, self._now_ms(), time.time_ns(), is_rename=False)
+                    shared.parts.add(session, one.ino, one.name, self._now_ms(), sharing.now_ns(), is_rename=False)
         for leased in report.ranges[: 2 * RANGES_PER_SESSION_MAX]:
             if leased.ino in sharing.inodes or _is_kind(txn, leased.ino, is_dir=False):
-                shared = sharing.share(leased.ino, ByteRanges, is_needed=True)
+                shared = sharing.share(leased.ino, ByteRanges, session, is_needed=True)
                 if shared is not None and isinstance(shared.parts, ByteRanges):
                     shared.parts.add(session, leased.start_bytes, leased.end_bytes)
+        for ino, shown_ns in report.shown_ns[: m.SHOWN_REPORTED_MAX] if takes_partial_leases(txn) else ():
+            if _is_kind(txn, ino, is_dir=True) and inodes.load(txn, ino).ctime_ns < shown_ns:
+                sharing.ahead[ino] = session
+        if not self._state.sessions.unreported:
+            sharing.resume()
 
 
 def _in_the_way(shared: Shared, session: SessionId, wanted: m.WantedRange) -> set[SessionId]:

@@ -5,7 +5,7 @@ entry. The session may not need all of these files, so it does not wait long for
 write leases of the others, and its calls on the rest wait as usual.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 import trio
@@ -19,19 +19,16 @@ _WAIT_S: Final = 1.0
 
 
 class BulkRecalls:
-    def __init__(self, nursery: trio.Nursery, leases: Leases, now_ms: Callable[[], int]) -> None:
+    def __init__(self, nursery: trio.Nursery, leases: Leases) -> None:
         self._nursery = nursery
         self._leases = leases
-        self._now_ms = now_ms
 
     async def recall(self, session: SessionId, inos: Iterable[InodeId], directories: Iterable[InodeId]) -> None:
         """Have other sessions commit and drop these inodes, and the names in the ``directories`` among them, unless
         they are contended or being changed."""
-        table, now_ms = self._leases.table, self._now_ms()
-        quiet = {
-            ino for ino in inos if not table.others_change(session, ino) and not table.written_by_many(ino, now_ms)
-        }
-        change = table.begin(session, WriteSet(inodes=quiet, directories=quiet.intersection(directories)), now_ms)
+        table, conflicts = self._leases.table, self._leases.conflicts
+        quiet = {ino for ino in inos if not table.others_change(session, ino) and not conflicts.is_contended(ino)}
+        change = table.begin(session, WriteSet(inodes=quiet, directories=quiet.intersection(directories)))
         if not change.recalls and not change.writers:
             self._leases.end(change)
             return

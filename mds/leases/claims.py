@@ -30,16 +30,21 @@ class _Claim:
 
 class Claims:
     """``committing``: names that mutations are changing, so that the store may have them before their claims end.
-    ``members``: the sessions that have had a claim since their last recall, and cache the directory's permissions."""
+    ``caching``: the sessions that may take a past claim for a lease on the directory's rights, as mounts before 0.6.0
+    do until their next recall."""
 
     def __init__(self) -> None:
-        self.members: set[SessionId] = set()
+        self.caching: set[SessionId] = set()
         self.committing: set[bytes] = set()
         self.version_seen = 0  # of the directory, when ``committing`` was last compared with the store
         self._by_name: dict[bytes, _Claim] = {}
         self._by_session: dict[SessionId, dict[InodeId, _Claim]] = {}  # the oldest first; none is empty
         self._count = 0
         self._dated_ns = 0
+
+    @property
+    def members(self) -> Collection[SessionId]:
+        return self.caching.union(self._by_session)
 
     def holders(self, name: bytes | None = None) -> Collection[SessionId]:
         """The sessions that have a claim on the name (None: on any)."""
@@ -69,7 +74,6 @@ class Claims:
                 self._free(earlier, name)
             claim.names.append(name)
             self._by_name[name] = claim
-        self.members.add(session)
         self._dated_ns = max(self._dated_ns, now_ns)
         return True
 
@@ -89,7 +93,7 @@ class Claims:
                     self._free(claim, one)
 
     def drop(self, session: SessionId) -> None:
-        self.members.discard(session)
+        self.caching.discard(session)
         for ino in tuple(self._by_session.get(session, ())):
             self.end(session, ino)
 

@@ -23,6 +23,7 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 import errno
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 import msgspec
 import trio
@@ -31,17 +32,21 @@ from shoalfs.base.errors import NotLeader
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX
 from shoalfs.base.method import Message
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.bulk_recalls import BulkRecalls
+from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
+from shoalfs.mds.leases.conflicts import Conflicts
 from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.kept_replies import Kept
 from shoalfs.mds.leases.layout_turns import LayoutTurns
-from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
+from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.sharing import ATTRIBUTES, Sharing, View
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, View
+from shoalfs.mds.leases.signals import Signal
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
 from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
@@ -50,6 +55,8 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
 
 log = logging.getLogger("shoal.mds.coherence")
+
+THROUGH_MS: Final = 1_000  # a mount that is refused the write lease of a contended file asks again after this, at most
 
 
 class _Made(Message, frozen=True):
@@ -104,6 +111,8 @@ class Admission:
             return (), ()
         leased: tuple[bool, ...] = ()
         directories: tuple[InodeId, ...] = ()
+        if outcomes is not None:
+            self._coherence.sharing.applied(change, self._commands, outcomes)
         if outcomes is not None and change.session:
             stepped: set[InodeId] = set()
             leased = self._coherence.lease_outcomes(change, self._commands, outcomes, stepped)
@@ -117,24 +126,30 @@ class Coherence:
     """``is_over``: there is another leadership, as ``is_current`` says."""
 
     def __init__(
-        self, nursery: trio.Nursery, sessions: SessionTable, is_current: Callable[[], bool], now_ms: Callable[[], int]
+        self,
+        nursery: trio.Nursery,
+        sessions: SessionTable,
+        is_current: Callable[[], bool],
+        now_ms: Callable[[], int],
+        dating: Dating | None = None,
     ) -> None:
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX)
-        self.recalls = Recalls(nursery, sessions, is_current)
+        self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write)
         self.needs = sessions.needs
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
-        self.sharing = Sharing(nursery, self, now_ms)
-        self.bulk = BulkRecalls(nursery, self, now_ms)
-        self.looks = Looks(self, self.sharing, now_ms)
-        self.turns = LayoutTurns(nursery, self, sessions, now_ms)
+        self.sharing = Sharing(nursery, self, now_ms, dating or Dating())
+        self.conflicts = Conflicts(self.sharing.calm)
+        self.bulk = BulkRecalls(nursery, self)
+        self.looks = Looks(self)
+        self.turns = LayoutTurns(nursery, self, sessions)
         self._sessions = sessions
         self._is_current = is_current
-        self._ended = trio.lowlevel.ParkingLot()  # tasks that wait for a change to end
+        self._ended = Signal()  # is set and replaced when a change ends
         self._grace = Grace(sessions, is_current)
         # Inodes whose write lease is being recalled. Invariant: its holder was asked, and gets no new one meanwhile.
-        self._writing_back: dict[InodeId, trio.Event] = {}
+        self._writing_back: dict[InodeId, Signal] = {}
 
     @property
     def is_over(self) -> bool:
@@ -146,19 +161,20 @@ class Coherence:
         session = request.session
         # In a grace period, a session may have created files there that it has not reported yet.
         name_leased = not self._sessions.in_grace(session) and self.table.lease_names(
-            session, request.parent, request.name, self._now_ms()
+            session, request.parent, request.name
         )
         leased = inode is not None and self.lease(session, inode)
         self._relieve(session)
-        return m.LookedUp(inode, leased, name_leased, self.sharing.used(session, request.parent))
+        self.conflicts.read(request.parent, session, is_poll=inode is None)
+        return m.LookedUp(inode, leased, name_leased, request.parent in self.sharing.inodes)
 
     def found_many(self, request: m.LookupMany, answer: StoredFoundMany) -> StoredFoundMany:
-        session, now_ms, items = request.session, self._now_ms(), []
+        session, items = request.session, []
         is_known = not self._sessions.in_grace(session)
         for (parent, name), item in zip(request.items, answer.items, strict=False):
             prefix = None if item.inode is None else _inode_prefix.decode(item.inode)
             is_name = item.errno in (0, errno.ENOENT) and name not in (b".", b"..")
-            name_leased = is_known and is_name and self.table.lease_names(session, parent, name, now_ms)
+            name_leased = is_known and is_name and self.table.lease_names(session, parent, name)
             leased = (
                 is_known and prefix is not None and self._may_last(session, prefix) and self._lease(session, prefix)
             )
@@ -189,13 +205,13 @@ class Coherence:
         if not session:
             return listing
         grace = self._sessions.in_grace(session)
-        self.sharing.used(session, request.ino)
+        self.conflicts.read(request.ino, session)
         inos = [_inode_prefix.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
         if request.is_uncached and not grace:
             return msgspec.structs.replace(
                 listing, unleased=tuple(self.table.lease_inodes(session, inos, dry_run=True))
             )
-        leased = not grace and self.table.lease_names(session, request.ino, None, self._now_ms())
+        leased = not grace and self.table.lease_names(session, request.ino, None)
         unleased = inos if grace else self.table.lease_inodes(session, inos)
         self._relieve(session)
         return msgspec.structs.replace(listing, leased=leased, unleased=tuple(unleased))
@@ -261,7 +277,7 @@ class Coherence:
         granted = [
             self._sessions.hold(session, ino)
             and self.table.lease_write(session, ino)
-            and (not is_dir or self.table.hold_names(session, ino, self._now_ms()))
+            and (not is_dir or self.table.hold_names(session, ino))
             for ino, is_dir in reply.made
         ]
         return all(granted)
@@ -289,7 +305,7 @@ class Coherence:
 
     def attributes_changed(self, ino: InodeId) -> None:
         """Invalidate an inode in all caches, in the background: no client has to wait for this change."""
-        change = self.table.begin(SessionId(0), WriteSet(inodes={ino}), self._now_ms())
+        change = self.table.begin(SessionId(0), WriteSet(inodes={ino}))
         if change.recalls:
             self._recall(change, self.end)
         else:
@@ -324,24 +340,20 @@ class Coherence:
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
-        free = ino not in self._writing_back and not self.table.written_by_many(ino, self._now_ms())
+        free = ino not in self._writing_back and not self.conflicts.is_contended(ino)
         return free and not self._sessions.in_grace(session) and self.table.lease_write(session, ino)
 
     def lease_free(self, request: m.LeaseFree) -> m.FreeLeased:
         """Grant write leases that take no recall."""
 
-        session, table, now_ms = request.session, self.table, self._now_ms()
+        session, table = request.session, self.table
         if self._sessions.in_grace(session):
             return m.FreeLeased(())
 
         def grant(inos: Iterable[InodeId]) -> list[InodeId]:
             granted = []
             for ino in inos:
-                if (
-                    ino in self._writing_back
-                    or table.written_by_many(ino, now_ms)
-                    or not table.lease_write(session, ino)
-                ):
+                if ino in self._writing_back or self.conflicts.is_contended(ino) or not table.lease_write(session, ino):
                     continue
                 if self._sessions.hold(session, ino):
                     granted.append(ino)
@@ -352,31 +364,39 @@ class Coherence:
         needed = grant(request.needed)
         return m.FreeLeased((*needed, *(grant(request.wanted) if len(needed) == len(request.needed) else ())))
 
-    async def lease_write(self, session: SessionId, ino: InodeId, *, directory: bool) -> m.WriteLeased:
+    async def lease_write(
+        self, session: SessionId, ino: InodeId, *, directory: bool, replaces: bool = False
+    ) -> m.WriteLeased:
         """Grant the write lease, once no other session holds any lease on the inode or, for a directory, on its names;
         then the session gets one on these, too. Raises NotLeader. Cancelled: nothing is left behind."""
-        through_ms = self.table.written_by_many(ino, self._now_ms())
-        if through_ms and directory:
-            self.sharing.share(ino, Claims)
-        if (shared := self.sharing.inodes.get(ino)) is not None:
-            if directory:
+        conflicts, is_in_grace = self.conflicts, self._sessions.in_grace(session)
+        if self.table.holders(ino, names=True) - {session} and ino not in self.sharing.inodes:
+            conflicts.recalled_caches(ino, session, for_lease=True)
+        is_contended = conflicts.is_contended(ino) and not is_in_grace and not is_shown(ino)
+        has_writers = bool(conflicts.turns(ino, session))
+        if is_contended and (directory or (has_writers and not replaces)):
+            self.sharing.share(ino, Claims if directory else ByteRanges, session)
+        if (shared := self.sharing.inodes.get(ino)) is not None and directory:
+            with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
                 await shared.ready.wait()  # or the claim that follows is refused
-            return m.WriteLeased(granted=False, through_ms=0 if directory else CONTENDED_MS, is_shared=directory)
-        if through_ms or self._sessions.in_grace(session):
-            return m.WriteLeased(granted=False, through_ms=through_ms)
+            return m.WriteLeased(granted=False, is_shared=True)
+        if shared is not None or (is_contended and not directory and (has_writers or not replaces)):
+            return m.WriteLeased(granted=False, through_ms=THROUGH_MS)
+        if is_in_grace:
+            return m.WriteLeased(granted=False)
         if ino in self._writing_back:
             with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
                 await self._writing_back[ino].wait()
             self._check_current()
         wanted = WriteSet(inodes={ino}, directories={ino} if directory else set())
-        change = self.table.begin(session, wanted, self._now_ms())
+        change = self.table.begin(session, wanted)
         try:
             await self.wait_settled(change)
             self._check_current()
             granted = ino not in self._writing_back and self.table.lease_write(session, ino)
         finally:
             self.end(change)
-        if granted and directory and not self.table.hold_names(session, ino, self._now_ms()):
+        if granted and directory and not self.table.hold_names(session, ino):
             self.table.drop_write(session, ino)
             granted = False
         return m.WriteLeased(granted)
@@ -388,7 +408,7 @@ class Coherence:
             if not self.table.lease_write(session, ino):
                 log.warning("session %d has uncommitted writes to inode %d without a lease", session, ino)
 
-    def recall_write(self, writer: SessionId, ino: InodeId) -> trio.Event:
+    def recall_write(self, writer: SessionId, ino: InodeId) -> Signal:
         """Recall the write lease, unless that is under way; the event: it is done. The holder keeps nothing that is
         written after the recall, so later callers need no second one."""
         if ino not in self._writing_back:
@@ -397,13 +417,13 @@ class Coherence:
 
     def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:
         """Returns what ends it."""
-        self._writing_back[ino] = trio.Event()
+        self._writing_back[ino] = Signal()
 
         def done() -> None:
             self.table.drop_write(writer, ino)
             self._writing_back.pop(ino).set()
 
-        self.table.called_back(ino, self._now_ms())
+        self.conflicts.recalled_write(ino, writer)
         self.contention.recalled(ino)
         return done
 
@@ -418,8 +438,8 @@ class Coherence:
             return None
         if self.table.written_directory(session, touched) is not None or self.sharing.claimed(session, touched):
             return None
-        change = self.table.begin(session, touched, self._now_ms())
-        if change.recalls or change.writers or self.sharing.begin(change, commands, view):
+        change = self.table.begin(session, touched)
+        if change.writers or self.sharing.begin(change, commands, view) or change.recalls:
             self.end(change)
             return None
         return Admission(self, change, commands)
@@ -439,15 +459,15 @@ class Coherence:
             elif (claimed := self.sharing.claimed(session, touched)) is not None:
                 await self.settle(session, *claimed)
             elif self.table.blocked(touched) or self.turns.holds_back(session, touched):
-                await self._ended.park()
+                await self._ended.wait()
             else:
                 break
             self._check_current()
-        change = self.table.begin(session, touched, self._now_ms())
+        change = self.table.begin(session, touched)
         try:
             holders = self.sharing.begin(change, commands, view)
-            for directory in change.contended:
-                self.sharing.share(directory, Claims)
+            if change.recalls and session:
+                self.sharing.count_recalls(change)
             if change.recalls or change.writers or holders:
                 await self.wait_settled(change)
                 for shared, sessions in holders:
@@ -461,7 +481,9 @@ class Coherence:
     def end(self, change: Change) -> None:
         self.sharing.end(change)
         self.table.end(change)
-        self._ended.unpark_all()
+        if self._ended.wakers:
+            self._ended.set()
+            self._ended = Signal()
 
     async def wait_settled(self, change: Change) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
@@ -477,7 +499,7 @@ class Coherence:
                     await event.wait()
 
     async def _wait_recalled(self, change: Change) -> None:
-        dropped = trio.Event()
+        dropped = Signal()
         ino = next(iter(change.recalls.values())).subject
         self.contention.recalled(ino, len(change.recalls))
         wait = self.holdups.begin(change.session, change.recalls, "cache", ino)
@@ -495,7 +517,7 @@ class Coherence:
                         self.holdups.end(wait, session)
                     then(change)
 
-            self.recalls.push(session, what, acknowledged)
+            self.recalls.push(session, what, acknowledged, marks=change)
 
     def _check_current(self) -> None:
         if self.is_over:
@@ -508,6 +530,8 @@ class Coherence:
         self.table.forget(session)
         self.sharing.ended(session)
         self.recalls.ended(session)
+        if self._sessions.unreported <= {session}:
+            self.sharing.resume()
 
     def evict(self, session: SessionId, dropped: Callable[[], None]) -> None:
         """Have the session drop all caches; ``dropped`` is called when it has done so, is silent, or has ended."""

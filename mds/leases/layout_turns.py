@@ -7,7 +7,7 @@ After a refusal it therefore gets a **turn**: no other session changes or leases
 Only fairness depends on the turn. If it runs out, the commit is refused again and gets another.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -29,13 +29,10 @@ _commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
 class LayoutTurns:
     """``nursery`` runs a timer for each turn."""
 
-    def __init__(
-        self, nursery: trio.Nursery, leases: Leases, sessions: SessionTable, now_ms: Callable[[], int]
-    ) -> None:
+    def __init__(self, nursery: trio.Nursery, leases: Leases, sessions: SessionTable) -> None:
         self._nursery = nursery
         self._leases = leases
         self._sessions = sessions
-        self._now_ms = now_ms
         self._turns: dict[InodeId, tuple[Change, trio.Event]] = {}  # the marks of each, and whether it has ended
 
     def holds_back(self, session: SessionId, touched: WriteSet) -> bool:
@@ -59,7 +56,7 @@ class LayoutTurns:
         except msgspec.DecodeError:
             return  # a repetition gets the first outcome, whatever its request is
         if ino not in self._turns:
-            marks = self._leases.table.begin(refused.session, WriteSet(inodes={ino}), self._now_ms())
+            marks = self._leases.table.begin(refused.session, WriteSet(inodes={ino}))
             self._turns[ino] = marks, trio.Event()
             self._nursery.start_soon(self._end_in_time, ino, self._turns[ino][1])
 

@@ -48,25 +48,16 @@ from shoalfs.mds.ops.write_set import Name, WriteSet
 
 T = TypeVar("T")
 
-CONTENDED_NAMES: Final = 16
-CONTENDED_MS: Final = 1_000
-"""A directory is **contended** when one session had to drop CONTENDED_NAMES names in it within CONTENDED_MS, a round
-trip each. It is then shared (`mds/leases/sharing.py`)."""
-_CONTENDED_MAX: Final = 65_536  # inodes whose recalls are remembered
 _UNHELD: Final[frozenset[SessionId]] = frozenset()
-CONTENDED_WRITES: Final = 8
-"""A file whose write lease was recalled so often within CONTENDED_MS is contended for as long: no session gets the
-lease, and clients commit each write."""
 
 
 @dataclass(slots=True)
 class _Held:
-    """The leases of one session, the least recently requested or used first. ``names``: with the number of names that
-    it had to drop there, and since when. ``until_closed``: those of ``inodes`` without a name, which end with the last
-    close. ``surplus``: old ones that are being recalled, if any."""
+    """The leases of one session, the least recently requested or used first. ``until_closed``: those of ``inodes``
+    without a name, which end with the last close. ``surplus``: old ones that are being recalled, if any."""
 
     inodes: dict[InodeId, None] = field(default_factory=dict)
-    names: dict[InodeId, tuple[int, int]] = field(default_factory=dict)
+    names: dict[InodeId, None] = field(default_factory=dict)
     writes: set[InodeId] = field(default_factory=set)
     until_closed: set[InodeId] = field(default_factory=set)
     surplus: WriteSet | None = None
@@ -76,14 +67,19 @@ class _Held:
 class Change:
     """A mutation between its admission and its end. ``recalls``: what each session has to drop before it may be
     applied, until the session acknowledges. ``writers``: which session has to commit its written bytes of which
-    inode. ``contended``: directories in which it has found contention."""
+    inode."""
 
     session: SessionId  # whose leases stay; 0: of no session
     touched: WriteSet
     recalls: dict[SessionId, WriteSet] = field(default_factory=dict)
     writers: dict[InodeId, SessionId] = field(default_factory=dict)
-    contended: frozenset[InodeId] = frozenset()
     ended: bool = False
+
+    def recall_of(self, session: SessionId) -> WriteSet:
+        recall = self.recalls.get(session)
+        if recall is None:
+            recall = self.recalls[session] = WriteSet()
+        return recall
 
 
 class LeaseTable:
@@ -107,8 +103,6 @@ class LeaseTable:
         self._changing_inodes: dict[InodeId, int] = {}
         self._changing_by: dict[tuple[InodeId, SessionId], int] = {}  # the same, by the session of the change
         self._changing_directories: dict[InodeId, int] = {}
-        # How often the write lease on each was recalled, and since when.
-        self._called_back: dict[InodeId, tuple[int, int]] = {}
 
     # --- leases ------------------------------------------------------------------------------------------------------
 
@@ -158,29 +152,29 @@ class LeaseTable:
                     others.add(session)
         return refused + self._compact.grant(session, as_bits)
 
-    def lease_names(self, session: SessionId, directory: InodeId, name: bytes | None, now_ms: int) -> bool:
+    def lease_names(self, session: SessionId, directory: InodeId, name: bytes | None) -> bool:
         """Grant a lease on all names of ``directory``. False: the session may not cache what was found for ``name``
         (None: for all of them)."""
-        if not self.hold_names(session, directory, now_ms):
+        if not self.hold_names(session, directory):
             return False
         if name is not None:
             return (directory, name) not in self._changing_names and name != SNAPSHOTS_NAME
         return directory not in self._names_changing_in
 
-    def hold_names(self, session: SessionId, directory: InodeId, now_ms: int) -> bool:
+    def hold_names(self, session: SessionId, directory: InodeId) -> bool:
         """As :meth:`lease_names`, if nothing was found yet. False: the session has no lease."""
         if directory in self._changing_directories:
             return False
         if self._writers.get(directory, session) != session or is_list(directory):
             return False
         held = self._held_by(session)
-        changes = held.names.pop(directory, None)
-        if changes is None:
-            if len(held.names) >= self._max:
-                return False
-            changes = 0, now_ms
+        if directory in held.names:
+            del held.names[directory]
+        elif len(held.names) >= self._max:
+            return False
+        else:
             self._names_holders.setdefault(directory, set()).add(session)
-        held.names[directory] = changes
+        held.names[directory] = None
         return True
 
     def lease_write(self, session: SessionId, ino: InodeId) -> bool:
@@ -240,21 +234,6 @@ class LeaseTable:
         if self._writers.get(ino) == session:
             del self._writers[ino]
             self._held[session].writes.discard(ino)
-
-    def called_back(self, ino: InodeId, now_ms: int) -> None:
-        """Record that the write lease on ``ino`` is being recalled."""
-        count, since_ms = self._called_back.pop(ino, (0, now_ms))
-        if now_ms - since_ms > CONTENDED_MS:
-            count, since_ms = 0, now_ms
-        # From the moment at which it becomes contended, the time counts again.
-        self._called_back[ino] = (count + 1, now_ms if count + 1 == CONTENDED_WRITES else since_ms)
-        if len(self._called_back) > _CONTENDED_MAX:
-            del self._called_back[next(iter(self._called_back))]
-
-    def written_by_many(self, ino: InodeId, now_ms: int) -> int:
-        """For how many milliseconds from now no session gets the write lease, because it is contended."""
-        count, since_ms = self._called_back.get(ino, (0, 0))
-        return max(0, since_ms + CONTENDED_MS - now_ms) if count >= CONTENDED_WRITES else 0
 
     def removed(self, ino: InodeId) -> None:
         """The inode does not exist any more. Nothing of it can change, so its leases end without a recall."""
@@ -344,7 +323,7 @@ class LeaseTable:
         """Whether a name in ``touched`` is being changed: then try again when a change has ended."""
         return not self._changing_names.isdisjoint(touched.names)
 
-    def begin(self, session: SessionId, touched: WriteSet, now_ms: int) -> Change:
+    def begin(self, session: SessionId, touched: WriteSet) -> Change:
         """Admit a mutation of ``session``, which must not be blocked, and mark what it touches."""
         assert not self.blocked(touched)
         change = Change(session, touched)
@@ -352,20 +331,18 @@ class LeaseTable:
         for ino in touched.inodes if held is None else touched.inodes - held.writes:
             for holder in self.holders(ino):
                 if holder != session:
-                    _of(change, holder).inodes.add(ino)
+                    change.recall_of(holder).inodes.add(ino)
             writer = self._writers.get(ino, session)
             if writer != session:
                 change.writers[ino] = writer
         for directory in touched.directories:
             for holder in self._names_holders.get(directory, ()):
                 if holder != session:
-                    _of(change, holder).directories.add(directory)
+                    change.recall_of(holder).directories.add(directory)
         for name in touched.names:
             for holder in self._names_holders.get(name[0], ()):
                 if holder != session:
-                    _of(change, holder).names.add(name)
-                    if _count_recall(self._held[holder], name[0], now_ms) > CONTENDED_NAMES:
-                        change.contended |= {name[0]}
+                    change.recall_of(holder).names.add(name)
         self.replies.changing(chain(touched.inodes, touched.directories, map(itemgetter(0), touched.names)))
         self._mark(change)
         return change
@@ -427,22 +404,6 @@ class LeaseTable:
             count(self._names_changing_in, map(itemgetter(0), touched.names))
         if touched.directories:
             count(self._changing_directories, touched.directories)
-
-
-def _count_recall(held: _Held, directory: InodeId, now_ms: int) -> int:
-    """Returns how many names there the holder has had to drop within CONTENDED_MS."""
-    changes, since_ms = held.names[directory]
-    if now_ms - since_ms > CONTENDED_MS:
-        changes, since_ms = 0, now_ms
-    held.names[directory] = (changes + 1, since_ms)
-    return changes + 1
-
-
-def _of(change: Change, session: SessionId) -> WriteSet:
-    recall = change.recalls.get(session)
-    if recall is None:
-        recall = change.recalls[session] = WriteSet()
-    return recall
 
 
 def _discard(holders: dict[InodeId, set[SessionId]], ino: InodeId, session: SessionId) -> None:

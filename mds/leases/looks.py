@@ -2,10 +2,9 @@
 
 The leader asks the holder what its programs see. If the store has the same, or differs only in the directory's size and
 times, the reader gets its reply without any commit. Otherwise, and for a listing, the holder commits and keeps the
-lease. A holder that has paused gives the lease up instead, so that readers may cache.
+lease. The lease is recalled instead if the holder has paused, or if the directory is contended.
 """
 
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -13,8 +12,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.claims import Claims
-from shoalfs.mds.leases.sharing import ATTRIBUTES, LOOKS_PER_S_MAX, Leases, Sharing
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases
 
 
 def _rights(inode: m.Inode) -> tuple[object, ...]:
@@ -22,12 +20,8 @@ def _rights(inode: m.Inode) -> tuple[object, ...]:
 
 
 class Looks:
-    def __init__(self, leases: Leases, sharing: Sharing, now_ms: Callable[[], int]) -> None:
+    def __init__(self, leases: Leases) -> None:
         self._leases = leases
-        self._sharing = sharing
-        self._now_ms = now_ms
-        self._second = 0
-        self._counts: Counter[InodeId] = Counter()  # in that second
 
     async def answer(
         self,
@@ -47,8 +41,8 @@ class Looks:
             return None
         if _rights(stored) == _rights(seen.directory):
             reply = read()
-            if isinstance(reply, m.Entry):
-                return reply if reply.leased else m.Entry(_with_entries(reply.inode, seen.directory))
+            if isinstance(reply, m.Stat):
+                return reply if reply.leased else m.Stat(_with_entries(reply.inode, seen.directory))
             if reply is None or seen.child == (0 if reply.inode is None else reply.inode.ino):
                 return reply
         return read() if await self._look(session, directory, None) else None
@@ -58,21 +52,17 @@ class Looks:
         holder = self._leases.table.writer(directory)
         if holder is None or holder == session:
             return None
-        if (second := self._now_ms() // 1000) != self._second:
-            self._second, self._counts = second, Counter()
-        self._counts[directory] += 1
-        if self._counts[directory] > LOOKS_PER_S_MAX:
-            self._sharing.share(directory, Claims)
+        conflicts = self._leases.conflicts
+        if not conflicts.may_look(directory):
             return None
-
-        def release(reply: m.WrittenBack) -> None:
-            """As soon as the reply arrives: the holder's next request may be for a new lease."""
-            for ino in reply.released:
-                self._leases.table.drop_write(holder, ino)
-
         with self._leases.holdups.waiting(session, holder, "write", directory):
-            seen = await self._leases.recalls.look(holder, directory, m.Look(name), release)
-        return seen if seen is not None and seen.directory is not None and seen.done else None
+            seen = await self._leases.recalls.look(holder, directory, m.Look(name))
+        if seen is None or seen.directory is None or not seen.done:
+            return None
+        conflicts.looked(directory, holder, seen.directory.size_bytes)
+        if seen.released:  # it has committed a file for this reader
+            conflicts.add(directory, holder)
+        return seen
 
 
 def _with_entries(stored: m.Inode, shown: m.Inode) -> m.Inode:

@@ -12,15 +12,18 @@ answered before it has acknowledged them (:meth:`Recalls.catch_up`).
 The recall of a write lease (:meth:`Recalls.write_back`) is a message of its own, because a client may need long to
 commit its written bytes, and no acknowledgement may wait for that. It is repeated as long as the client makes progress,
 and ends only with the reply or with the session.
+
+The first attempt of each takes no task.
 """
 
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Any, Final, Generic
 
 import trio
 
@@ -33,7 +36,9 @@ from shoalfs.base.limits import (
     WRITE_BACK_STALL_TTLS,
 )
 from shoalfs.base.method import A, Method, Q
+from shoalfs.mds.leases.lease_table import Change
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.leases.signals import Signal
 from shoalfs.mds.messages import (
     ALL_WRITES,
     INVALIDATE,
@@ -45,7 +50,7 @@ from shoalfs.mds.messages import (
     WrittenBack,
 )
 from shoalfs.mds.ops.write_set import WriteSet
-from shoalfs.transport.rpc.server import Connection
+from shoalfs.transport.rpc.server import Connection, Reply
 
 RECALLED_PER_MESSAGE_MAX: Final = 4_096  # names and inodes in one invalidation, so that it fits a frame
 RECALL_ATTEMPT_MS: Final = 2_000  # the shortest wait for the acknowledgement of an invalidation
@@ -63,25 +68,55 @@ class _Recall:
     what: WriteSet
     everything: bool
     acknowledged: Callable[[], None]
+    marks: Change | None
+
+    def covers(self, what: WriteSet) -> bool:
+        """Whether it ends these leases, and none of them can have been granted since it began."""
+        own, is_marked = self.what, self.marks is not None and not self.marks.ended
+        return (
+            is_marked and what.names <= own.names and what.inodes <= own.inodes and what.directories <= own.directories
+        )
 
 
 @dataclass(slots=True)
 class _Line:
     waiting: list[_Recall] = field(default_factory=list)
-    busy: bool = False  # a task is sending
+    sent: list[_Recall] = field(default_factory=list)  # those of the message in flight
+
+
+@dataclass(slots=True, eq=False)
+class _Asked(Generic[Q, A]):
+    """``on_answer`` is called before any later request of the session is carried out."""
+
+    session: SessionId
+    method: Method[Q, A]
+    request: Q
+    attempt_ms: int
+    on_answer: Callable[[A], None]
+    until_silent: bool
+
+    def timeout_ms(self, left_ms: int) -> int:
+        return min(max(self.attempt_ms, left_ms), REQUEST_TIMEOUT_MS_MAX)
 
 
 class Recalls:
     """``nursery`` runs them; ``sessions`` is the leader's memory. Once ``is_current`` returns False, nothing is sent
-    any more, and all callers return."""
+    any more, and all callers return. ``on_released`` gets each write lease that a session gives up in a reply."""
 
-    def __init__(self, nursery: trio.Nursery, sessions: SessionTable, is_current: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        sessions: SessionTable,
+        is_current: Callable[[], bool],
+        on_released: Callable[[SessionId, InodeId], None] = lambda *_: None,
+    ) -> None:
+        self._on_released = on_released
         self._nursery = nursery
         self._sessions = sessions
         self._is_current = is_current
         self._links: dict[SessionId, Connection] = {}
         self._lines: dict[SessionId, _Line] = {}
-        self._attempts: dict[trio.CancelScope, SessionId] = {}
+        self._attempts: dict[_Asked[Any, Any], Callable[[], None]] = {}  # each with what gives it up
         self._missed: dict[SessionId, WriteSet] = {}  # whole directories instead of names, so the leases bound them
         self._replayed: Counter[SessionId] = Counter()  # recalls of what was missed, until they end; no zero entries
         self.sent = 0  # messages
@@ -105,9 +140,8 @@ class Recalls:
 
     def end_attempts(self, session: SessionId) -> None:
         """No reply will come over the connection that they use."""
-        for attempt, asked in self._attempts.items():
-            if asked == session:
-                attempt.cancel()
+        for give_up in [one for asked, one in self._attempts.items() if asked.session == session]:
+            give_up()
 
     def link(self, session: SessionId) -> Connection | None:
         """The connection over which the session's last request arrived."""
@@ -133,30 +167,27 @@ class Recalls:
             del self._replayed[session]
 
     def push(
-        self, session: SessionId, what: WriteSet, acknowledged: Callable[[], None], *, everything: bool = False
+        self,
+        session: SessionId,
+        what: WriteSet,
+        acknowledged: Callable[[], None],
+        *,
+        everything: bool = False,
+        marks: Change | None = None,
     ) -> None:
         """Have the session drop ``what``. ``acknowledged`` is called once it has, once it is silent, or once it or the
-        leadership has ended."""
-        line = self._lines.setdefault(session, _Line())
-        line.waiting.append(_Recall(what, everything, acknowledged))
-        if not line.busy:
-            line.busy = True
-            self._nursery.start_soon(self._recall_all, session, line)
+        leadership has ended. ``marks``: until its end, nothing of ``what`` is leased again."""
+        recall = _Recall(what, everything, acknowledged, marks)
+        if (line := self._lines.get(session)) is None:
+            line = self._lines[session] = _Line([recall])
+            self._recall(session, line)
+        elif not everything and line.sent and line.sent[0].covers(what):
+            line.sent.append(recall)
+        else:
+            line.waiting.append(recall)
 
-    async def _recall_all(self, session: SessionId, line: _Line) -> None:
-        try:
-            while line.waiting:
-                batch = _take_batch(line.waiting)
-                await self._recall(session, batch)
-                for recall in batch:
-                    recall.acknowledged()
-        finally:
-            line.busy = False
-        if self._lines.get(session) is line:
-            del self._lines[session]
-
-    async def _recall(self, session: SessionId, batch: list[_Recall]) -> None:
-        """Return when the session has acknowledged, is silent, or has ended."""
+    def _recall(self, session: SessionId, line: _Line) -> None:
+        batch = line.sent = _take_batch(line.waiting)
         what = WriteSet()
         for recall in batch:
             what.add(recall.what)
@@ -175,16 +206,33 @@ class Recalls:
                 if not self._sessions.hold(session, ino):
                     log.warning("session %d has too many files open", session)
 
-        reply = await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens, until_silent=True)
-        if reply is None and self._sessions.accepts(session):
-            missed = self._missed.setdefault(session, WriteSet())
-            missed.inodes.update(what.inodes)
-            missed.directories.update(what.directories, (directory for directory, _ in what.names))
+        def ended(reply: Invalidated | None) -> None:
+            if reply is None and self._sessions.accepts(session):
+                missed = self._missed.setdefault(session, WriteSet())
+                missed.inodes.update(what.inodes)
+                missed.directories.update(what.directories, (directory for directory, _ in what.names))
+            line.sent = []
+            for recall in batch:
+                recall.acknowledged()
+            if line.waiting:
+                self._recall(session, line)
+            else:
+                del self._lines[session]
+
+        self._begin(_Asked(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens, until_silent=True), ended)
 
     def write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
         """Have the session commit its written bytes of ``ino``. ``done`` is called once it keeps none, or once it or
         the leadership has ended."""
-        self._nursery.start_soon(self._write_back, session, ino, done)
+        again_s = trio.current_time() + _ASK_AGAIN_S
+
+        def ended(reply: WrittenBack | None) -> None:
+            if reply is None or reply.done:
+                done()
+            else:
+                self._start(partial(self._write_back, session, ino, done, reply.progress, again_s))
+
+        self._begin(self._for_write_back(WriteBack(session, ino)), ended)
 
     def write_back_many(self, recalls: Iterable[tuple[SessionId, InodeId, Callable[[], None]]]) -> None:
         """As :meth:`write_back` for each. One message is enough for all inodes of which a session keeps nothing."""
@@ -204,8 +252,13 @@ class Recalls:
             else:
                 self.write_back(session, ino, call)
 
-    async def _write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
-        sessions, progress, since_ms = self._sessions, None, 0
+    async def _write_back(
+        self, session: SessionId, ino: InodeId, done: Callable[[], None], progress: int, again_s: float
+    ) -> None:
+        """The session has replied that it needs more time."""
+        sessions = self._sessions
+        since_ms = sessions.contact_ms(session) if sessions.knows(session) else 0
+        await trio.sleep_until(again_s)
         while (reply := await self._ask_write_back(WriteBack(session, ino))) is not None and not reply.done:
             if not sessions.knows(session):
                 break
@@ -225,26 +278,38 @@ class Recalls:
                 return reply
 
     async def _ask_write_back(self, request: WriteBack, *, until_silent: bool = False) -> WrittenBack | None:
-        attempt_ms, sent = int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS), trio.current_time()
-        reply = await self._call(request.session, WRITE_BACK, request, attempt_ms, until_silent=until_silent)
+        sent = trio.current_time()
+        reply = await self._call(self._for_write_back(request, until_silent=until_silent))
         if reply is not None and not reply.done:
             await trio.sleep_until(sent + _ASK_AGAIN_S)
         return reply
 
-    async def look(
-        self, session: SessionId, directory: InodeId, look: Look, on_answer: Callable[[WrittenBack], None]
-    ) -> WrittenBack | None:
+    def _for_write_back(self, request: WriteBack, *, until_silent: bool = False) -> _Asked[WriteBack, WrittenBack]:
+        session, attempt_ms = request.session, int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS)
+        return _Asked(session, WRITE_BACK, request, attempt_ms, partial(self._release, session), until_silent)
+
+    def _release(self, session: SessionId, reply: WrittenBack) -> None:
+        """As soon as the reply arrives: the session's next request may be for a new lease."""
+        for ino in reply.released:
+            self._on_released(session, ino)
+
+    async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
         """Query the holder of a directory's write lease, without retries and without revoking the lease.
         Returns None if it is not connected or the request fails: the caller must then recall the lease."""
-        if (link := self._links.get(session)) is None:
-            return None
-        self.sent += 1
-        try:
-            request = WriteBack(session, directory, look)
-            return (await link.call(WRITE_BACK, request, timeout_ms=_LOOK_MS, on_answer=on_answer)).body
-        except ShoalError as error:
-            log.debug("session %d did not report on directory %d: %s", session, directory, error)
-            return None
+        link, answered, seen = self._links.get(session), Signal(), None
+
+        def done(reply: Reply[WrittenBack] | ShoalError) -> None:
+            nonlocal seen
+            if isinstance(reply, ShoalError):
+                log.debug("session %d did not report on directory %d: %s", session, directory, reply)
+            else:
+                self._release(session, seen := reply.body)
+            answered.set()
+
+        if link and link.begin_call(WRITE_BACK, WriteBack(session, directory, look), done, timeout_ms=_LOOK_MS):
+            self.sent += 1
+            await answered.wait()
+        return seen
 
     async def end_credits(self, session: SessionId) -> None:
         """Notify the session that a quota was set, with one attempt. If that fails, its credits are bounded."""
@@ -256,39 +321,62 @@ class Recalls:
         except ShoalError as error:
             log.debug("session %d has not heard of a new quota: %s", session, error)
 
-    async def _call(
-        self,
-        session: SessionId,
-        method: Method[Q, A],
-        request: Q,
-        attempt_ms: int,
-        on_answer: Callable[[A], None] | None = None,
-        *,
-        until_silent: bool,
-    ) -> A | None:
+    def _begin(self, asked: _Asked[Q, A], ended: Callable[[A | None], None]) -> None:
+        """As :meth:`_call`. ``ended`` gets the result later."""
+        session, sessions, link = asked.session, self._sessions, self._links.get(asked.session)
+        is_live = self._is_current() and sessions.knows(session) and session not in sessions.silent
+        since_ms = sessions.contact_ms(session) if is_live else None
+
+        async def repeat() -> None:
+            ended(await self._call(replace(asked), since_ms))  # a late reply to the first attempt counts for nothing
+
+        def give_up() -> None:
+            if self._attempts.pop(asked, None) is not None:
+                self._start(repeat)
+
+        def answered(reply: Reply[A] | ShoalError) -> None:
+            if isinstance(reply, ShoalError):
+                log.debug("session %d did not acknowledge: %s", session, reply)
+                give_up()
+            elif self._attempts.pop(asked, None) is not None:
+                asked.on_answer(reply.body)
+                ended(reply.body)
+
+        self._attempts[asked] = give_up
+        timeout_ms = asked.timeout_ms(int(sessions.ttl_ms * RECALL_TIMEOUT_TTLS))
+        if is_live and link and link.begin_call(asked.method, asked.request, answered, timeout_ms=timeout_ms):
+            self.sent += 1
+        else:
+            give_up()
+
+    def _start(self, function: Callable[[], Awaitable[None]]) -> None:
+        with suppress(RuntimeError):  # the nursery is closed: a node that ends closes its connections last
+            self._nursery.start_soon(function)
+
+    async def _call(self, asked: _Asked[Q, A], since_ms: int | None = None) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended, or, with
         ``until_silent``, once the session is silent. An attempt lasts until the session would be fenced, at least
         ``attempt_ms``: the next would make the client begin again."""
-        sessions, since_ms = self._sessions, None
+        session, method, sessions = asked.session, asked.method, self._sessions
         while self._is_current() and sessions.knows(session):
             is_silent = session in sessions.silent
-            if is_silent and until_silent:
+            if is_silent and asked.until_silent:
                 break
             since_ms = sessions.contact_ms(session) if since_ms is None or is_silent else since_ms
             left_ms = int(sessions.ttl_ms * RECALL_TIMEOUT_TTLS) - (sessions.contact_ms(session) - since_ms)
             if left_ms <= 0:
                 self._fence(session, f"does not acknowledge {method.name}")
-            timeout_ms = min(max(attempt_ms, left_ms), REQUEST_TIMEOUT_MS_MAX)
+            timeout_ms, on_answer = asked.timeout_ms(left_ms), asked.on_answer
             if (link := self._links.get(session)) is not None:
                 with trio.CancelScope() as attempt:
-                    self._attempts[attempt] = session
+                    self._attempts[asked] = attempt.cancel
                     self.sent += 1
                     try:
-                        return (await link.call(method, request, timeout_ms=timeout_ms, on_answer=on_answer)).body
+                        return (await link.call(method, asked.request, timeout_ms=timeout_ms, on_answer=on_answer)).body
                     except ShoalError as error:
                         log.debug("session %d did not acknowledge: %s", session, error)
                     finally:
-                        del self._attempts[attempt]
+                        del self._attempts[asked]
             await trio.sleep(_SILENT_PAUSE_S if is_silent else _PAUSE_S)
         return None
 

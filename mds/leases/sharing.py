@@ -1,51 +1,68 @@
-"""Sharing: directories and files that several sessions write to at the same time.
+"""Sharing: directories and files that keep changing while they are contended (`mds/leases/conflicts.py`).
 
 A lease on a whole inode would be recalled at every change there. So a **shared** inode is leased to no session, and its
 writers hold parts of it: claims on names in a directory (`mds/leases/claims.py`), or byte ranges of a file
 (`mds/leases/byte_ranges.py`). A request that could observe an uncommitted part waits until the holder has committed.
+Sessions may cache what does not change (`mds/leases/partial_leases.py`).
 
 * Sharing is a change that lasts (:class:`~shoalfs.mds.leases.lease_table.Change`): it recalls all leases on the inode,
   and its marks prevent new ones. No part is granted before these recalls have ended.
 * A mutation **alters** the inode unless it only changes names in it, or commits bytes to fixed offsets. No part is
   granted from its admission to its end, and it waits for the holders.
 * A recall ends all parts that the session holds of that inode, and it gets none meanwhile.
+* Sharing ends with the contention, or when the changes pause. The next change of a contended inode begins it again.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager
+import stat
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 import trio
 
-from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.errors import DamagedRecord, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import NEW_FILE_MS
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
-from shoalfs.mds.leases.lease_table import CONTENDED_MS, Change, LeaseTable
+from shoalfs.mds.leases.conflicts import CONFLICTS_MIN, Conflicts
+from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.needs import Needs
+from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.recalls import Recalls
+from shoalfs.mds.leases.running_times import RunningTimes
+from shoalfs.mds.leases.signals import Signal
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet, child_of
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a whole
-LOOKS_PER_S_MAX: Final = 1_000  # into one directory; more would keep its holder busy, so it is shared instead
+PAUSE_MS: Final = 3_000  # without a change; then a directory's times stand still, and readers get leases
 ATTRIBUTES: Final = b""
 """In place of a name: the request is for the inode itself."""
 
 View = Callable[[], AbstractContextManager[ReadTxn]]
 
-_LOOK_S: Final = CONTENDED_MS / 2000
-_BUSY_CLAIMS_PER_S: Final = 80  # from this rate on, a holder keeps its lease beside readers
+_LOOK_MS: Final = 500
+_APPENDS_PAUSE_MS: Final = 600_000  # instead of PAUSE_MS, for a file whose rights are leased: its times are exact
+_STILL_READS_MAX: Final = 16  # of one session while the times may not run; then the expected change is not coming
 _UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
+_ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES}
+_COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
+_REPAIRING: Final = frozenset({m.Op.MEND, m.Op.MARK_REALM})  # may change a directory together with its names
+_entry: Final = msgspec.msgpack.Decoder(m.Entry).decode
+_set_attr: Final = msgspec.msgpack.Decoder(m.SetAttr).decode
 _commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
 
 
@@ -53,6 +70,7 @@ class Leases(Protocol):
     """Of :class:`~shoalfs.mds.leases.coherence.Coherence`."""
 
     table: LeaseTable
+    conflicts: Conflicts
     recalls: Recalls
     needs: Needs
     holdups: Holdups
@@ -66,103 +84,181 @@ class Leases(Protocol):
     def end(self, change: Change) -> None: ...
 
 
-@dataclass(slots=True)
-class _Use:
-    """Of a directory, within _LOOK_S."""
+class Dating(NamedTuple):
+    """``now_ns``: the clock of the log. ``date`` queues a DATE_DIRECTORY before it waits, and calls its second argument
+    in the step in which that is applied, if it is; it raises ShoalError."""
 
-    changers: set[SessionId] = field(default_factory=set)
-    claims: int = 0  # while a mount would request the lease of the whole directory
-    reads: int = 0  # of sessions that do not change it
-
-    @property
-    def is_of_one_writer(self) -> bool:
-        """Whether it is cheaper to lease the directory, and to ask its holder for each read (`mds/leases/looks.py`)."""
-        is_busy = self.claims >= _BUSY_CLAIMS_PER_S * _LOOK_S
-        return len(self.changers) == 1 and is_busy and self.reads <= LOOKS_PER_S_MAX * _LOOK_S / 2
+    now_ns: Callable[[], int] = time.time_ns
+    date: Callable[[InodeId, Callable[[], None]], Awaitable[None]] | None = None
 
 
 @dataclass(slots=True, eq=False)
 class Shared:
-    """``until_ms``: it is shared so long; ``changed_ms`` and ``user``: its last change, and who used it last."""
-
     ino: InodeId
     parts: Claims | ByteRanges
-    until_ms: int
+    leases: PartialLeases
     changed_ms: int
-    user: SessionId | None = None
     altering: int = 0  # mutations
-    is_ending: bool = False
-    lately: _Use = field(default_factory=_Use)
-    ready: trio.Event = field(default_factory=trio.Event)
-    recalling: dict[SessionId, trio.Event] = field(default_factory=dict)
-
-    def used(self, session: SessionId, now_ms: int, *, changes: bool) -> None:
-        """It stays shared while it changes and the sessions alternate, unless :attr:`_Use.is_of_one_writer`."""
-        if changes:
-            self.changed_ms = now_ms
-            self.lately.changers.add(session)
-        elif session not in self.lately.changers:
-            self.lately.reads += 1
-        if session != self.user and now_ms - self.changed_ms < CONTENDED_MS:
-            self.user, self.until_ms = session, now_ms + CONTENDED_MS
+    is_closing: bool = False  # no partial lease is granted any more
+    is_ending: bool = False  # nor any part
+    removing: set[bytes] = field(default_factory=set)  # names that admitted mutations may remove or replace
+    times: RunningTimes = field(default_factory=RunningTimes)
+    ready: Signal = field(default_factory=Signal)
+    calm: trio.Event = field(default_factory=trio.Event)
+    recalling: dict[SessionId, Signal] = field(default_factory=dict)
 
     def may_grant(self, session: SessionId) -> bool:
         return self.ready.is_set() and not (self.altering or self.is_ending or session in self.recalling)
 
 
-class Sharing:
-    """``nursery`` runs one task for each shared inode."""
+@dataclass(slots=True)
+class _Admitted:
+    view: View
+    only_commits: bool
+    altered: list[Shared] = field(default_factory=list)
 
-    def __init__(self, nursery: trio.Nursery, leases: Leases, now_ms: Callable[[], int]) -> None:
+
+class Sharing:
+    """``nursery`` runs one task for each shared inode. ``ahead``: directories whose times ran under the previous
+    leader, each with a session that has reported that; see :meth:`resume`."""
+
+    def __init__(self, nursery: trio.Nursery, leases: Leases, now_ms: Callable[[], int], dating: Dating) -> None:
         self.inodes: dict[InodeId, Shared] = {}
+        self.ahead: dict[InodeId, SessionId] = {}
+        self.now_ns, self._date = dating
         self._nursery = nursery
         self._leases = leases
         self._now_ms = now_ms
-        self._admitted: dict[Change, tuple[View, list[Shared]]] = {}  # with what each alters
+        self._admitted: dict[Change, _Admitted] = {}
 
-    def share(self, ino: InodeId, kind: type[Claims | ByteRanges], *, is_needed: bool = False) -> Shared | None:
+    def share(
+        self, ino: InodeId, kind: type[Claims | ByteRanges], changer: SessionId, *, is_needed: bool = False
+    ) -> Shared | None:
         """Begin to share the inode, unless it is shared. None: too many are, and it is not ``is_needed``."""
         if ino in self.inodes or (len(self.inodes) >= SHARED_MAX and not is_needed):
             return self.inodes.get(ino)
-        now_ms = self._now_ms()
-        shared = self.inodes[ino] = Shared(ino, kind(), now_ms + CONTENDED_MS, now_ms)
-        for change, (_, altered) in self._admitted.items():
+        self._leases.conflicts.add(ino, changer, CONFLICTS_MIN)
+        shared = self.inodes[ino] = Shared(ino, kind(), PartialLeases(ino), self._now_ms())
+        for change, admitted in self._admitted.items():
             if ino in change.touched.inodes:
                 shared.altering += 1
-                altered.append(shared)
+                admitted.altered.append(shared)
         whole = WriteSet(inodes={ino}, directories={ino} if kind is Claims else set())
-        self._nursery.start_soon(self._last, shared, self._leases.table.begin(SessionId(0), whole, now_ms))
+        change = self._leases.table.begin(SessionId(0), whole)
+        if not change.recalls and not change.writers:
+            shared.ready.set()
+        self._nursery.start_soon(self._last, shared, change)
         return shared
 
+    def resume(self) -> None:
+        """All sessions have reported to this leader, so sharing keeps none from restoring a write lease."""
+        while self.ahead:
+            ino, session = self.ahead.popitem()
+            if self._leases.table.writer(ino) is None and (shared := self.share(ino, Claims, session)) is not None:
+                shared.times.are_ahead = True
+
+    def calm(self, ino: InodeId) -> None:
+        """It is not contended any more."""
+        if ino in self.inodes:
+            self.inodes[ino].calm.set()
+
     async def _last(self, shared: Shared, change: Change) -> None:
-        parts = shared.parts
         try:
             await self._leases.wait_settled(change)
             shared.ready.set()
-            while not self._leases.is_over and (parts.members or not shared.is_ending):
-                await trio.sleep(_LOOK_S)
-                now_ms = self._now_ms()
-                has_writers = isinstance(parts, ByteRanges) and len(parts.holders()) > 1
-                use, shared.lately = shared.lately, _Use()
-                shared.is_ending = (now_ms >= shared.until_ms and not has_writers) or use.is_of_one_writer
-                if shared.is_ending:
-                    for recalled in [self.recall(shared, member) for member in parts.members]:
-                        await recalled.wait()  # no client needs these parts, so a silent member keeps them
-                elif isinstance(parts, Claims):
-                    for holder in parts.idle_holders(now_ms - _UNUSED_MS):
-                        self.recall(shared, holder)
-        finally:
+            await self._wait_unused(shared)
+            shared.is_closing = True
+            await self._recall_partial(shared)
+            await self._stop_times(shared)
             shared.is_ending = True
+            while shared.parts.members and not self._leases.is_over:
+                for recalled in [self.recall(shared, member) for member in shared.parts.members]:
+                    await recalled.wait()  # no client needs these parts, so a silent member keeps them
+        finally:
+            shared.is_closing = shared.is_ending = True
             shared.ready.set()
             del self.inodes[shared.ino]
             self._leases.end(change)
 
-    def used(self, session: SessionId, ino: InodeId) -> bool:
-        """The session reads the inode, or names in it. Returns whether it is shared."""
-        shared = self.inodes.get(ino)
-        if shared is not None:
-            shared.used(session, self._now_ms(), changes=False)
-        return shared is not None
+    async def _wait_unused(self, shared: Shared) -> None:
+        """All inodes are checked at the same moments, so that their recalls and log entries travel together."""
+        parts = shared.parts
+        while not self._leases.is_over:
+            pause_ms = _APPENDS_PAUSE_MS if isinstance(parts, ByteRanges) and shared.leases.sessions else PAUSE_MS
+            wait_ms = _LOOK_MS if pause_ms == PAUSE_MS else 10 * PAUSE_MS
+            with trio.move_on_after((wait_ms - self._now_ms() % _LOOK_MS) / 1000):
+                await shared.calm.wait()
+                shared.calm = trio.Event()
+            now_ms = self._now_ms()
+            if isinstance(parts, Claims):
+                for holder in parts.idle_holders(now_ms - _UNUSED_MS):
+                    self.recall(shared, holder)
+            elif len(parts.holders()) > 1:
+                continue
+            if now_ms - shared.changed_ms >= pause_ms or not self._leases.conflicts.is_contended(shared.ino):
+                return
+
+    async def _recall_partial(self, shared: Shared) -> None:
+        dropped = {session: Signal() for session in shared.leases.sessions}
+        for session, event in dropped.items():
+            self._leases.recalls.push(session, WriteSet(inodes={shared.ino}, directories={shared.ino}), event.set)
+        for event in dropped.values():
+            await event.wait()
+        shared.leases = PartialLeases(shared.ino)
+
+    async def _stop_times(self, shared: Shared) -> None:
+        """The new date must not follow a mutation that sets the mtime."""
+        while shared.times.are_ahead and self._date is not None and not self._leases.is_over:
+            if not shared.altering:
+                shared.times.stop(self.now_ns())
+                with suppress(ShoalError):  # the log is overloaded
+                    await self._date(shared.ino, shared.times.stored)
+            if shared.times.are_ahead:
+                await trio.sleep(_LOOK_MS / 1000)
+
+    # --- reads -------------------------------------------------------------------------------------------------------
+
+    def lease_rights(self, session: SessionId, inode: m.Inode) -> bool:
+        """Of a directory only while its times may run; :meth:`shown` must follow. Of a file only if no commit can
+        change them."""
+        shared = self.inodes.get(inode.ino)
+        if shared is None or shared.is_closing or not shared.ready.is_set() or not inode.nlink:
+            return False
+        if inode.is_dir:
+            if not shared.times.may_run and self._leases.conflicts.reads(inode.ino, session) > _STILL_READS_MAX:
+                shared.changed_ms = self._now_ms() - PAUSE_MS
+                shared.calm.set()
+            if shared.altering or not shared.times.may_run:
+                return False
+            shared.times.are_ahead = True
+        elif inode.xattr_bytes or inode.mode & (stat.S_ISUID | stat.S_ISGID) or self._changes_rights(shared):
+            return False
+        shared.leases.lease_rights(session)
+        return True
+
+    def lease_for_stat(self, session: SessionId, inode: m.Inode) -> bool:
+        """See :class:`Stat`. A file only for an appender, whose open, fstat and lseek each ask for the size."""
+        if inode.is_dir or (shared := self.inodes.get(inode.ino)) is None:
+            return self.lease_rights(session, inode)
+        if not isinstance(ranges := shared.parts, ByteRanges) or shared.altering or ranges.committing or ranges.members:
+            return False
+        if (
+            shared.leases.commits_to_skip
+            or session not in shared.leases.sessions
+            or not self.lease_rights(session, inode)
+        ):
+            return False
+        return shared.leases.lease_name(session, m.WHOLE_FILE, is_dir=False)
+
+    def _changes_rights(self, file: Shared) -> bool:
+        return any(file in one.altered and not one.only_commits for one in self._admitted.values())
+
+    def lease_name(self, session: SessionId, directory: InodeId, name: bytes, found: m.Inode) -> bool:
+        shared = self.inodes.get(directory)
+        if shared is None or shared.is_closing or not shared.ready.is_set() or name == SNAPSHOTS_NAME:
+            return False
+        is_changing = shared.altering or name in shared.removing
+        return not is_changing and shared.leases.lease_name(session, name, is_dir=found.is_dir)
 
     def shown(self, txn: ReadTxn, inode: m.Inode) -> m.Inode:
         """The attributes of a directory with the files that are claimed in it, for a stat."""
@@ -172,7 +268,7 @@ class Sharing:
         if claims.version_seen != inode.version:
             claims.note_stored(partial(child_of, txn, inode.ino))
             claims.version_seen = inode.version
-        return claims.shown(inode)
+        return shared.times.shown(claims.shown(inode), self.now_ns())
 
     # --- waiting for holders -----------------------------------------------------------------------------------------
 
@@ -185,10 +281,10 @@ class Sharing:
         """A name in ``touched`` that another session has claimed."""
         return next((name for name in touched.names if self.others(session, *name)), None) if self.inodes else None
 
-    def recall(self, shared: Shared, holder: SessionId) -> trio.Event:
+    def recall(self, shared: Shared, holder: SessionId) -> Signal:
         """Have the holder commit its parts, unless that is under way; the event: they have ended."""
         if holder not in shared.recalling:
-            shared.recalling[holder] = trio.Event()
+            shared.recalling[holder] = Signal()
 
             def done() -> None:
                 shared.parts.drop(holder)
@@ -211,18 +307,21 @@ class Sharing:
     def begin(
         self, change: Change, commands: Sequence[m.Command], view: View
     ) -> list[tuple[Shared, Collection[SessionId]]]:
-        """A mutation is admitted. Returns the holders for which it has to wait. :meth:`end` must follow."""
-        altered: list[Shared] = []
-        self._admitted[change] = view, altered
+        """A mutation is admitted. Adds the partial leases to its recalls, and returns the holders of parts for which
+        it has to wait. :meth:`end` must follow."""
+        admitted = self._admitted[change] = _Admitted(view, not change.touched.names and _are_all(commands, _COMMITS))
         if not self.inodes:
             return []
+        only_adds = _are_all(commands, _ADDING)
         for parent, name in change.touched.names:
             if (shared := self.inodes.get(parent)) is not None and isinstance(shared.parts, Claims):
                 shared.parts.committing.add(name)
+                if not only_adds:
+                    shared.removing.add(name)
+                    shared.leases.recall_name(change, name)
         awaited: list[tuple[Shared, Collection[SessionId]]] = []
         for ino in self.inodes.keys() & change.touched.inodes:
             shared = self.inodes[ino]
-            shared.used(change.session, self._now_ms(), changes=True)
             written = _written(ino, commands, view) if isinstance(shared.parts, ByteRanges) else None
             if isinstance(shared.parts, Claims):
                 # Also the sender: it may have yet to process the reply to a claim, with the permissions from before.
@@ -235,17 +334,96 @@ class Sharing:
                 shared.parts.note_commit(change, change.session, written or ())
             if alters:
                 shared.altering += 1
-                altered.append(shared)
+                admitted.altered.append(shared)
+            if alters and not admitted.only_commits:
+                shared.leases.recall_all(change)
+            else:
+                shared.leases.recall_name(change, m.WHOLE_FILE)
             if holders:
                 awaited.append((shared, holders))
         return awaited
+
+    def count_recalls(self, change: Change) -> None:
+        """An admitted mutation waits for other sessions to drop their caches."""
+        inos = {parent for parent, _ in change.touched.names}
+        for ino in change.touched.inodes if self._admitted[change].only_commits else inos:
+            recalls = change.recalls.values()
+            if any(ino in one.inodes or any(parent == ino for parent, _ in one.names) for one in recalls):
+                inode = _stored(self._admitted[change].view, ino) if inos else None
+                self._leases.conflicts.recalled_caches(ino, change.session, 0 if inode is None else inode.size_bytes)
+
+    def changed(self, shared: Shared, session: SessionId) -> None:
+        """The session has got a part."""
+        shared.changed_ms, shared.times.may_run = self._now_ms(), True
+        self._leases.conflicts.changed(shared.ino, session)
+
+    def applied(self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
+        """A mutation has these outcomes, and its marks are still set."""
+        admitted, conflicts, session = self._admitted[change], self._leases.conflicts, change.session
+        if not conflicts.inodes and not self.inodes:
+            return
+        self._end_recalled(change, commands)
+        counts = Counter(change.touched.inodes if admitted.only_commits else [one[0] for one in change.touched.names])
+        are_steps, is_done = commands[0].op == m.Op.STEPS, not any(outcome.code for outcome in outcomes)
+        for ino, count in counts.items() if session else ():
+            if not (are_steps and ino in self.inodes):  # those were counted as claims
+                conflicts.changed(ino, session, count)
+            if is_done and not are_steps and ino in change.touched.inodes and self._leases.table.writer(ino) is None:
+                self._go_on(ino, session, admitted)
+        for command, outcome in zip(commands, outcomes, strict=True):
+            if outcome.code:
+                continue
+            if command.op == m.Op.SETATTR and admitted.altered:
+                with suppress(msgspec.DecodeError):  # a repetition gets the first outcome, whatever its request is
+                    request = _set_attr(command.body)
+                    if request.mtime_ns is not None and request.ino in self.inodes:
+                        self.inodes[request.ino].times.stored()
+            elif command.op == m.Op.MKDIR:
+                self._inherit(change, outcome)
+
+    def _end_recalled(self, change: Change, commands: Sequence[m.Command]) -> None:
+        admitted = self._admitted[change]
+        for shared in () if admitted.only_commits else admitted.altered:
+            shared.leases = PartialLeases(shared.ino)
+            if (inode := _stored(admitted.view, shared.ino)) is None or not inode.nlink:
+                shared.times.stored()
+                self._leases.conflicts.forget(shared.ino)
+        for ino in self.inodes.keys() & change.touched.inodes:
+            leases = self.inodes[ino].leases
+            leases.end_names((m.WHOLE_FILE,))
+            leases.commits_to_skip = max(0, leases.commits_to_skip - 1)
+        if self.inodes and not _are_all(commands, _ADDING):
+            for parent, name in change.touched.names:
+                if parent in self.inodes:
+                    self.inodes[parent].leases.end_names((name,))
+
+    def _go_on(self, ino: InodeId, session: SessionId, admitted: _Admitted) -> None:
+        """The leader has changed the bytes of a file, or a name in a directory."""
+        conflicts = self._leases.conflicts
+        is_due = conflicts.is_contended(ino) and (not admitted.only_commits or conflicts.turns(ino, session))
+        if is_due and ino not in self.inodes and (inode := _stored(admitted.view, ino)) is not None:
+            self.share(ino, Claims if inode.is_dir else ByteRanges, session)
+        if (shared := self.inodes.get(ino)) is not None:
+            shared.changed_ms, shared.times.may_run = self._now_ms(), True
+
+    def _inherit(self, change: Change, outcome: m.Outcome) -> None:
+        """Ranks that meet in a directory go on to meet in the next one, and have left it before its second conflict."""
+        with suppress(msgspec.DecodeError):
+            made, session = _entry(outcome.body).inode, change.session
+            if (parent := self.inodes.get(made.parent)) is None:
+                return
+            if parent.leases.sessions <= {session} and self._leases.conflicts.turns(made.parent, session) < 2:
+                return
+            is_new = made.is_dir and _stored(self._admitted[change].view, made.ino) == made  # or this is a repetition
+            if is_new and (shared := self.share(made.ino, Claims, session)) is not None:
+                shared.times.may_run = shared.ready.is_set()
 
     def end(self, change: Change) -> None:
         """End the claims on the names that the mutation has made."""
         if change not in self._admitted:
             return
-        view, altered = self._admitted.pop(change)
-        for shared in altered:
+        admitted = self._admitted.pop(change)
+        for shared in admitted.altered:
             shared.altering -= 1
         for ino in self.inodes.keys() & change.touched.inodes if self.inodes else ():
             if isinstance(ranges := self.inodes[ino].parts, ByteRanges):
@@ -256,9 +434,10 @@ class Sharing:
                 names.setdefault(parent, []).append(name)
         for parent, changed in names.items():
             if isinstance(claims := self.inodes[parent].parts, Claims):
+                self.inodes[parent].removing.difference_update(changed)
                 claims.committing.difference_update(changed)
                 try:
-                    with view() as txn:
+                    with admitted.view() as txn:
                         claims.end_stored(changed, partial(child_of, txn, parent))
                 except DamagedRecord:
                     continue  # the claims end as unused ones, and the next request for the name reports the damage
@@ -274,6 +453,17 @@ class Sharing:
     def ended(self, session: SessionId) -> None:
         for shared in self.inodes.values():
             shared.parts.drop(session)
+            shared.leases.drop(session)
+
+
+def _stored(view: View, ino: InodeId) -> m.Inode | None:
+    with suppress(DamagedRecord), view() as txn:
+        return records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
+    return None
+
+
+def _are_all(commands: Sequence[m.Command], ops: Collection[int]) -> bool:
+    return all(command.op in ops for command in commands)
 
 
 def _each_that_touches(ino: InodeId, commands: Sequence[m.Command], view: View) -> list[tuple[m.Command, WriteSet]]:
@@ -286,7 +476,7 @@ def _alters(directory: InodeId, commands: Sequence[m.Command], view: View) -> bo
     """Other steps than new files need a write lease, which no session has of a shared directory."""
     others = [command for command in commands if command.op not in _CREATING]
     each = _each_that_touches(directory, others, view) if others else ()
-    return any(all(parent != directory for parent, _ in touched.names) for _, touched in each)
+    return any(one.op in _REPAIRING or all(name[0] != directory for name in touched.names) for one, touched in each)
 
 
 def _written(ino: InodeId, commands: Sequence[m.Command], view: View) -> list[tuple[int, int]] | None:

@@ -30,6 +30,7 @@ from shoalfs.mds.messages import (
     SET_LOCK,
     CancelLock,
     GetLock,
+    Inode,
     Lock,
     LockAnswer,
     LockKind,
@@ -88,6 +89,7 @@ class LockClient:
         self._unpublished: set[InodeId] = set()
         self._publishing = trio.Lock()
         self._requests: Counter[InodeId] = Counter()  # to set a lock, without a reply yet; no zero entries
+        self._last_grant: tuple[Lock, Inode | None] | None = None
 
     # --- the calls ---------------------------------------------------------------------------------------------------
 
@@ -129,6 +131,7 @@ class LockClient:
             self.delegate(lock.ino)
         if answer.outcome == LockOutcome.DONE:
             self._note(lock)
+            self._last_grant = lock, answer.inode
         else:
             self._table.begin_conversion(_ME, lock)
         return answer.conflict
@@ -180,6 +183,12 @@ class LockClient:
         if answer.outcome == LockOutcome.DEADLOCK:
             raise PosixError(errno.EDEADLK)
         assert answer.outcome == LockOutcome.DONE, answer
+        self._last_grant = lock, answer.inode
+
+    def take_inode(self, lock: Lock) -> Inode | None:
+        """The file as it was when this very request was granted, if that is known."""
+        last, self._last_grant = self._last_grant, None
+        return last[1] if last is not None and last[0] is lock else None
 
     async def _ask_parked(self, lock: Lock, number: int, given_up: trio.Event) -> LockAnswer:
         while True:
@@ -270,9 +279,13 @@ class LockClient:
             if not self._requests[ino]:
                 del self._requests[ino]
 
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._local or self._unpublished)
+
     async def publish(self) -> None:
         """Send the locks on files that are no longer private. Raises ShoalError: then these files must not be sent."""
-        if not (self._local or self._unpublished):
+        if not self.has_unsent:
             return
         due = {ino for ino in self._local if not self._is_private(ino)}
         self._local -= due

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId, SessionId
@@ -28,7 +29,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
-from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.rpc.service import Call, Done, Service
 
 LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a new leader; ENOLCK beyond
 LOCK_WAITS_PER_SESSION_MAX: Final = 128  # lock requests that wait at the leader; half of CREDITS_DEFAULT; ENOLCK beyond
@@ -54,7 +55,24 @@ class Sessions(Protocol):
     @property
     def silent(self) -> Set[SessionId]: ...
 
+    def knows(self, session: SessionId) -> bool: ...
+
     def revoke(self, waiter: SessionId, holders: Iterable[SessionId], now_ms: int) -> bool: ...
+
+
+class Files(Protocol):
+    @property
+    def find(self) -> Find:
+        """Returns an inode as it is stored."""
+
+    def writer(self, ino: InodeId) -> SessionId | None:
+        """The session with its write lease, which may decide the locks itself."""
+
+    async def recall(self, session: SessionId, ino: InodeId) -> None:
+        """End that lease for this other session."""
+
+    def uncached(self, session: SessionId, ino: InodeId) -> m.Inode | None:
+        """The inode, unless the session caches it, or another may have uncommitted writes."""
 
 
 class _Parked:
@@ -215,8 +233,7 @@ class LeaderLocks:
 
 class LockService:
     """``lead`` returns once this node may answer. ``hear`` raises SessionGone or NotAllowed unless the session is alive
-    and the caller owns it. ``find`` returns an inode as it is stored. ``writer`` returns the session with its write
-    lease, which may decide the locks itself; ``recall`` ends that lease for another session."""
+    and the caller owns it. ``leads`` says whether this node may answer now."""
 
     def __init__(
         self,
@@ -225,14 +242,14 @@ class LockService:
         lead: Callable[[], Awaitable[None]],
         hear: Callable[[Call, SessionId], None],
         now_ms: Callable[[], int],
-        find: Find,
-        writer: Callable[[InodeId], SessionId | None],
-        recall: Callable[[SessionId, InodeId], Awaitable[None]],
+        files: Files,
+        leads: Callable[[], bool],
     ) -> None:
-        self._writer = writer
-        self._recall = recall
+        self._files = files
+        self._leads = leads
+        self._starting: set[SessionId] = set()  # with a request whose task may not have begun
         self.holdups = Holdups(now_ms)
-        self._find = find
+        self._find = files.find
         self._locks = locks
         self._sessions = sessions
         self._lead = lead
@@ -241,10 +258,47 @@ class LockService:
         self._attempts: dict[tuple[SessionId, InodeId, int, bool], list[_Attempt]] = {}  # by owner; no empty lists
 
     def install(self, service: Service) -> None:
-        service.add(m.SET_LOCK, self._set)
+        service.add(m.SET_LOCK, self._set, self._set_now)
         service.add(m.GET_LOCK, self._test)
         service.add(m.CANCEL_LOCK, self._cancel)
         service.add(m.RECLAIM_LOCKS, self._reclaim)
+
+    def _set_now(self, call: Call, request: m.SetLock, payload: memoryview, done: Done[m.LockAnswer]) -> bool:
+        """As :meth:`_set`, for a request that waits for nothing, and overtakes none."""
+        session, lock = request.session, request.lock
+        is_alone = session not in self._starting and (session, lock.ino, lock.owner, lock.flock) not in self._attempts
+        if is_alone and self._leads():
+            if (early := self._refusal(call, session, request.term, lock)) is not None:
+                done(early)
+                return True
+            if lock.kind == m.LockKind.UNLOCK:
+                self._locks.about_to_release(session, lock, self._find, self._now_ms())
+            if lock.kind == m.LockKind.UNLOCK or not self._has_to_wait(request):
+                done(self._with_inode(request, self._decide(request)))
+                return True
+        if self._sessions.knows(session):
+            self._starting.add(session)
+        return False
+
+    def _has_to_wait(self, request: m.SetLock) -> bool:
+        session, lock, locks = request.session, request.lock, self._locks
+        if request.wait and (locks.is_locked(lock.ino) or locks.pause_ms(session, lock, self._find, self._now_ms())):
+            return True
+        return self._needs_recall(session, lock)
+
+    def _decide(self, request: m.SetLock) -> m.LockAnswer:
+        lock = request.lock
+        conflict = self._locks.set(request.session, lock)
+        is_free = not self._locks.unreclaimed and not self._locks.is_locked(lock.ino)
+        if is_free and self._files.writer(lock.ino) == request.session:
+            return m.LockAnswer(m.LockOutcome.DONE, self._locks.term, is_private=True)
+        return self._answer(m.LockOutcome.CONFLICT if conflict else m.LockOutcome.DONE, conflict)
+
+    def _with_inode(self, request: m.SetLock, answer: m.LockAnswer) -> m.LockAnswer:
+        """The holder of a lock must see what the previous one has written."""
+        if answer.outcome != m.LockOutcome.DONE or request.lock.kind == m.LockKind.UNLOCK or not self._leads():
+            return answer
+        return replace(answer, inode=self._files.uncached(request.session, request.lock.ino))
 
     async def _set(self, call: Call, request: m.SetLock, payload: memoryview) -> m.LockAnswer:
         lock = request.lock
@@ -252,6 +306,7 @@ class LockService:
         attempts.append(attempt := _Attempt(lock))
         try:
             await trio.lowlevel.checkpoint()  # the tasks of requests that arrive together start in any order
+            self._starting.discard(request.session)
             answer = await self._carry_out(call, request, attempt)
         finally:
             attempts.remove(attempt)
@@ -263,7 +318,7 @@ class LockService:
                     other.is_overtaken = True
                     if other.parked is not None:
                         self._locks.leave(other.parked)
-        return answer
+        return self._with_inode(request, answer)
 
     async def _carry_out(self, call: Call, request: m.SetLock, attempt: _Attempt) -> m.LockAnswer:
         lock = request.lock
@@ -278,11 +333,7 @@ class LockService:
         if attempt.is_overtaken:
             return self._answer(m.LockOutcome.GRACE)
         if not request.wait or lock.kind == m.LockKind.UNLOCK:
-            conflict = self._locks.set(request.session, lock)
-            is_free = not self._locks.unreclaimed and not self._locks.is_locked(lock.ino)
-            if is_free and self._writer(lock.ino) == request.session:
-                return m.LockAnswer(m.LockOutcome.DONE, self._locks.term, is_private=True)
-            return self._answer(m.LockOutcome.CONFLICT if conflict else m.LockOutcome.DONE, conflict)
+            return self._decide(request)
         term = self._locks.term
         parked = self._locks.wait(request.session, lock, request.wait)
         if isinstance(parked, m.LockOutcome):
@@ -332,22 +383,28 @@ class LockService:
         BadMessage."""
         while True:
             await self._lead()
-            self._hear(call, session)
-            _check_lock(lock)
-            if term != self._locks.term or session in self._locks.unreclaimed:
-                return self._answer(m.LockOutcome.RECLAIM)
-            if lock.kind == m.LockKind.UNLOCK:
-                return None
-            holders = self._locks.unreclaimed or self._locks.in_the_way(session, lock)
-            is_revoking = self._sessions.silent and self._sessions.revoke(session, holders, self._now_ms())
-            if is_revoking or self._locks.unreclaimed:
-                return self._answer(m.LockOutcome.GRACE)
-            writer = self._writer(lock.ino)
-            if writer in (None, session) or self._locks.holders(lock.ino) - {writer}:
-                return None  # the file is private only while no other session has a lock on it
-            if self._locks.test(session, lock) is not None:
-                return None  # the writer releases that lock only after it has sent all others
-            await self._recall(session, lock.ino)
+            early = self._refusal(call, session, term, lock)
+            if early is not None or lock.kind == m.LockKind.UNLOCK or not self._needs_recall(session, lock):
+                return early
+            await self._files.recall(session, lock.ino)
+
+    def _refusal(self, call: Call, session: SessionId, term: int, lock: m.Lock) -> m.LockAnswer | None:
+        self._hear(call, session)
+        _check_lock(lock)
+        if term != self._locks.term or session in self._locks.unreclaimed:
+            return self._answer(m.LockOutcome.RECLAIM)
+        if lock.kind == m.LockKind.UNLOCK:
+            return None
+        holders = self._locks.unreclaimed or self._locks.in_the_way(session, lock)
+        is_revoking = self._sessions.silent and self._sessions.revoke(session, holders, self._now_ms())
+        return self._answer(m.LockOutcome.GRACE) if is_revoking or self._locks.unreclaimed else None
+
+    def _needs_recall(self, session: SessionId, lock: m.Lock) -> bool:
+        writer = self._files.writer(lock.ino)
+        if writer in (None, session) or self._locks.holders(lock.ino) - {writer}:
+            return False  # the file is private only while no other session has a lock on it
+        # The writer releases a lock that conflicts only after it has sent all others.
+        return self._locks.test(session, lock) is None
 
     def _answer(self, outcome: m.LockOutcome, conflict: m.Lock | None = None) -> m.LockAnswer:
         return m.LockAnswer(outcome, self._locks.term, conflict)

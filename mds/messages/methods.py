@@ -69,6 +69,7 @@ from shoalfs.mds.messages.reads import (
     ReadDirMany,
     ReadLink,
     Release,
+    Stat,
     StatFs,
     XattrNames,
     XattrValue,
@@ -109,7 +110,7 @@ _BULK: Final = 1 << 20
 MUTATE: Final = Method(100, "mds.mutate", Mutate, Mutated, roles=ANY_CLIENT)
 LOOKUP: Final = Method(101, "mds.lookup", Lookup, LookedUp, roles=CLIENTS)
 LOOKUP_MANY: Final = Method(102, "mds.lookup_many", LookupMany, FoundMany, 0, _BULK, CLIENTS)
-GETATTR: Final = Method(103, "mds.getattr", GetAttr, Entry, roles=CLIENTS)
+GETATTR: Final = Method(103, "mds.getattr", GetAttr, Stat, roles=CLIENTS)
 READLINK: Final = Method(104, "mds.readlink", ReadLink, LinkTarget, roles=CLIENTS)
 READDIR: Final = Method(105, "mds.readdir", ReadDir, Listing, 0, _BULK, CLIENTS)
 ACCESS: Final = Method(106, "mds.access", Access, Nothing, roles=CLIENTS)

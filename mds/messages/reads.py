@@ -6,6 +6,7 @@ import msgspec
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
+from shoalfs.mds.messages.namespace import Entry
 from shoalfs.mds.messages.records import Credentials, Extent, Inode
 
 
@@ -30,13 +31,15 @@ class Content(Message, frozen=True):
 class LookedUp(Message, frozen=True):
     """``inode`` None: the name does not exist. ``leased``: the session may cache the inode; ``name_leased``: that the
     name leads to it, or does not exist. ``is_shared``: the directory is leased to no session, and names in it may be
-    claimed."""
+    claimed. ``single_leased``: all the same it may cache this one name. ``rights_leased``: as in Stat."""
 
     inode: Inode | None
     leased: bool = False
     name_leased: bool = False
     is_shared: bool = False
     content: Content | None = None
+    single_leased: bool = False
+    rights_leased: bool = False
 
 
 class LookupMany(Message, frozen=True):
@@ -107,6 +110,19 @@ class GetAttr(Message, frozen=True):
     session: SessionId = SessionId(0)  # set: the reply grants a lease on the inode
     is_for_rights: bool = False  # mounts of 0.4.0 set it; it has no effect
     is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
+    answered: tuple[int, int] = (0, 0)  # a shared directory's version, and the stats that the mount has answered since
+
+
+WHOLE_FILE: Final = b""
+"""In a recall, the name that stands for the size and the times of a shared file."""
+
+
+class Stat(Entry, frozen=True):
+    """``rights_leased``: the inode is shared, and the session may cache its rights (`mds/leases/partial_leases.py`).
+    The times of a directory then run, and its ctime is the leader's present time. Of a file it may cache WHOLE_FILE
+    too, until it sends a commit."""
+
+    rights_leased: bool = False
 
 
 class ReadLink(Message, frozen=True):

@@ -27,6 +27,7 @@ class LeasedRange(Message, frozen=True):
     end_bytes: int
 
 
+SHOWN_REPORTED_MAX: Final = 256
 SLOW_REPORTED_MAX: Final = 16
 WAITS_REPORTED_MAX: Final = 4
 WAIT_CHARS_MAX: Final = 200
@@ -60,6 +61,7 @@ class Renew(Message, frozen=True):
     waits: tuple[str, ...] = ()  # the servers that it is waiting for, as text for operators
     reserves: bool = False  # the client uses a share of the targets' reserves
     lost: int = 0  # changes and files that it has lost after their calls had returned, since its start
+    shown_ns: tuple[tuple[InodeId, int], ...] = ()  # like ``writes``: the last running times of the newest directories
 
 
 class Room(Message, frozen=True):
@@ -178,6 +180,7 @@ class LockAnswer(Message, frozen=True):
     term: int  # the leadership that answers
     conflict: Lock | None = None
     is_private: bool = False  # the file has no locks left, and the session its write lease: it may decide them itself
+    inode: Inode | None = None  # the file when the lock was granted, with all writes of others; it may not be cached
 
 
 class Invalidate(Message, frozen=True):
@@ -224,12 +227,15 @@ class LeaseWrite(Message, frozen=True):
     it, and no other may cache the inode meanwhile. It ends with the RELEASE of the inode, or when the leader recalls
     it. A CREATE that created the inode grants one whenever its reply is leased. ``wanted``: if other sessions write to
     the file as well, a lease on these bytes will do. It ends in the same ways. ``only_credit``: no lease is wanted,
-    only ``room_bytes``."""
+    only ``room_bytes``. ``appends``: if the file is shared, a lease on its rights is of use. ``replaces``: the lease is
+    for one commit of all bytes, so it pays even beside readers."""
 
     session: SessionId
     ino: InodeId
     wanted: WantedRange | None = None
     only_credit: bool = False
+    appends: bool = False
+    replaces: bool = False
 
 
 class WriteLeased(Message, frozen=True):
@@ -247,6 +253,7 @@ class WriteLeased(Message, frozen=True):
     inode: Inode | None = None
     repeats: int = 0
     room_bytes: int | None = None
+    rights_leased: bool = False  # as in Stat, of ``inode``
 
 
 class Claim(Message, frozen=True):
@@ -265,10 +272,13 @@ class Claim(Message, frozen=True):
 
 class Claimed(Message, frozen=True):
     """``directory`` None: refused; the mutation has to be sent, and gets the error if there is one. Otherwise its
-    owner, mode and access control lists stay as they are until such a WRITE_BACK. ``is_shared``: as in LookedUp."""
+    owner, mode and access control lists stay as they are until the claim ends; before cluster version 12, until such a
+    WRITE_BACK. ``is_shared`` and ``rights_leased``: as in LookedUp."""
 
     directory: Inode | None
     is_shared: bool = True
+    rights_leased: bool = False
+    has_quotas: bool = True  # as in WriteLeased
 
 
 LEASED_TOGETHER_MAX: Final = 2_048
@@ -323,7 +333,8 @@ class WrittenBack(Message, frozen=True):
     ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads to
     ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first
     REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space. ``released``: those of
-    ``others`` that are done; or ``child``, if its write lease has ended."""
+    ``others`` that are done; and ``child`` or the files that were committed in the directory, if their write leases
+    have ended."""
 
     done: bool
     directory: Inode | None = None

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, require_fuse
+from harness.waits import until_leased
 
 LOCAL = "SHOAL_TEST_LOCAL"
 
@@ -62,6 +63,7 @@ def mnt(session_cluster: Cluster | None, request: pytest.FixtureRequest) -> Iter
     mask = os.umask(0o022)
     directory = Path(tempfile.mkdtemp(prefix="test-", dir=parent))
     directory.chmod(0o755)
+    until_leased(Path(parent))  # earlier tests with two mounts have made it contended
     yield directory
     os.umask(mask)
     try:
@@ -69,6 +71,7 @@ def mnt(session_cluster: Cluster | None, request: pytest.FixtureRequest) -> Iter
             session_cluster.fsck()  # before the directory is removed: of what the test made
     finally:
         shutil.rmtree(directory)
+        until_leased(Path(parent))
 
 
 @pytest.fixture(scope="module")

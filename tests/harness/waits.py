@@ -21,3 +21,11 @@ def sync(path: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def until_leased(directory: Path) -> None:
+    """Read a directory that has just been changed until it is not shared: then its times stand still."""
+    for _ in range(100_000):
+        if directory.stat().st_ctime_ns == directory.stat().st_ctime_ns:
+            return
+    raise AssertionError(f"{directory} stays shared")

@@ -15,6 +15,7 @@ from harness.cluster import COMMAND_S, PATIENT, require_fuse, wait_until
 from harness.daemons.certified import Certified
 from harness.faults.held import needs_resend
 from harness.users import NOBODY, run_as
+from harness.waits import until_leased
 from shoalfs.fs.holder import status
 from shoalfs.host.state_dir import StateDir
 
@@ -110,6 +111,7 @@ def cost(site, here, there, uid, row):
 
     def prepare():
         here.mkdir(0o700)
+        until_leased(here.parent)
         for name in NAMES if exists else ():
             put(here / name)
         sync(here)
@@ -123,7 +125,8 @@ def cost(site, here, there, uid, row):
     before = site.counters()
     as_user(uid, work)
     after = site.counters()
-    return [(after[what] - before[what]) / CALLS for what in ("reads", "entries")]
+    reads, periodic, entries = ((after[what] - before[what]) / CALLS for what in ("reads", "periodic", "entries"))
+    return reads - periodic, entries
 
 
 @pytest.fixture(scope="module")
@@ -286,9 +289,10 @@ def test_private_files_are_loaded_in_bulk_for_a_user_and_not_for_root(site):
     os.chown(stored, 1000, 1000)
     stored.chmod(0o711)
     put(stored / "of root")
-    before = site.counters()["reads"]
+    before = site.counters()
     assert as_user(1000, lambda: all((here / name).read_bytes() == SMALL for name in names[CALLS:]))
-    assert site.counters()["reads"] - before < 3 * CALLS
+    after = site.counters()
+    assert after["reads"] - before["reads"] - (after["periodic"] - before["periodic"]) < 3 * CALLS
     assert {code((here / name).read_bytes) for name in (*names[::10], "of root")} == {errno.EACCES}
     assert code(os.listdir, here) == errno.EACCES
 

@@ -9,9 +9,12 @@ from typing import NamedTuple
 
 import pytest
 
+from harness import counted_cluster
 from harness.cluster import PATIENT, Cluster
 from harness.faults.held import needs_resend
-from harness.waits import sync
+from harness.waits import sync, until_leased
+
+session_cluster, mnt = counted_cluster.session_cluster, counted_cluster.mnt
 
 CALLS = 40
 BEFORE = 24  # calls that are not counted: they get the leases, or make the inode contended
@@ -24,6 +27,7 @@ class Place:
     def __init__(self, here: Path, there: Path) -> None:
         self.here, self.there, self._chance = here, there, random.Random(1)
         here.mkdir()
+        until_leased(here.parent)  # or the next row's directory would be born contended
 
     def name(self) -> str:
         return self._chance.randbytes(8).hex()
@@ -101,9 +105,9 @@ ROWS = {
     "lock file": Row(only_here, lambda at, path: lock_and_remove(path / at.name())),
     "extended attribute": Row(older, lambda at, path: os.setxattr(path, "user.tag", at.name().encode())),
     "remove what was read there": Row(read_there, lambda at, path: path.unlink(), reads=1),
-    "create here, read there": Row(only_here, lambda at, _: (at.there / at.new().name).read_bytes(), 6, 5, 2),
-    "create in turn": Row(in_turn, Place.new, 6, 6, 2),
-    "append in turn": Row(in_turn, lambda at, path: write(path / "log", "ab"), 3, 2, 1),
+    "create here, read there": Row(only_here, lambda at, _: (at.there / at.new().name).read_bytes(), 3, 2, 1),
+    "create in turn": Row(in_turn, Place.new, reads=1),
+    "append in turn": Row(in_turn, lambda at, path: write(path / "log", "ab"), reads=1, entries=1),
 }
 
 

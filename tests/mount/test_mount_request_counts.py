@@ -10,11 +10,14 @@ from typing import NamedTuple
 
 import pytest
 
+from harness import counted_cluster
 from harness.cluster import PATIENT, Cluster, wait_until
 from harness.users import run_as
-from harness.waits import sync
+from harness.waits import sync, until_leased
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
+
+session_cluster, mnt = counted_cluster.session_cluster, counted_cluster.mnt
 
 FILES = 200
 TEAM = 77
@@ -53,7 +56,8 @@ def cost(cluster: Cluster, directories: list[Path], **how) -> Cost:
         sync(directory)
     after = cluster.counters()
     assert (directories[0] / how.get("name", str)(FILES)).read_bytes() == b"%d" % FILES * 500
-    return Cost(*((after[what] - before[what]) / (2 * FILES) for what in ("reads", "entries")))
+    reads, periodic, entries = ((after[what] - before[what]) / (2 * FILES) for what in ("reads", "periodic", "entries"))
+    return Cost(reads - periodic, entries)
 
 
 @pytest.fixture(scope="module")
@@ -101,18 +105,19 @@ def test_mounts_that_promise_more(cluster: Cluster, mnt: Path, options: str, ent
         reads, entries = cost(cluster, [cluster.mount("counted", options, (PATIENT,)) / mnt.name / "team"])
     finally:
         cluster.umount("counted")
-    assert reads < (3 if entries_max else BATCHED), "as many as a create needs with nothing cached"
+    assert reads < min(entries_max, 1) + BATCHED, "at most the lookup of each name"
     assert min(entries_max, 1) <= entries < entries_max + BATCHED
 
 
 @pytest.mark.parametrize(("renames", "claims"), [(False, 1), (True, 2)])
 def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, patient: list[Path], renames: bool, claims: int):
-    """Before it, Linux sends three requests for a create, and up to six for a rename."""
+    """Before it, Linux looks the name up."""
     mnt, there = patient
     for_the_team(mnt).chmod(0o2775)
     reads, entries = cost(cluster, [mnt / "team", there / "team"], renames=renames, name=hashed)
-    assert reads < (11.5 if renames else 4.5)
+    assert reads < 2 * claims + BATCHED
     assert entries < 2 * BATCHED * claims
+    until_leased(there / "team")
     assert (there / "team").stat().st_size == len(os.listdir(mnt / "team")) == 2 * FILES
     assert {path.stat().st_gid for path in (there / "team").iterdir()} == {TEAM}
 
@@ -124,6 +129,7 @@ def test_an_open_that_creates_nothing_leaves_the_size_of_a_shared_directory(mnt:
         (directory / "missing" / "file").touch()
     with pytest.raises(PermissionError):
         run_as((directory / "denied").touch)
+    until_leased(there / "team")
     assert (there / "team").stat().st_size == 100
 
 

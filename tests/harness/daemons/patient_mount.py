@@ -1,7 +1,7 @@
 """`shoal`, with mounts whose timers never send a batch: ``patient_mount.py mount ...``.
 
 A batch leaves when it is full, or when a call or another mount needs it. So a slow machine has no more requests than a
-quick one, and tests can bound them by the number of calls alone.
+quick one, and tests can bound them by the number of calls alone. Nor does its pace decide which leases it holds.
 """
 
 import sys
@@ -15,4 +15,7 @@ NEVER_S = 3_600.0
 patch = pytest.MonkeyPatch()
 for timer in ("pending.queue_sender._PAUSE_S", "pending.closed_files._PAUSE_S", "data.writeback._PERIOD_S"):
     patch.setattr(f"shoalfs.fs.{timer}", NEVER_S)
+for timer in ("directory_leases._WITHIN_S", "directory_leases._IDLE_S", "queue_sender._OPEN_S"):
+    patch.setattr(f"shoalfs.fs.pending.{timer}", NEVER_S)
+patch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", NEVER_S)
 sys.exit(main(sys.argv[1:]))

@@ -32,7 +32,6 @@ class Leases(RuleBasedStateMachine):
         self.names: set[tuple[SessionId, InodeId, bytes]] = set()
         self.writes: set[tuple[SessionId, InodeId]] = set()
         self.changes: list[Change] = []
-        self.now_ms = 0
 
     # --- answers -----------------------------------------------------------------------------------------------------
 
@@ -59,13 +58,13 @@ class Leases(RuleBasedStateMachine):
 
     @rule(session=sessions, name=names)
     def ask_name(self, session, name):
-        if self.table.lease_names(session, *name, self.now_ms):
+        if self.table.lease_names(session, *name):
             assert not any(name in change.touched.names for change in self.changes)
             self.names.add((session, *name))
 
     @rule(session=sessions, directory=st.sampled_from(DIRECTORIES))
     def list_directory(self, session, directory):
-        if self.table.lease_names(session, directory, None, self.now_ms):
+        if self.table.lease_names(session, directory, None):
             self.names |= {(session, directory, name) for name in NAMES}
 
     @rule(session=sessions, ino=anything)
@@ -86,7 +85,7 @@ class Leases(RuleBasedStateMachine):
         if self.table.blocked(touched):
             assert any(change.touched.names & named for change in self.changes)
             return
-        change = self.table.begin(session, touched, self.now_ms)
+        change = self.table.begin(session, touched)
         for ino, writer in change.writers.items():
             assert (writer, ino) in self.writes
             assert writer != session
@@ -109,7 +108,6 @@ class Leases(RuleBasedStateMachine):
         """It was called back, or the file was closed."""
         session, ino = data.draw(st.sampled_from(sorted(self.writes)))
         self.writes.discard((session, ino))
-        self.table.called_back(ino, self.now_ms)
         self.table.drop_write(session, ino)
 
     @precondition(lambda self: self.changes)
@@ -157,10 +155,6 @@ class Leases(RuleBasedStateMachine):
         self.table.forget(session)
         for change in self.changes:
             self.table.acknowledged(change, session)
-
-    @rule(passed_ms=st.sampled_from([1, 100, 5_000]))
-    def wait(self, passed_ms):
-        self.now_ms += passed_ms
 
     # --- what always holds -------------------------------------------------------------------------------------------
 

@@ -199,6 +199,16 @@ class Kernel:
         return await self._finish_open(inode, opened)
 
     @_system_call
+    async def mkdir(self, name: Name) -> None:
+        async with self._changing(name[0]):
+            if (await self._lookup(name, is_forced=True)).inode is not None:
+                raise PosixError(errno.EEXIST)
+            epoch = self.inodes.epoch
+            reply = await self._request("mkdir", *name, 0o755)
+            inode = await self.inodes.build(_stat(reply), reply.attr_timeout, None)
+            self._link(name, inode, reply.entry_timeout, epoch)
+
+    @_system_call
     async def unlink(self, name: Name) -> None:
         async with self._changing(name[0]):
             if (inode := (await self._lookup(name)).inode) is None:

@@ -54,6 +54,7 @@ CAUSES = ("reset", "cut", "stop", "kill", "evict", "leader", "crash")
 class FileWorld:
     ordered_names = ordered_close = False  # of its mounts
     mount_count = MOUNTS
+    forgets_conflicts = True
 
     def __init__(self, seed: int, calm_s: float) -> None:
         self.chance = random.Random(seed)
@@ -192,11 +193,23 @@ class FileWorld:
                 mount.start_programs(waiting)
             async with trio.open_nursery() as trouble:
                 trouble.start_soon(end_after, seconds, trouble.cancel_scope)
+                if self.forgets_conflicts:
+                    trouble.start_soon(self._forget_conflicts)
                 if kinds:
                     for _ in range(2):
                         trouble.start_soon(self._break_things, nursery, kinds)
             await self._end(nursery)
         self.check()
+
+    async def _forget_conflicts(self) -> None:
+        """For four seconds in five, as at the leader's bound. Otherwise all would stay contended, and never leased."""
+        while True:
+            for _ in range(400):
+                await trio.sleep(0.01)
+                for state in self.group.states.values():
+                    for ino in tuple(state.coherence.conflicts.inodes) if state.coherence else ():
+                        state.coherence.conflicts.forget(ino)
+            await trio.sleep(1.0)
 
     async def play(self, script: Callable[[Any], Awaitable[None]]) -> None:
         """A directed history: no program runs and nothing breaks but what the script says. It gets the world."""

@@ -81,8 +81,8 @@ def a_question_does_not_wait_for_written_bytes(patch: Patch) -> None:
 def a_second_writer_is_not_in_the_way_of_the_first(patch: Patch) -> None:
     real = LeaseTable.begin
 
-    def begin(self: Any, session: Any, touched: Any, now_ms: int) -> Any:
-        change = real(self, session, touched, now_ms)
+    def begin(self: Any, session: Any, touched: Any) -> Any:
+        change = real(self, session, touched)
         change.writers.clear()
         return change
 
@@ -92,15 +92,12 @@ def a_second_writer_is_not_in_the_way_of_the_first(patch: Patch) -> None:
 
 @mistake("cut", "stop")
 def a_writer_that_is_silent_is_not_waited_for(patch: Patch) -> None:
-    real = Recalls._write_back
+    async def wait_briefly(self: Any, session: Any, ino: Any, done: Callable[[], None]) -> None:
+        with trio.move_on_after(0.3):
+            await self._write_back(session, ino, lambda: None, 0, 0.0)
+        done()
 
-    async def impatient(self: Any, session: Any, ino: Any, done: Callable[[], None]) -> None:
-        with trio.move_on_after(0.3) as waiting:
-            await real(self, session, ino, done)
-        if waiting.cancelled_caught:
-            done()
-
-    patch.setattr(Recalls, "_write_back", impatient)
+    patch.setattr(Recalls, "write_back", lambda self, *recall: self._nursery.start_soon(wait_briefly, self, *recall))
 
 
 @mistake("leader", "crash")

@@ -1,6 +1,8 @@
 """Leases in the simulated world: whatever breaks, no mount is told what is no longer true; and the checker that says so
 finds planted mistakes."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -11,6 +13,7 @@ from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.leases.signals import in_task
 from sim.hunt import hunt
 from sim.leases.coherence_world import simulate
 from sim.seeds import seeds
@@ -89,7 +92,7 @@ def a_silent_session_is_not_waited_for(patch: pytest.MonkeyPatch) -> None:
         with trio.move_on_after(0.5):
             await real(self, change)
 
-    patch.setattr(Coherence, "_wait_recalled", impatient)
+    patch.setattr(Coherence, "_wait_recalled", lambda self, change: in_task(partial(impatient, self, change)))
 
 
 def the_kernel_keeps_for_minutes(patch: pytest.MonkeyPatch) -> None:
@@ -100,11 +103,10 @@ def the_kernel_keeps_for_minutes(patch: pytest.MonkeyPatch) -> None:
 def names_are_not_recalled(patch: pytest.MonkeyPatch) -> None:
     real = LeaseTable.begin
 
-    def begin(self, session, touched, now_ms):
-        change = real(self, session, touched, now_ms)
+    def begin(self, session, touched):
+        change = real(self, session, touched)
         for recall in change.recalls.values():
             recall.names.clear()
-        change.contended = frozenset()
         return change
 
     patch.setattr(LeaseTable, "begin", begin)

@@ -39,7 +39,7 @@ def lookups_do_not_wait_for_the_holder(patch: Patch) -> None:
     real = service._settled_before
     nothing = (SessionId(0), ())
     patch.setattr(
-        service, "_settled_before", lambda store, asked: nothing if isinstance(asked, m.Lookup) else real(store, asked)
+        service, "_settled_before", lambda *given: nothing if isinstance(given[-1], m.Lookup) else real(*given)
     )
 
 
@@ -47,10 +47,10 @@ def lookups_do_not_wait_for_the_holder(patch: Patch) -> None:
 def the_lease_is_given_beside_those_who_know_the_names(patch: Patch) -> None:
     real = coherence.Coherence.lease_write
 
-    async def lease_write(self: Any, session: Any, ino: Any, *, directory: bool) -> Any:
+    async def lease_write(self: Any, session: Any, ino: Any, **how: bool) -> Any:
         holders, self.table._names_holders = self.table._names_holders, {}
         try:
-            return await real(self, session, ino, directory=directory)
+            return await real(self, session, ino, **how)
         finally:
             self.table._names_holders = holders
 

@@ -131,7 +131,7 @@ class Frontend:
         return guard.may_serve_reads(now) if self._has_lease else guard.confirmed_at(now) >= since
 
     def _once_it_serves(self, respond: Respond, action: Callable[[float], None]) -> None:
-        """As MdsService._lead and RaftNode.read_barrier. ``action`` gets the moment at which this began."""
+        """As MdsService.leading and RaftNode.read_barrier. ``action`` gets the moment at which this began."""
         process = self._process
         since = process.now
 

@@ -25,6 +25,8 @@ _NAME_S = 0.25  # all programs fight over one name for so long
 class SharedNameWorld(NameWorld):
     """``added`` and ``removed``: how many calls that may change the number of entries have begun, and have done so."""
 
+    forgets_conflicts = False
+
     def __init__(self, seed: int, calm_s: float) -> None:
         self.is_exact = True  # nothing breaks
         self.added, self.removed = [0, 0], [0, 0]
@@ -124,6 +126,8 @@ class SharingProgram(NameProgram):
 
 
 class SharedFileWorld(FileWorld):
+    forgets_conflicts = False
+
     def program(self, mount: FileMount) -> Running:
         return RangeProgram(mount)
 

@@ -9,7 +9,6 @@ from shoalfs.base.errors import LayoutConflict
 from shoalfs.fs.data.commit_lock import CommitLock
 from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX, Committer
 from shoalfs.fs.meta.open_handles import FileHandle
-from shoalfs.mds import messages as m
 from shoalfs.mds.client.request_batcher import RequestBatcher
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.client.waiting_places import WaitingPlaces
@@ -65,8 +64,7 @@ def a_write_does_not_notice_that_its_lock_is_lost(patch):
 
 @mistake(with_faults(), "a write is lost")
 def a_slow_write_back_counts_as_done(patch):
-    async def ask_once(self, session, ino, done):
-        await self._ask_write_back(m.WriteBack(session, ino))
+    async def ask_once(self, session, ino, done, progress, again_s):
         done()
 
     patch.setattr(Recalls, "_write_back", ask_once)

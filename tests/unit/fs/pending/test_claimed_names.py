@@ -15,7 +15,7 @@ from shoalfs.fs.pending import queue_sender
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases import sharing
+from shoalfs.mds.leases import conflicts, sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_directory_leases import changes, listed
@@ -50,8 +50,8 @@ async def shared(cluster, monkeypatch):
     """Two mounts and a directory that stays shared. Files that stay open are not committed for their age, nor for a
     listing in the background."""
     monkeypatch.setattr(DirectoryLoader, "looked_up", lambda *_: None)
-    monkeypatch.setattr(sharing, "CONTENDED_MS", 600_000)
-    monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 1e9)
+    monkeypatch.setattr(sharing, "PAUSE_MS", 600_000)
+    monkeypatch.setattr(conflicts, "CHANGES_MAX", 1 << 30)
     monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)
     monkeypatch.setattr(queue_sender, "_OPEN_S", 600.0)
     async with cluster.client(ordered_names=True) as one, cluster.client(ordered_names=True) as two:
@@ -143,9 +143,9 @@ async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monk
             await two.vfs.rmdir(ROOT, ROOT_INODE, b"d")
         assert refused.value.errno == errno.ENOTEMPTY
         ino, _ = await one.make(b"second", directory)
-        assert one.pending.claims.rights_of(directory).mode & 0o7777 == 0o777
+        assert one.metadata.shared.rights_of(directory).mode & 0o7777 == 0o777
         await two.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2770, gid=7))
-        assert one.pending.claims.rights_of(directory) is None
+        assert one.metadata.shared.rights_of(directory) is None
         assert (await two.vfs.attributes.getattr(ino)).gid == 0
         ino, _ = await one.make(b"third", directory)
         assert one.new_files[ino].is_claimed
@@ -197,7 +197,7 @@ async def test_a_lookup_beside_a_busy_holder_follows_its_uncommitted_chmod(clust
 @pytest.mark.long
 async def test_a_directory_that_one_mount_fills_is_leased_again_beside_a_reader(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
-        monkeypatch.setattr(sharing, "_BUSY_CLAIMS_PER_S", 2)
+        monkeypatch.setattr(conflicts, "CHANGES_MAX", 32)
         with trio.fail_after(10):
             while not one.metadata.has_write_lease(directory):
                 await two.vfs.attributes.getattr(directory)

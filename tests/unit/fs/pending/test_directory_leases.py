@@ -507,6 +507,7 @@ async def test_a_directory_that_was_called_back_is_not_open_any_more(cluster):
 
 async def test_new_directories_of_a_tree_are_leased_from_their_first_file(cluster, monkeypatch):
     monkeypatch.setattr(directory_leases, "_WITHIN_S", 600)
+    monkeypatch.setattr("shoalfs.mds.leases.conflicts.CONFLICTS_MIN", 3)
     monkeypatch.setattr(native_creates, "_GRANTS_MAX", 2)
     async with alone(cluster) as (one, top), cluster.client() as two:
         made = [(await one.vfs.mkdir(ROOT, top, b"sub%d" % number, 0o755)).ino for number in range(4)]

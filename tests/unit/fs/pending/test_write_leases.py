@@ -11,7 +11,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.lease_table import CONTENDED_WRITES
+from shoalfs.mds.leases.conflicts import CONFLICTS_MIN
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import for_ever, leased, live_sessions
 
@@ -109,7 +109,7 @@ async def test_alternating_writers_see_each_other_then_write_through(cluster):
             assert len(await vfs.files.read(handle, 0, 100)) == number
             await vfs.files.write(handle, number, b"x")
         assert bytes(await one.vfs.files.read(writer, 0, 100)) == b"x" * 30
-        assert sent.count("mds.lease_write") < CONTENDED_WRITES + 2
+        assert sent.count("mds.lease_write") < CONFLICTS_MIN + 2
         assert sent.count(m.Op.COMMIT_INLINE) <= 15
 
 

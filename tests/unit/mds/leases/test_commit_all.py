@@ -104,7 +104,7 @@ async def test_refused_bytes_are_passed_over_and_named_if_they_are_in_the_tree(n
 
 async def test_lists_of_snapshots_get_no_lease_and_their_files_no_write_lease(nursery):
     table, file = Leader(nursery).coherence.table, InodeId(5)
-    assert not table.lease_names(READER, file, SNAPSHOTS_NAME, 0)
-    assert not table.lease_names(READER, shown(0, file), b"name", 0)
+    assert not table.lease_names(READER, file, SNAPSHOTS_NAME)
+    assert not table.lease_names(READER, shown(0, file), b"name")
     assert not table.lease_inode(READER, shown(0, file))
     assert (table.lease_inode(READER, shown(1, file)), table.lease_write(READER, shown(1, file))) == (True, False)

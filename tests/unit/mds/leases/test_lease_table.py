@@ -5,7 +5,7 @@ import pytest
 from harness.in_process.metadata import ALICE, ROOT, Metadata, command
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.lease_table import CONTENDED_NAMES, LeaseTable
+from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 
@@ -26,8 +26,8 @@ def drop(table, change):
 def test_who_holds_a_lease_is_told_and_who_mutates_is_not(table):
     for session in (A, B):
         assert table.lease_inode(session, FILE)
-        assert table.lease_names(session, DIR, b"f", 0)
-    change = table.begin(A, WriteSet({(DIR, b"f")}, {FILE, DIR}), 0)
+        assert table.lease_names(session, DIR, b"f")
+    change = table.begin(A, WriteSet({(DIR, b"f")}, {FILE, DIR}))
     assert set(change.recalls) == {B}
     assert change.recalls[B].inodes == {FILE}
     assert change.recalls[B].names == {(DIR, b"f")}
@@ -35,45 +35,45 @@ def test_who_holds_a_lease_is_told_and_who_mutates_is_not(table):
 
 def test_nothing_is_told_to_those_who_know_nothing(table):
     assert table.lease_inode(B, OTHER)
-    assert table.lease_names(B, OTHER, b"f", 0)
-    assert not table.begin(A, WriteSet({(DIR, b"f")}, {FILE, DIR}), 0).recalls
+    assert table.lease_names(B, OTHER, b"f")
+    assert not table.begin(A, WriteSet({(DIR, b"f")}, {FILE, DIR})).recalls
 
 
 def test_what_is_being_changed_is_not_leased_to_anybody(table):
-    change = table.begin(A, WriteSet({(DIR, b"f")}, {FILE}), 0)
+    change = table.begin(A, WriteSet({(DIR, b"f")}, {FILE}))
     for session in (A, B):
         assert not table.lease_inode(session, FILE)
-        assert not table.lease_names(session, DIR, b"f", 0)
-        assert not table.lease_names(session, DIR, None, 0), "a listing has the name in it"
-        assert table.lease_names(session, DIR, b"g", 0), "another name of the directory"
+        assert not table.lease_names(session, DIR, b"f")
+        assert not table.lease_names(session, DIR, None), "a listing has the name in it"
+        assert table.lease_names(session, DIR, b"g"), "another name of the directory"
     table.end(change)
     table.end(change)
     assert table.lease_inode(B, FILE)
-    assert table.lease_names(B, DIR, b"f", 0)
-    assert table.lease_names(B, DIR, None, 0)
+    assert table.lease_names(B, DIR, b"f")
+    assert table.lease_names(B, DIR, None)
 
 
 def test_reply_to_a_mutation_is_leased_unless_another_runs(table):
-    mine = table.begin(A, WriteSet(inodes={FILE}), 0)
+    mine = table.begin(A, WriteSet(inodes={FILE}))
     assert table.lease_inode(A, FILE, mine)
-    theirs = table.begin(B, WriteSet(inodes={FILE}), 0)
+    theirs = table.begin(B, WriteSet(inodes={FILE}))
     assert A in theirs.recalls, "what was leased at the end of the first is called back for the second"
     assert not table.lease_inode(A, FILE, mine)
     assert not table.lease_inode(B, FILE, theirs)
 
 
 def test_a_new_inode_is_leased_to_its_maker(table):
-    change = table.begin(A, WriteSet({(DIR, b"new")}, {DIR}), 0)
+    change = table.begin(A, WriteSet({(DIR, b"new")}, {DIR}))
     assert table.lease_inode(A, OTHER, change)
     table.end(change)
-    assert set(table.begin(B, WriteSet(inodes={OTHER}), 0).recalls) == {A}
+    assert set(table.begin(B, WriteSet(inodes={OTHER})).recalls) == {A}
 
 
 def test_a_name_is_changed_by_one_at_a_time_and_an_inode_by_many(table):
-    first = table.begin(A, WriteSet({(DIR, b"f")}, {DIR}), 0)
+    first = table.begin(A, WriteSet({(DIR, b"f")}, {DIR}))
     assert table.blocked(WriteSet({(DIR, b"f")}))
     assert not table.blocked(WriteSet({(DIR, b"g")}, {DIR}))
-    second = table.begin(B, WriteSet({(DIR, b"g")}, {DIR}), 0)
+    second = table.begin(B, WriteSet({(DIR, b"g")}, {DIR}))
     table.end(first)
     assert not table.lease_inode(C, DIR), "the second still changes it"
     table.end(second)
@@ -82,47 +82,25 @@ def test_a_name_is_changed_by_one_at_a_time_and_an_inode_by_many(table):
 
 def test_acknowledged_recall_is_not_repeated_before_a_new_lease(table):
     table.lease_inode(B, FILE)
-    change = table.begin(A, WriteSet(inodes={FILE}), 0)
+    change = table.begin(A, WriteSet(inodes={FILE}))
     table.acknowledged(change, B)
     assert not change.recalls
     table.end(change)
-    assert not table.begin(A, WriteSet(inodes={FILE}), 0).recalls
+    assert not table.begin(A, WriteSet(inodes={FILE})).recalls
 
 
 def test_a_lease_on_names_outlives_the_recall_of_one_name(table):
-    table.lease_names(B, DIR, b"f", 0)
-    change = table.begin(A, WriteSet({(DIR, b"f")}), 0)
+    table.lease_names(B, DIR, b"f")
+    change = table.begin(A, WriteSet({(DIR, b"f")}))
     drop(table, change)
     table.end(change)
-    assert table.begin(A, WriteSet({(DIR, b"g")}), 0).recalls[B].names == {(DIR, b"g")}
-
-
-def fill(table, began_ms, gap_ms, number=CONTENDED_NAMES):
-    """A makes names in a directory that B has leased; returns the last change."""
-    for count in range(number):
-        change = table.begin(A, WriteSet({(DIR, b"%d" % count)}), began_ms + count * gap_ms)
-        assert change.recalls[B].names
-        assert not change.contended
-        drop(table, change)
-        table.end(change)
-    return began_ms + number * gap_ms
-
-
-def test_a_directory_is_contended_after_many_recalls_of_names(table):
-    table.lease_names(B, DIR, b"x", 0)
-    now_ms = fill(table, 0, 10)
-    assert table.begin(A, WriteSet({(DIR, b"last")}), now_ms).contended == {DIR}
-
-
-def test_a_directory_that_changes_now_and_then_stays_leased(table):
-    table.lease_names(B, DIR, b"x", 0)
-    fill(table, 0, 100, number=200)
+    assert table.begin(A, WriteSet({(DIR, b"g")})).recalls[B].names == {(DIR, b"g")}
 
 
 def test_the_end_of_a_session_lets_those_go_who_wait_for_it(table):
     table.lease_inode(B, FILE)
-    table.lease_names(B, DIR, None, 0)
-    change = table.begin(A, WriteSet({(DIR, b"f")}, {FILE}), 0)
+    table.lease_names(B, DIR, None)
+    change = table.begin(A, WriteSet({(DIR, b"f")}, {FILE}))
     table.forget(B)
     table.acknowledged(change, B)
     assert not change.recalls
@@ -132,7 +110,7 @@ def test_the_end_of_a_session_lets_those_go_who_wait_for_it(table):
 def test_old_write_lease_is_released_while_its_holder_commits(table):
     """Found by tests/sim/leases/file_world.py: a commit had met the new leader before the report that named the file
     did."""
-    commit = table.begin(A, WriteSet(inodes={FILE}), 0)
+    commit = table.begin(A, WriteSet(inodes={FILE}))
     assert not table.lease_write(B, FILE)
     assert table.lease_write(A, FILE)
     table.end(commit)
@@ -207,7 +185,7 @@ def test_malformed_request_touches_nothing(tree):
 def test_lease_of_many_inodes_refuses_changed_and_excess_ones():
     table = LeaseTable(per_session_max=16)
     inos = [InodeId(number) for number in range(100, 130)]
-    change = table.begin(B, WriteSet(inodes={inos[1]}), 0)
+    change = table.begin(B, WriteSet(inodes={inos[1]}))
     assert table.lease_write(B, inos[2])
     assert table.lease_inodes(A, inos, dry_run=True) == inos[1:3], "and it takes no room"
     assert table.lease_inodes(A, inos[:4]) == inos[1:3]
@@ -215,14 +193,14 @@ def test_lease_of_many_inodes_refuses_changed_and_excess_ones():
     assert table.lease_inodes(A, inos[4:]) == inos[18:]
     assert table.lease_inodes(A, inos[4:]) == inos[18:], "there is no more room"
     assert table.lease_inodes(C, inos[:1]) == []
-    assert set(table.begin(C, WriteSet(inodes={inos[0]}), 0).recalls) == {A}
+    assert set(table.begin(C, WriteSet(inodes={inos[0]})).recalls) == {A}
     table.end(change)
 
 
 def test_late_acknowledgement_of_a_change_that_was_given_up_ends_no_newer_lease():
     table, reader, ino = LeaseTable(16), SessionId(2), InodeId(9)
     table.lease_inode(reader, ino)
-    change = table.begin(SessionId(1), WriteSet(inodes={ino}), 0)
+    change = table.begin(SessionId(1), WriteSet(inodes={ino}))
     table.end(change)
     assert table.lease_inode(reader, ino)
     table.acknowledged(change, reader)

@@ -30,7 +30,7 @@ async def test_release_beside_an_acknowledgement(nursery, is_closed_last):
         return SimpleNamespace(body=answer)
 
     recalls = Recalls(nursery, sessions, lambda: True)
-    recalls.heard(SESSION, SimpleNamespace(call=call))
+    recalls.heard(SESSION, SimpleNamespace(call=call, begin_call=lambda *_, timeout_ms: False))
     what = WriteSet()
     what.inodes.add(FILE)
     recalls.push(SESSION, what, acknowledged.set)

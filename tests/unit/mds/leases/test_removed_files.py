@@ -159,16 +159,16 @@ def test_what_was_asked_for_again_is_called_back_last():
     data_set = [InodeId(number) for number in range(1, 11)]
     for ino in data_set:
         assert table.lease_inode(SESSION, ino)
-        assert table.hold_names(SESSION, ino, 0)
+        assert table.hold_names(SESSION, ino)
     for number in range(100, 1_000):
         assert table.lease_inode(SESSION, InodeId(number))
-        assert table.hold_names(SESSION, InodeId(number), 0)
+        assert table.hold_names(SESSION, InodeId(number))
         if number % 20 == 0:
             assert not table.lease_inodes(SESSION, data_set[:5])
             for ino in data_set[5:]:
                 assert table.lease_inode(SESSION, ino)
             for ino in data_set:
-                assert table.hold_names(SESSION, ino, 0)
+                assert table.hold_names(SESSION, ino)
         surplus = table.crowded(SESSION)
         if surplus is not None:
             assert not surplus.inodes & set(data_set)
@@ -198,10 +198,10 @@ def test_nobody_is_asked_for_what_is_removed():
     ino = InodeId(7)
     for session in (SESSION, OTHER):
         assert table.lease_inode(session, ino)
-        assert table.hold_names(session, ino, 0)
-    change = table.begin(SESSION, WriteSet(inodes={ino}), 0)
+        assert table.hold_names(session, ino)
+    change = table.begin(SESSION, WriteSet(inodes={ino}))
     table.removed(ino)
     table.acknowledged(change, OTHER)
     table.end(change)
     assert table.held_by(SESSION) == table.held_by(OTHER) == 0
-    assert not table.begin(SESSION, WriteSet(inodes={ino}, directories={ino}), 0).recalls
+    assert not table.begin(SESSION, WriteSet(inodes={ino}, directories={ino})).recalls

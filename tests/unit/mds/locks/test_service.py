@@ -1,6 +1,7 @@
 """Locks between clients and leaders that change: the real client and the real service, called directly."""
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -44,9 +45,8 @@ class Group:
             self.lead,
             self.hear,
             lambda: self.now_ms,
-            self.inodes.get,
-            lambda ino: None,
-            None,
+            SimpleNamespace(find=self.inodes.get, writer=lambda ino: None, uncached=lambda session, ino: None),
+            lambda: self.hold_next is None,
         )
 
     async def lead(self):

@@ -1,0 +1,53 @@
+"""SharedView: :class:`~shoalfs.fs.meta.shared_inodes.SharedInodes` with the clocks that it needs."""
+
+import time
+from collections.abc import Callable
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.lease_table import Asking
+from shoalfs.fs.meta.shared_inodes import Rights, SharedInodes
+from shoalfs.mds.messages import WHOLE_FILE, Inode
+
+
+class SharedView:
+    """``left_s``: how long leases are still valid. ``is_in_doubt``: a mutation without a reply may yet be applied."""
+
+    def __init__(
+        self,
+        inodes: SharedInodes,
+        left_s: Callable[[], float],
+        is_in_doubt: Callable[[], bool],
+        clock: Callable[[], float],
+    ) -> None:
+        self._inodes = inodes
+        self._left_s = left_s
+        self._is_in_doubt = is_in_doubt
+        self.clock = clock
+
+    def learn(self, asking: Asking, inode: Inode, sent_s: float, *, is_whole: bool = False) -> None:
+        """The reply to a request of that time has leased the rights."""
+        if asking.may_learn_inode(inode.ino) and inode.ino not in asking.directories:
+            self._inodes.learn_rights(Rights(inode, inode.ctime_ns, sent_s, self.clock()))
+            if is_whole:
+                self.learn_name(asking, inode.ino, WHOLE_FILE, inode.ino)
+
+    def learn_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId) -> None:
+        if asking.may_learn_name(directory, name) and not self._is_in_doubt():
+            self._inodes.learn_name(directory, name, ino)
+
+    def whole_file(self, ino: InodeId) -> Inode | None:
+        """The present attributes."""
+        return self.rights_of(ino) if self._inodes.name(ino, WHOLE_FILE) else None
+
+    def rights_of(self, ino: InodeId) -> Inode | None:
+        return self._inodes.rights_of(ino) if ino in self._inodes.leased and self._left_s() else None
+
+    def directory(self, ino: InodeId) -> Inode | None:
+        """As :meth:`rights_of`, but of no file: the kernel would take over its outdated size."""
+        inode = self.rights_of(ino)
+        return inode if inode is not None and inode.is_dir else None
+
+    def stat(self, ino: InodeId) -> Inode | None:
+        if ino not in self._inodes.leased or not self._left_s():
+            return None
+        return self._inodes.stat(ino, self.clock(), time.time_ns(), self.clock())

@@ -1,0 +1,69 @@
+"""The leases on what does not change in one shared inode. Pure.
+
+* The **rights**: all attributes but the size, the times and a directory's link count.
+* A single **name** that exists in a directory. So no new name needs a recall.
+* Under the name WHOLE_FILE, all attributes of a file, until the next commit. An appender's own commit needs no recall.
+"""
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.mds.leases.lease_table import Change
+from shoalfs.mds.ops.write_set import WriteSet
+
+NAMES_PER_SESSION_MAX: Final = 1_024  # half of them are kept for subdirectories, through which paths lead
+
+_OVERLAPPING_COMMITS: Final = 32  # appenders that have overlapped do so again, and each recall delays a commit
+
+
+class PartialLeases:
+    """``sessions``: all that may have one."""
+
+    def __init__(self, ino: InodeId) -> None:
+        self._ino = ino
+        self._names: dict[bytes, set[SessionId]] = {}  # no set is empty
+        self._counts: dict[SessionId, int] = {}  # Invariant: in how many of those sets each is
+        self.sessions = self._counts.keys()
+        self.commits_to_skip = 0  # before WHOLE_FILE is leased again
+
+    def lease_rights(self, session: SessionId) -> None:
+        self._counts.setdefault(session, 0)
+
+    def lease_name(self, session: SessionId, name: bytes, *, is_dir: bool) -> bool:
+        if session not in self._names.get(name, ()):
+            count = self._counts.get(session, 0)
+            if count >= (NAMES_PER_SESSION_MAX if is_dir else NAMES_PER_SESSION_MAX // 2):
+                return False
+            self._counts[session] = count + 1
+            self._names.setdefault(name, set()).add(session)
+        return True
+
+    def has_name(self, name: bytes) -> bool:
+        return name in self._names
+
+    def recall_all(self, change: Change) -> None:
+        """Also from its sender, which may have yet to process a reply with the rights from before."""
+        for session in self.sessions:
+            change.recall_of(session).add(WriteSet(inodes={self._ino}, directories={self._ino}))
+
+    def recall_name(self, change: Change, name: bytes) -> None:
+        """Its sender has dropped the name already."""
+        for session in self._names.get(name, ()):
+            if session != change.session:
+                change.recall_of(session).names.add((self._ino, name))
+                self.commits_to_skip = _OVERLAPPING_COMMITS
+
+    def end_names(self, names: Iterable[bytes], only: Collection[SessionId] | None = None) -> None:
+        for name in self._names.keys() & names:
+            holders = self._names[name]
+            for session in tuple(holders) if only is None else holders.intersection(only):
+                holders.remove(session)
+                self._counts[session] -= 1
+            if not holders:
+                del self._names[name]
+
+    def drop(self, session: SessionId) -> None:
+        if session in self._counts:
+            self.end_names(tuple(self._names), (session,))
+            del self._counts[session]

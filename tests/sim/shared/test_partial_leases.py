@@ -1,0 +1,216 @@
+"""What mounts cache of contended inodes is never outdated, and the times of a directory hide no change."""
+
+import os
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
+from shoalfs.fs.meta import shared_view
+from shoalfs.fs.meta.shared_inodes import SharedInodes
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases.partial_leases import PartialLeases
+from shoalfs.mds.leases.sharing import PAUSE_MS, Sharing
+from sim.seeds import seeds
+from sim.shared.ranks import DATA, run_job
+
+STILL_S = PAUSE_MS / 1000 + 1
+NUMBERS = count()
+
+
+async def contend(job):
+    """Returns the directory, which each mount now stats by itself."""
+    for rank in job.ranks * 4:
+        await rank.put(f"d/{next(NUMBERS):06}")
+    ino = await job.ranks[0].find("d")
+    assert all(mount.metadata.shared.rights_of(ino) for mount in job.mounts)
+    return ino
+
+
+async def contend_for_log(job):
+    await job.ranks[0].put("log")
+    for rank in job.ranks * 4:
+        await rank.append("log")
+    ino = await job.ranks[0].find("log")
+    assert all(mount.metadata.shared.rights_of(ino) for mount in job.mounts)
+    return ino
+
+
+async def times(job):
+    return [(await rank.stat("d")).mtime_ns for rank in job.ranks]
+
+
+async def random_history(job, *, is_in_sync=True):
+    """Without synchronised clocks the order holds on each mount by itself."""
+    await contend(job)
+    before = await times(job)
+    for _ in range(40):
+        rank, draw = job.chance.choice(job.ranks), job.chance.random()
+        await trio.sleep(1e-6)  # the simulated clock does not run by itself
+        if draw < 0.5:
+            await (rank.put if draw < 0.4 else rank.makedirs)(f"d/{next(NUMBERS):06}")
+        elif draw < 0.6:
+            await rank.linux.chmod(await rank.name("d"), 0o755)
+        else:
+            await trio.sleep(job.chance.choice((0.01, 1.0, STILL_S - 0.7)))
+        await trio.sleep(1e-6)
+        after = await times(job)
+        for old, new in zip(before, after, strict=True):
+            assert new >= (max(before) if is_in_sync else old) + (draw < 0.5)
+        before = after
+    await stand_still(job)
+
+
+async def stand_still(job):
+    before = await times(job)
+    await trio.sleep(STILL_S)
+    (last,) = set(await times(job))
+    assert last >= max(before)
+    await trio.sleep(1.0)
+    messages = job.messages()
+    assert set(await times(job)) == {last}
+    assert job.messages() == messages
+
+
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
+def test_times_hide_no_change_and_never_go_back(seed):
+    run_job(3, random_history, seed)
+
+
+@pytest.mark.parametrize("wrong_s", [-3_600, 3_600])
+def test_a_wrong_clock_does_not_set_times_back(wrong_s):
+    async def script(job):
+        shared_view.time = SimpleNamespace(time_ns=lambda: int((trio.current_time() + wrong_s) * 1e9))
+        await random_history(job, is_in_sync=False)
+
+    run_job(2, script)  # which puts the module's clock back
+
+
+async def end_of_the_changes(job):
+    await contend(job)
+    await trio.sleep(1.0)
+    await stand_still(job)
+
+
+async def failover(job):
+    await contend(job)
+    await trio.sleep(1.0)
+    before = await times(job)
+    await job.replace_leader()
+    await trio.sleep(1.0)
+    assert min(await times(job)) >= max(before)
+    await stand_still(job)
+
+
+async def set_times(job):
+    ino = await contend(job)
+    await job.mounts[0].vfs.attributes.setattr(m.SetAttr(m.ROOT_CREDENTIALS, ino, mtime_ns=5))
+    for _ in range(2):
+        assert set(await times(job)) == {5}
+        await trio.sleep(STILL_S)
+
+
+async def chmod(job):
+    await job.ranks[0].linux.chmod(await contend(job), 0o700)
+    assert {(await rank.stat("d")).mode & 0o777 for rank in job.ranks} == {0o700}
+
+
+async def removed_name(job):
+    ino = await contend(job)
+    await job.ranks[0].makedirs("d/old")
+    await job.together(lambda rank: rank.find("d/old"))
+    assert all(mount.cache.shared.name(ino, b"old") for mount in job.mounts)
+    await job.ranks[0].linux.rename(ino, b"old", b"new")
+    for rank in job.ranks:
+        assert await rank.find("d/new")
+        assert await rank.find("d/old") is None
+
+
+async def appended(job):
+    await contend_for_log(job)
+    one, two = job.ranks
+    size_bytes = (await one.stat("log")).size_bytes
+    for more, writer in enumerate((one, two), 1):
+        await writer.append("log")
+        assert (await one.stat("log")).size_bytes == size_bytes + more
+
+
+async def removed_while_open(job):
+    ino, (one, two) = await contend_for_log(job), job.ranks
+    await trio.sleep(0.2)  # until the earlier closes are reported
+    await one.linux.open(ino, os.O_WRONLY | os.O_APPEND)
+    assert ino not in one.mount.handles.registered
+    await two.linux.unlink(await two.name("log"))
+    assert job.group.states[job.group.leader].sessions.may_be_open(ino)
+
+
+async def _nothing(*_):
+    """In place of a method that waits."""
+
+
+MISTAKES = {
+    end_of_the_changes: (Sharing, "_stop_times", _nothing),
+    failover: (SharedInodes, "shown", lambda self: ()),
+    set_times: (PartialLeases, "recall_all", lambda *_: None),
+    chmod: (PartialLeases, "recall_all", lambda *_: None),
+    removed_while_open: (PartialLeases, "recall_all", lambda *_: None),
+    removed_name: (PartialLeases, "recall_name", lambda *_: None),
+    appended: (PartialLeases, "recall_name", lambda *_: None),
+}
+
+
+@pytest.mark.parametrize("history", MISTAKES)
+def test_a_history_passes_and_finds_its_mistake(history, monkeypatch):
+    run_job(2, history)
+    monkeypatch.setattr(*MISTAKES[history])
+    with pytest.raises(ExceptionGroup) as raised:
+        run_job(2, history)
+    assert raised.group_contains(AssertionError)
+
+
+def test_a_dead_mount_holds_up_no_create_and_no_append():
+    async def script(job):
+        await contend_for_log(job)
+        await contend(job)
+        await trio.sleep(0.2)
+        job.ranks.pop().mount.kill()
+        with trio.fail_after(1):
+            for rank in job.ranks * 3:
+                await rank.put(f"d/{next(NUMBERS):06}", syncs=True)
+                await rank.append("log")
+
+    run_job(3, script)
+
+
+@pytest.mark.parametrize("is_read", [True, False], ids=["many reads", "one writer"])
+def test_leases_return_when_they_would_pay(is_read):
+    async def script(job):
+        ino, one = await contend(job), job.ranks[0]
+        await trio.sleep(0.2)
+        for _ in range(3 * (CONTENDED_READS_MAX if is_read else CONTENDED_CHANGES_MAX)):
+            await (one.stat("d") if is_read else one.put(f"d/{next(NUMBERS):06}"))
+        assert one.mount.metadata.known(ino) is not None
+        assert is_read or one.mount.metadata.has_write_lease(ino)
+
+    run_job(2, script)
+
+
+def test_a_data_set_that_was_read_while_it_grew_ends_up_cached():
+    async def epoch(rank):
+        for number in range(8):
+            assert await rank.get(f"d/{number}") == DATA
+
+    async def script(job):
+        for number in range(8):
+            await job.ranks[0].put(f"d/{number}")
+            await job.ranks[1].get(f"d/{number}")
+        await trio.sleep(STILL_S)
+        await job.together(epoch)
+        await trio.sleep(1.0)
+        messages = job.messages()
+        await job.together(epoch)
+        assert job.messages() == messages
+
+    run_job(3, script)
