@@ -30,7 +30,7 @@ from shoalfs.fs.meta.contended_files import ContendedFiles
 from shoalfs.fs.meta.invalidation import Names, Recalls
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
-from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
+from shoalfs.fs.meta.op_effects import Effects, added_entries, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.replies_in_flight import Overtaken
 from shoalfs.fs.meta.shared_view import SharedView
@@ -456,6 +456,7 @@ class MetadataCache:
         names += [(ino, m.WHOLE_FILE) for request in requests if (ino := getattr(request, "ino", None))]
         with self._cache.asking() as asking, self._listener.changing(requests), self._cache.shared.changing(names):
             try:
+                sent_s = self._clock()
                 answers, directories = await self._session.change(op, requests, reply, doubt, session)
                 found: list[tuple[Effects, bool]] = []
                 for request, (answer, leased) in zip(requests, answers, strict=True):
@@ -463,6 +464,8 @@ class MetadataCache:
                         self.invalidate_doubtful(request, answer)
                     else:
                         found.append((effects(request, answer), leased))
+                        for directory, entries in added_entries(request, answer):
+                            self._cache.shared.resized(directory, entries, sent_s)
                 self._learn_effects(asking, found, directories)
                 if op == m.Op.CREATE:
                     for answer, leased in answers:

@@ -51,6 +51,18 @@ def effects(request: Message, reply: Any) -> Effects:
     return found
 
 
+def added_entries(request: Message, reply: Any) -> Sequence[tuple[InodeId, int]]:
+    """By how much a mutation that succeeded has changed the sizes of directories."""
+    if isinstance(request, m.Rename):
+        is_same = reply.other is not None and reply.other.ino == reply.moved.ino
+        stays = is_same or request.flags & (m.RenameFlags.EXCHANGE | m.RenameFlags.WHITEOUT)
+        return (request.new_parent, reply.other is None), (request.parent, 0 if stays else -1)
+    if isinstance(request, m.Unlink | m.Rmdir):
+        return ((request.parent, -1),)
+    is_new = getattr(reply, "created", True) and getattr(reply, "other", None) is None
+    return [(directory, is_new) for directory, _ in names_of(request)]
+
+
 def _renamed(request: m.Rename, reply: m.Renamed) -> Effects:
     old, new = names_of(request)
     updated = (reply.moved,) if reply.other is None else (reply.moved, reply.other)

@@ -33,6 +33,7 @@ class Rights:
     sent_s: float = 0.0
     received_s: float = 0.0
     stats: int = 0
+    is_unsure: bool = False  # whether its size counts a change of this mount twice
 
     def leader_time_ns(self, now_s: float) -> tuple[int, int]:
         """The least and the most that it shows now."""
@@ -69,7 +70,8 @@ class SharedInodes:
 
     def learn_rights(self, rights: Rights) -> None:
         entry = self._entry(rights.inode.ino)
-        entry.rights = rights
+        if entry.rights is None or not rights.inode.is_dir or entry.rights.leader_ns <= rights.leader_ns:
+            entry.rights = rights
         entry.names.pop(WHOLE_FILE, None)
         self.note(rights.inode.ino, is_shared=rights.inode.is_dir)
 
@@ -95,6 +97,12 @@ class SharedInodes:
         """Its size, times and link count may be outdated."""
         return None if (rights := self._rights(ino)) is None else rights.inode
 
+    def resized(self, directory: InodeId, entries: int, sent_s: float) -> None:
+        """A mutation that this mount sent at that time has added so many. Only the changes of others may lag."""
+        if (rights := self._rights(directory)) is not None:
+            rights.is_unsure |= rights.received_s >= sent_s
+            rights.inode = replace(rights.inode, size_bytes=max(0, rights.inode.size_bytes + entries))
+
     # --- times -------------------------------------------------------------------------------------------------------
 
     def stats(self, ino: InodeId) -> tuple[int, int]:
@@ -107,7 +115,7 @@ class SharedInodes:
         rights = self._rights(ino)
         if rights is None or not rights.inode.is_dir:
             return None
-        if rights.stats >= CONTENDED_READS_MAX or after_s - rights.received_s > _CLOCK_S:
+        if rights.is_unsure or rights.stats >= CONTENDED_READS_MAX or after_s - rights.received_s > _CLOCK_S:
             return None
         rights.stats += 1
         now_ns = min(max(wall_ns, rights.leader_time_ns(before_s)[0]), rights.leader_time_ns(after_s)[1])

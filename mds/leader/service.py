@@ -255,7 +255,7 @@ class MdsService:
 
     def _without_task(self, handler: _Handler, call: Call, request: Any, payload: memoryview, done: Done[Any]) -> bool:
         """A prompt for a handler that waits as `mds/leases/signals.py` allows. The handler ends as its task would."""
-        session = getattr(request, "session", 0)
+        session = SessionId(getattr(request, "session", 0))
         if not session or not self.leads() or self._state.sessions.unreported:
             return False
         connection, recalls, deadline = call.connection, self._coherence.recalls, call.arrived + call.timeout_s

@@ -137,6 +137,7 @@ class Coherence:
         self.table = LeaseTable(LEASES_PER_SESSION_MAX)
         self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write)
         self.needs = sessions.needs
+        self.opens_among = sessions.opens_among
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
         self.sharing = Sharing(nursery, self, now_ms, dating or Dating())

@@ -16,7 +16,7 @@ Sessions may cache what does not change (`mds/leases/partial_leases.py`).
 import stat
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -75,6 +75,9 @@ class Leases(Protocol):
     needs: Needs
     holdups: Holdups
     contention: Contention
+
+    @property
+    def opens_among(self) -> Callable[[set[InodeId]], Mapping[SessionId, object]]: ...
 
     @property
     def is_over(self) -> bool: ...
@@ -198,10 +201,16 @@ class Sharing:
             if now_ms - shared.changed_ms >= pause_ms or not self._leases.conflicts.is_contended(shared.ino):
                 return
 
+    def _openers(self, shared: Shared) -> set[SessionId]:
+        """Their kernels may have pages of the file without a lease. These must go before it shrinks: a mount that drops
+        them during a GETATTR makes the kernel discard the reply, and nothing else lowers its size."""
+        return set(self._leases.opens_among({shared.ino}) if isinstance(shared.parts, ByteRanges) else ())
+
     async def _recall_partial(self, shared: Shared) -> None:
-        dropped = {session: Signal() for session in shared.leases.sessions}
+        dropped = {session: Signal() for session in shared.leases.sessions | self._openers(shared)}
         for session, event in dropped.items():
-            self._leases.recalls.push(session, WriteSet(inodes={shared.ino}, directories={shared.ino}), event.set)
+            partial_leases = {shared.ino} if session in shared.leases.sessions else set()
+            self._leases.recalls.push(session, WriteSet(inodes={shared.ino}, directories=partial_leases), event.set)
         for event in dropped.values():
             await event.wait()
         shared.leases = PartialLeases(shared.ino)
@@ -332,6 +341,9 @@ class Sharing:
                 holders = {*(shared.parts.holders() if written is None else shared.parts.holders_in(written))}
                 holders.discard(change.session)
                 shared.parts.note_commit(change, change.session, written or ())
+                if not admitted.only_commits and _may_shrink(shared, commands, view):
+                    for session in self._openers(shared) - {change.session}:
+                        change.recall_of(session).inodes.add(ino)
             if alters:
                 shared.altering += 1
                 admitted.altered.append(shared)
@@ -460,6 +472,15 @@ def _stored(view: View, ino: InodeId) -> m.Inode | None:
     with suppress(DamagedRecord), view() as txn:
         return records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
     return None
+
+
+def _may_shrink(file: Shared, commands: Sequence[m.Command], view: View) -> bool:
+    each = _each_that_touches(file.ino, commands, view)
+    sizes = [_set_attr(command.body).size_bytes for command, _ in each if command.op == m.Op.SETATTR]
+    if (least := min((size for size in sizes if size is not None), default=None)) is None:
+        return False
+    inode = _stored(view, file.ino)
+    return bool(file.parts.members) or (inode is not None and least < inode.size_bytes)
 
 
 def _are_all(commands: Sequence[m.Command], ops: Collection[int]) -> bool:

@@ -65,6 +65,16 @@ def test_sendfile_from_an_open_file_follows_its_size(mnt, there, size):
                 assert os.pread(sent.fileno(), 4 * size, 0) == data
 
 
+@pytest.mark.parametrize("size", [100, 50_000])
+def test_a_seek_to_the_end_of_a_contended_file_follows_a_truncation(mnt, there, size):
+    (mnt / "f").write_bytes(bytes(size))
+    with (mnt / "f").open("r+b", buffering=0) as one, (there / "f").open("r+b", buffering=0) as two:
+        for file in (one, two) * 4:
+            os.pwrite(file.fileno(), b"x", 0)
+        one.truncate(size // 2)
+        assert two.seek(0, os.SEEK_END) == size // 2
+
+
 def test_new_permissions_of_a_grown_open_file_apply_at_once(mnt, there):
     (mnt / "f").write_bytes(b"x")
     with (there / "f").open("rb", buffering=0) as file:

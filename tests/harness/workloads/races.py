@@ -179,6 +179,15 @@ class SharedNames(Names):
         return top.parent / str(state)
 
 
+def entries_after_the_first(directory, confirmed):
+    """With a link count of 1 the size may lag, and the mtime has to be later than each change so far."""
+    before_ns, found = time.time_ns(), directory.stat()
+    if found.st_nlink != 1:
+        return found.st_size - 1
+    assert found.st_mtime_ns >= before_ns
+    return max(confirmed, found.st_size - 1)
+
+
 class Ranks:
     """The writer creates files on both mounts in turn, some under another name first."""
 
@@ -196,7 +205,7 @@ class Ranks:
         top = self.sides[reader % 2]
         if reader < 4:
             time.sleep(0.002)
-            return top.stat().st_size - 1
+            return entries_after_the_first(top, confirmed)
         time.sleep(0.05)  # these make the writers commit
         assert (top / str(confirmed)).read_bytes() == record(confirmed)
         return sum(name.isdigit() for name in os.listdir(top)) - 1 if confirmed % 4 == 0 else confirmed

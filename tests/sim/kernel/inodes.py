@@ -24,6 +24,7 @@ class Stat(NamedTuple):
     size_bytes: int
     mtime_ns: int
     ctime_ns: int
+    nlink: int = 0
 
 
 class Stamp(NamedTuple):

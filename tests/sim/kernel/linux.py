@@ -36,7 +36,7 @@ class _Dentry:
 
 
 def _stat(reply: Any) -> Stat:
-    return Stat(reply.st_ino, reply.st_mode, reply.st_size, reply.st_mtime_ns, reply.st_ctime_ns)
+    return Stat(reply.st_ino, reply.st_mode, reply.st_size, reply.st_mtime_ns, reply.st_ctime_ns, reply.st_nlink)
 
 
 def _system_call(function: Any) -> Any:

@@ -101,6 +101,8 @@ class RaceWorld(FileWorld):
             self._machine = replace(self._machine, is_recent=False, names_expire_s=TIMEOUT_MS_MAX / 1000)
         self._calls: defaultdict[object, list[Call]] = defaultdict(list)
         self._records = 0
+        self._mtime_ns = self._mtime_before_change_ns = 0  # the latest that a stat of the directory has shown
+        self.forgets_conflicts = seed % 3 != 0
         self._changed_at: dict[Kernel, float] = {}
         self._names: dict[bytes, int] = {}
 
@@ -109,6 +111,8 @@ class RaceWorld(FileWorld):
 
     async def _make_files(self, mount: FileMount) -> None:
         self.kernels = [mount.linux for mount in self.mounts]
+        if self.forgets_conflicts:
+            self.nursery.start_soon(self._forget_conflicts)
         for one in self.mounts:
             one.session.read = partial(_read_out_of_order, one.session.read, one.linux)
         self._directory = (await mount.vfs.mkdir(ROOT_CREDENTIALS, ROOT_INODE, b"d", 0o755)).ino
@@ -158,7 +162,9 @@ class RaceWorld(FileWorld):
                     for step in steps:
                         nursery.start_soon(repeat, step, kernel)
                 for _ in range(rounds):
+                    before_ns = self._mtime_ns
                     await change(self.chance.choice(self.kernels))
+                    self._mtime_before_change_ns = before_ns
                     await self._think()
                 is_over = True
             return
@@ -405,8 +411,15 @@ class RaceWorld(FileWorld):
             values |= {name: found.get(name) for name in _NAMES}
 
     async def _stat_directory(self, kernel: Kernel) -> None:
+        """While its times run, which a link count of 1 shows, they have to reveal each change, and the size may lag."""
+        before_ns = self._mtime_before_change_ns
         with self._call(kernel) as values:
-            values["entries"] = (await kernel.stat(self._directory)).size_bytes
+            found = await kernel.stat(self._directory)
+            if found.nlink != 1:
+                values["entries"] = found.size_bytes
+            elif found.mtime_ns <= before_ns:
+                raise Broken(f"the directory's mtime {found.mtime_ns} hides a change after {before_ns}")
+            self._mtime_ns = max(self._mtime_ns, found.mtime_ns)
 
 
 RACES = (

@@ -170,6 +170,22 @@ def test_a_history_passes_and_finds_its_mistake(history, monkeypatch):
     assert raised.group_contains(AssertionError)
 
 
+def test_the_size_shows_the_changes_of_the_same_mount():
+    async def script(job):
+        ino, rank = await contend(job), job.ranks[-1]
+        for call, *arguments, size in (
+            (rank.put, "d/a", 9),
+            (rank.makedirs, "d/b", 10),
+            (rank.put, "d/c", 11),
+            (rank.linux.rename, ino, b"a", b"c", 10),
+            (rank.linux.unlink, (ino, b"c"), 9),
+        ):
+            await call(*arguments)
+            assert (await rank.stat("d")).size_bytes == size
+
+    run_job(2, script)
+
+
 def test_a_dead_mount_holds_up_no_create_and_no_append():
     async def script(job):
         await contend_for_log(job)

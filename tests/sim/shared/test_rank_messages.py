@@ -72,7 +72,7 @@ SIZES = [(2, 0), (2, 2), (2, 8), *(pytest.param(*one, marks=pytest.mark.long) fo
 @pytest.mark.parametrize(("ranks", "pause_s"), SIZES)
 @pytest.mark.parametrize("row", MESSAGES_MAX)
 def test_messages_for_each_rank(row, ranks, pause_s):
-    first, steps = (2, 1) if ranks > 12 else (4, 3)
+    first, steps = (3, 1) if ranks > 12 else (4, 3)
 
     async def script(job):
         counts = []

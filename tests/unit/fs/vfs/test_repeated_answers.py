@@ -117,8 +117,9 @@ async def test_new_access_time_is_repeated(cluster):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-async def test_repeats_equal_answers_of_the_mount(cluster, seed):
+async def test_repeats_equal_answers_of_the_mount(cluster, seed, monkeypatch):
     """Two mounts change the names and files of two directories."""
+    monkeypatch.setattr("shoalfs.mds.leases.conflicts.CONFLICTS_MIN", 1 << 30)  # nothing shared is repeated
     chance, compared = Random(seed), 0
     async with cluster.client(notes_reads=True) as one, cluster.client(notes_reads=True) as two:
         clients = [one, two]
