@@ -74,6 +74,7 @@ nav:
       - Leases: internals/leases.md
       - Steps: internals/steps.md
       - Sharing: internals/sharing.md
+      - Readers: internals/readers.md
       - Snapshots: internals/snapshots.md
       - Native extension: internals/native.md
       - Replicated log: internals/raft.md

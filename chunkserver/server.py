@@ -25,7 +25,6 @@ from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, report_absent_targets
-from shoalfs.chunkserver.inline_relay import InlineRelay
 from shoalfs.chunkserver.native.interface import extension
 from shoalfs.chunkserver.native_reads import serving_natively
 from shoalfs.chunkserver.service import ChunkService
@@ -38,7 +37,7 @@ from shoalfs.chunkserver.target.target_manager import open_target_manager
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations
-from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, READ_INLINE, GetMap
+from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, GetMap
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import is_everywhere
@@ -110,11 +109,9 @@ async def run(
         )
         service.rpc.add(ADD_TARGET, manager.answer_add)
         service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, service.rpc, manager.targets)))
-        service.rpc.add(READ_INLINE, (relay := InlineRelay(leader)).read)
         gate = Gate(leader, service.rpc) if options.listen.startswith("tcp:") else None  # else there is no certificate
         async with serving_natively(service.rpc, manager.targets, gate), trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)
-            nursery.start_soon(relay.run)
             if gate is not None:
                 nursery.start_soon(gate.run)
             if options.machine is not None:

@@ -52,6 +52,7 @@ from shoalfs.mds.raft.membership import founders, founding
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.raft.node import RaftNode, boot_clock
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
+from shoalfs.mds.readers.service import ReaderService
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
 from shoalfs.mds.redundancy.target_owners import known_target
@@ -303,6 +304,7 @@ async def _serve(
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
         grants = GrantService(store, batcher, state, metadata, service)
+        ReaderService(store.read).install(service)  # not behind the guard of grants, which needs the leader
         plan = _background_plan(store, state, raft, options.table)
         jobs = BackgroundJobs(plan, raft, batcher, state)
         stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata, backups)))

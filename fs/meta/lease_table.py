@@ -17,6 +17,7 @@ from typing import Final
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
+from shoalfs.fs.meta.leased_directories import LeasedDirectories
 from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.mds.messages import Inode
 
@@ -108,6 +109,7 @@ class LeaseCache:
         # they have a bound of their own.
         self.filled: set[InodeId] = set()
         self.shared = SharedInodes()
+        self.directories = LeasedDirectories()
 
     # --- using -------------------------------------------------------------------------------------------------------
 
@@ -214,6 +216,7 @@ class LeaseCache:
     def own_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
         """As :meth:`moved_name`, of a change without a request. Replies in progress are older than it."""
         self._on_invalid((), ((directory, name),))
+        self.directories.leases.pop(directory, None)
         for asking in self._asking:
             asking.names.add((directory, name))
         names = self._names.get(directory)
@@ -231,6 +234,7 @@ class LeaseCache:
             else:
                 asking.names.update([(directory, name) for name in removed])
             asking.writes.update(files)
+        self.directories.leases.pop(directory, None)
         self.writes.difference_update(files)
         self.drop(inodes=files)
         if directory in self._complete and len(names) == len(removed):
@@ -280,7 +284,9 @@ class LeaseCache:
         caches again in this step, just as programs have seen them. Their copies stay."""
         names, inodes, directories = tuple(names), tuple(inodes), tuple(directories)
         ended = tuple(ino for ino in inodes if ino not in unchanged) if unchanged else inodes
-        self._on_invalid(ended, (*names, *((directory, None) for directory in directories)) if directories else names)
+        all_names = (*names, *((directory, None) for directory in directories)) if directories else names
+        self.directories.invalidate(inodes, all_names)
+        self._on_invalid(ended, all_names)
         for asking in self._asking:
             asking.names.update(names)
             asking.inodes.update(inodes)
@@ -305,6 +311,8 @@ class LeaseCache:
     def drop_write(self, ino: InodeId) -> None:
         """Drop the write lease on ``ino``, also if the reply to a request in progress would grant it."""
         self._on_write_gone(ino)
+        if ino in self.writes:
+            self.directories.invalidate((ino,), ((ino, None),))
         for asking in self._asking:
             asking.writes.add(ino)
         self.writes.discard(ino)
@@ -314,6 +322,7 @@ class LeaseCache:
         for asking in self._asking:
             asking.everything = True
         self._inodes.clear()
+        self.directories.clear()
         self._on_invalid(None, None)
         self._names.clear()
         self._complete.clear()
@@ -334,6 +343,7 @@ class LeaseCache:
         elif known.version <= inode.version:
             self._inodes[inode.ino] = inode
             if known.version != inode.version:
+                self.directories.invalidate((inode.ino,))
                 self._on_invalid((inode.ino,), ())
 
     def _trim_inodes(self) -> None:

@@ -32,6 +32,7 @@ from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.op_effects import Effects, added_entries, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.reader_leases import ReaderLeases
 from shoalfs.fs.meta.replies_in_flight import Overtaken
 from shoalfs.fs.meta.shared_view import SharedView
 from shoalfs.fs.meta.snapshot_views import SnapshotViews
@@ -127,6 +128,7 @@ class MetadataCache:
         self._clock = clock
         self._used: set[InodeId] = set()
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
+        self.readers = ReaderLeases(session, cache, self.left_s)
         self.contended = ContendedFiles(clock)
         self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
         self._asking_to_write: dict[InodeId, trio.Event] = {}
@@ -283,7 +285,7 @@ class MetadataCache:
                 return self._listener.view(entry.inode)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:
-        """A page of a listing, always from the leader; its entries are cached if it says so. Raises ShoalError."""
+        """A page of a listing, never from the cache; its entries are cached if it says so. Raises ShoalError."""
         if request.is_uncached:
             return (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
         with self._cache.asking() as asking:
@@ -377,9 +379,11 @@ class MetadataCache:
             self.contended.discard(ino)
 
     async def read_in_session(self, method: Method[Q, A], request: Q) -> Reply[A]:
-        """Send a read request. If the session has ended meanwhile, the request is sent again under the new session,
-        which does no harm."""
+        """Send a read request, to a reader if possible. If the session has ended meanwhile, the request is sent again
+        under the new session, which does no harm."""
         await self._listener.settle(request)
+        if self._cache.directories.leases and (reply := await self.readers.answer(request)) is not None:
+            return reply
         try:
             return await self._session.read(method, request)
         except SessionGone:
@@ -503,6 +507,8 @@ class MetadataCache:
         users who have mounted something below: the kernel detaches a mount from a name that it has to look up again.
         """
         names, inodes = doubtful(request)
+        if not isinstance(error, PosixError):
+            self._cache.directories.clear()  # its names may lead to inodes that are not known here
         known = (self._cache.name(*name) for name in names)
         inodes.update(InodeId(ino) for ino in known if isinstance(ino, int))
         self.recalls.drop(names, inodes, keeps_kernel_names=isinstance(error, PosixError))

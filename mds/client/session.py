@@ -22,7 +22,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar, cast
 
 import msgspec
 import trio
@@ -45,6 +45,7 @@ from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.client.permits import Permits
+from shoalfs.mds.client.readers import Readers
 from shoalfs.mds.client.relays import Relays
 from shoalfs.mds.client.request_batcher import Carried, RequestBatcher, would_wait
 from shoalfs.mds.client.slots import STEPS_SLOTS, Slots
@@ -184,6 +185,7 @@ class MdsClient:
         self.outages = Outages(trio.current_time, is_hard=start.is_hard)
         self.permits = Permits()
         self.relays = Relays(leader.network, lambda: self._map)
+        self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
         self.locks = LockClient(self, owner.on_locks_lost)
         self._adopt(opened)

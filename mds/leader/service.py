@@ -19,20 +19,21 @@ import trio
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import NotAllowed, NotLeader, Overloaded, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.limits import CLOSED_BYTES_MAX, READS_NOTED_MAX
+from shoalfs.base.limits import CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.background_plan import Readable
-from shoalfs.mds.leader.bulk_reads import BulkReads
 from shoalfs.mds.leader.cache_eviction import CacheEviction
+from shoalfs.mds.leader.directory_grants import StoredTree, lease_directories
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.locked_files import LockedFiles
 from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
+from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
@@ -44,6 +45,7 @@ from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
 from shoalfs.mds.leases.signals import Signal, Taskless, in_task
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
+from shoalfs.mds.messages.readers import LEASE_DIRECTORIES, LeaseDirectories
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.ops.write_set import child_of
@@ -72,7 +74,7 @@ LATE_READS_PER_TURN: Final = 8
 _READS_PER_STEP: Final = 4  # entries or files that are read in the time in which one step is applied
 
 # Sets of classes, because isinstance() asks the metaclass of each message in a union, at every request.
-_OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree, m.Claim}
+_OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree, m.Claim, LeaseDirectories}
 """Requests of a session that must be alive."""
 _SETTLING = {m.GetAttr, m.Open, m.ReadDir}
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
@@ -184,7 +186,7 @@ class MdsService:
         self._quotas = QuotaLeases(store.read, state, now_ms)
         self._writes = WriteLeases(store.read, state, self._quotas, self.leading, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
-        self._bulk = BulkReads(now_ms)
+        self._read_ahead = ReadAhead()
         self._turns = Turns()
         self._taskless = Taskless()
         self._reservations = Reservations()
@@ -218,7 +220,7 @@ class MdsService:
             (m.STATUS, self._status),
             (m.OPEN, self._open),
             (m.FETCH_FILES, self._fetch_files),
-            (m.READ_INLINE, lambda txn, batch: self._bulk.inline(self._coherence, txn, batch)),
+            (LEASE_DIRECTORIES, partial(lease_directories, self._state)),
             (m.RENEW, self._renew),
             (m.RELEASE, self._release),
             (m.LEASE_FREE, self._writes.lease_free),
@@ -397,7 +399,9 @@ class MdsService:
                     return self._log.term_as_leader() == term
 
                 dating = Dating(self._batcher.now_ns, partial(_date, self._batcher, is_current))
-                coherence = Coherence(self._pushes, self._state.sessions, is_current, self._now_ms, dating)
+                coherence = Coherence(
+                    self._pushes, self._state.sessions, is_current, self._now_ms, dating, StoredTree(self._store)
+                )
                 self._state.lead(txn, term, self._now_ms(), coherence)
             self._caches.changed.set()
 
@@ -446,17 +450,21 @@ class MdsService:
         self.counters["questions"] += 1
         if not request.names_only:
             return self._coherence.listed(request, reads.readdir(txn, request)), b""
-        return self._bulk.names(self._coherence, txn, request)
+        listing, names = reads.read_names(txn, request)
+        return self._coherence.listed(request, listing), names
 
     def _readdir_many(self, txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
         self.counters["questions"] += 1
         items_max = self._turns.items_max(request.session, self._now_ms())
         return _readdir_many(self._coherence, txn, request, _READS_PER_STEP * items_max)
 
-    def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany | msgspec.Raw, Payload]:
+    def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1
         items_max = self._turns.items_max(request.session, self._now_ms())
-        return self._bulk.files(self._coherence, txn, request, _READS_PER_STEP * items_max)
+        inos = request.inos[: min(_READS_PER_STEP * items_max or FETCH_BATCH_MAX, FETCH_BATCH_MAX)]
+        self._read_ahead.begin(txn, inos)
+        files, payload = reads.fetch_files(txn, m.FetchFiles(request.session, inos))
+        return self._coherence.fetched(request, files), payload
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 

@@ -69,6 +69,7 @@ class LeaderState:
     # The snapshots of directories, as the state machine has them; and why each schedule's last attempt has failed.
     history: Callable[[], History] = lambda: NO_HISTORY
     schedule_failures: dict[str, str] = field(default_factory=dict)
+    readers: Callable[[], tuple[str, ...]] = lambda: ("",)  # as in DirectoriesLeased
     _index: MapIndex | None = None
 
     def shown(self, txn: BulkTxn) -> BulkTxn:

@@ -38,8 +38,8 @@ from shoalfs.mds.leases.bulk_recalls import BulkRecalls
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.conflicts import Conflicts
+from shoalfs.mds.leases.directory_leases import Tree
 from shoalfs.mds.leases.grace import Grace
-from shoalfs.mds.leases.kept_replies import Kept
 from shoalfs.mds.leases.layout_turns import LayoutTurns
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
@@ -132,9 +132,10 @@ class Coherence:
         is_current: Callable[[], bool],
         now_ms: Callable[[], int],
         dating: Dating | None = None,
+        tree: Tree | None = None,
     ) -> None:
         self._now_ms = now_ms
-        self.table = LeaseTable(LEASES_PER_SESSION_MAX)
+        self.table = LeaseTable(LEASES_PER_SESSION_MAX, tree)
         self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write)
         self.needs = sessions.needs
         self.opens_among = sessions.opens_among
@@ -165,7 +166,7 @@ class Coherence:
             session, request.parent, request.name
         )
         leased = inode is not None and self.lease(session, inode)
-        self._relieve(session)
+        self.relieve(session)
         self.conflicts.read(request.parent, session, is_poll=inode is None)
         return m.LookedUp(inode, leased, name_leased, request.parent in self.sharing.inodes)
 
@@ -180,7 +181,7 @@ class Coherence:
                 is_known and prefix is not None and self._may_last(session, prefix) and self._lease(session, prefix)
             )
             items.append(msgspec.structs.replace(item, leased=leased, name_leased=name_leased))
-        self._relieve(session)
+        self.relieve(session)
         return StoredFoundMany(tuple(items))
 
     def lease(self, session: SessionId, inode: m.Inode | InodePrefix) -> bool:
@@ -188,7 +189,7 @@ class Coherence:
         if not session or not self._may_last(session, inode):
             return False
         leased = not self._sessions.in_grace(session) and self._lease(session, inode)
-        self._relieve(session)
+        self.relieve(session)
         return leased
 
     def _lease(self, session: SessionId, inode: m.Inode | InodePrefix, own: Change | None = None) -> bool:
@@ -214,7 +215,7 @@ class Coherence:
             )
         leased = not grace and self.table.lease_names(session, request.ino, None)
         unleased = inos if grace else self.table.lease_inodes(session, inos)
-        self._relieve(session)
+        self.relieve(session)
         return msgspec.structs.replace(listing, leased=leased, unleased=tuple(unleased))
 
     def fetched(self, request: m.FetchFiles, answer: StoredFetchedMany) -> StoredFetchedMany:
@@ -223,21 +224,13 @@ class Coherence:
         inos = [ino for ino, item in zip(request.inos, answer.items, strict=False) if item.leased]
         is_known = session and not self._sessions.in_grace(session)
         refused = set(self.table.lease_inodes(session, inos, compact=request.is_compact) if is_known else inos)
-        self._relieve(session)
+        self.relieve(session)
         if not refused:
             return answer
         pairs = zip(request.inos, answer.items, strict=False)
         return StoredFetchedMany(
             tuple(msgspec.structs.replace(item, leased=False) if ino in refused else item for ino, item in pairs)
         )
-
-    def lease_kept(self, session: SessionId, inos: Sequence[InodeId], kept: Kept) -> bool:
-        """Grant all leases that a kept reply to FETCH_FILES promises, or none."""
-        if not session or self._sessions.in_grace(session) or not self.table.are_at_rest(inos):
-            return False
-        is_granted = self.table.lease_blocks(session, kept.masks)
-        self._relieve(session)
-        return is_granted
 
     def lease_outcomes(
         self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], stepped: set[InodeId]
@@ -261,9 +254,10 @@ class Coherence:
             if command.op == m.Op.CREATE and not outcome.code:
                 made = _made.decode(outcome.body)
                 if made.created:
+                    self.table.directories.leave_out(made.inode.ino)
                     each.append(self.table.lease_write(change.session, made.inode.ino))
             leased.append(bool(each) and all(each))
-        self._relieve(change.session)
+        self.relieve(change.session)
         return tuple(leased)
 
     def _lease_made(self, session: SessionId, reply: m.Stepped) -> bool:
@@ -292,13 +286,12 @@ class Coherence:
     def keep_within(self, total_max: int, sessions_max: int) -> bool:
         """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``.
         Returns whether there were any."""
-        self.table.replies.expire(self._now_ms())
         crowded = self.table.share_out(total_max)
         for session in crowded[:sessions_max]:
-            self._relieve(session)
+            self.relieve(session)
         return bool(crowded)
 
-    def _relieve(self, session: SessionId) -> None:
+    def relieve(self, session: SessionId) -> None:
         """Recall old leases of a session that holds too many, in the background."""
         surplus = self.table.crowded(session)
         if surplus is not None:

@@ -5,21 +5,12 @@ numbers, and a block counts as one lease towards the bounds. They promise the sa
 (`mds/leases/lease_table.py`); only the order of their use is not kept.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId
 
 BLOCK_INODES: Final = 256
-
-
-def masks_of(inos: Iterable[InodeId]) -> dict[int, int]:
-    """By block."""
-    masks: dict[int, int] = {}
-    for ino in inos:
-        block, bit = divmod(ino, BLOCK_INODES)
-        masks[block] = masks.get(block, 0) | 1 << bit
-    return masks
 
 
 class CompactLeases:
@@ -45,16 +36,12 @@ class CompactLeases:
                 refused.append(ino)
         return refused
 
-    def grant_all(self, session: SessionId, wanted: Mapping[int, int]) -> bool:
-        """These masks, or none if the session may have no room."""
-        masks = self._masks.get(session, {})
-        if len(masks) + len(wanted) > self._blocks_max:
-            return False
-        for block, mask in wanted.items():
-            masks[block] = masks.get(block, 0) | mask
-            self._masks[session] = masks
-            self._sessions.setdefault(block, set()).add(session)
-        return True
+    def add(self, session: SessionId, ino: InodeId) -> None:
+        """A lease that the session has already, in another form. So it is not refused."""
+        block, bit = divmod(ino, BLOCK_INODES)
+        masks = self._masks.setdefault(session, {})
+        masks[block] = masks.get(block, 0) | 1 << bit
+        self._sessions.setdefault(block, set()).add(session)
 
     def holders(self, ino: InodeId) -> list[SessionId]:
         block, bit = divmod(ino, BLOCK_INODES)

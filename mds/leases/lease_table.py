@@ -10,6 +10,8 @@ session has dropped what it cached. There are three kinds, each on one inode:
 * to write a **directory**, which is the same lease on a directory: its holder may create files in it, which the leader
   has it commit before any other session learns whether a name in the directory exists.
 
+A lease may also cover all inodes in a directory (`mds/leases/directory_leases.py`).
+
 A mutation goes through three steps. The table has a :class:`Change` for each mutation between the first and the last:
 
 1. :meth:`LeaseTable.begin` marks what the mutation touches, and says which sessions hold leases on it;
@@ -35,7 +37,7 @@ more take no place (:meth:`LeaseTable.removed`).
 
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import chain, repeat
+from itertools import repeat
 from operator import itemgetter
 from typing import Final, TypeVar
 
@@ -43,7 +45,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_list, is_shown
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.leases.compact_leases import CompactLeases
-from shoalfs.mds.leases.kept_replies import KeptReplies
+from shoalfs.mds.leases.directory_leases import DirectoryLeases, NoTree, Tree
 from shoalfs.mds.ops.write_set import Name, WriteSet
 
 T = TypeVar("T")
@@ -83,7 +85,7 @@ class Change:
 
 
 class LeaseTable:
-    def __init__(self, per_session_max: int) -> None:
+    def __init__(self, per_session_max: int, tree: Tree | None = None) -> None:
         assert per_session_max >= 16, per_session_max
         self._max = per_session_max
         self._share = per_session_max  # of inodes, and of directories; see share_out
@@ -92,8 +94,6 @@ class LeaseTable:
         self._inode_holders: dict[InodeId, set[SessionId]] = {}
         self._names_holders: dict[InodeId, set[SessionId]] = {}
         self._compact = CompactLeases(per_session_max)
-        self.lease_blocks = self._compact.grant_all  # for inodes that :meth:`are_at_rest`
-        self.replies = KeptReplies()
         # Invariant: the session whose ``_Held.writes`` has the inode; and then neither ``_inode_holders`` nor
         # ``_names_holders`` has another.
         self._writers: dict[InodeId, SessionId] = {}
@@ -103,6 +103,7 @@ class LeaseTable:
         self._changing_inodes: dict[InodeId, int] = {}
         self._changing_by: dict[tuple[InodeId, SessionId], int] = {}  # the same, by the session of the change
         self._changing_directories: dict[InodeId, int] = {}
+        self.directories = DirectoryLeases(tree or NoTree(), self._compact.add, (self._changing_inodes, self._writers))
 
     # --- leases ------------------------------------------------------------------------------------------------------
 
@@ -177,6 +178,19 @@ class LeaseTable:
         held.names[directory] = None
         return True
 
+    def lease_directories(self, session: SessionId, inos: Sequence[InodeId]) -> tuple[list[InodeId], set[InodeId]]:
+        """Grant directory leases. Returns on which, and the inodes in them that are not covered."""
+        leases, granted, all_busy = self.directories, [], set[InodeId]()
+        leases.shrink(session, max(0, self._share - len(inos)))
+        for ino in inos if leases.place_busy() else ():
+            if leases.count(session) >= self._share or ino in self._writers or (busy := leases.busy_in(ino)) is None:
+                continue
+            if self.lease_names(session, ino, None):
+                leases.grant(session, ino)
+                granted.append(ino)
+                all_busy.update(busy)
+        return granted, all_busy
+
     def lease_write(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease on ``ino``, unless another session holds a lease on it, or is changing it. Changes of
         the session itself do not matter: one that creates file after file can have its directory."""
@@ -184,6 +198,8 @@ class LeaseTable:
             return False
         if ino in self._writers:
             return self._writers[ino] == session
+        if self.directories.holders:
+            self.directories.split_off((ino,))
         is_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.holders(ino)
         if is_shown(ino) or (is_cached and not self.holders(ino, names=True) <= {session}):
             return False
@@ -192,18 +208,17 @@ class LeaseTable:
             return False
         held.writes.add(ino)
         self._writers[ino] = session
+        self.directories.note_busy((ino,))
         return True
 
     def others_change(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the inode is marked for a change that is not the session's."""
         return ino in self._changing_inodes and self._changing_inodes[ino] > self._changing_by.get((ino, session), 0)
 
-    def are_at_rest(self, inos: Sequence[InodeId]) -> bool:
-        """Whether none of the inodes is marked, or leased for writing."""
-        return all(table.keys().isdisjoint(inos) for table in (self._changing_inodes, self._writers) if table)
-
     def holders(self, ino: InodeId, *, names: bool = False) -> Set[SessionId]:
         """The sessions that may cache the inode; ``names``: or names in it."""
+        if self.directories.holders:
+            self.directories.split_off((ino,))
         holders, compact = self._inode_holders.get(ino, _UNHELD), self._compact.holders(ino)
         if names:
             return holders.union(compact, self._names_holders.get(ino, ()))
@@ -237,7 +252,7 @@ class LeaseTable:
 
     def removed(self, ino: InodeId) -> None:
         """The inode does not exist any more. Nothing of it can change, so its leases end without a recall."""
-        self.replies.changing((ino,))
+        self.directories.removed(ino)
         for session in tuple(self.holders(ino)):
             self.drop_inode(session, ino)
         for session in self._names_holders.pop(ino, _UNHELD):
@@ -281,6 +296,7 @@ class LeaseTable:
 
     def forget(self, session: SessionId) -> None:
         self._compact.forget(session)
+        self.directories.forget(session)
         held = self._held.pop(session, None)
         if held is not None:
             for ino in held.writes:
@@ -327,6 +343,8 @@ class LeaseTable:
         """Admit a mutation of ``session``, which must not be blocked, and mark what it touches."""
         assert not self.blocked(touched)
         change = Change(session, touched)
+        if self.directories.holders:
+            self.directories.split_off(touched.inodes)
         held = self._held.get(session)  # no other session holds a lease on what this one may write
         for ino in touched.inodes if held is None else touched.inodes - held.writes:
             for holder in self.holders(ino):
@@ -343,7 +361,6 @@ class LeaseTable:
             for holder in self._names_holders.get(name[0], ()):
                 if holder != session:
                     change.recall_of(holder).names.add(name)
-        self.replies.changing(chain(touched.inodes, touched.directories, map(itemgetter(0), touched.names)))
         self._mark(change)
         return change
 
@@ -352,6 +369,8 @@ class LeaseTable:
         assert not surplus.names, surplus
         change = Change(SessionId(0), surplus, {session: surplus})
         self._held_by(session).surplus = surplus
+        if self.directories.holders:
+            self.directories.split_off(surplus.inodes)
         self._mark(change)
         return change
 
@@ -399,6 +418,7 @@ class LeaseTable:
         touched, count = change.touched, _take if change.ended else _put
         self._changing_names ^= touched.names  # no name is marked twice
         count(self._changing_inodes, touched.inodes)
+        self.directories.note_busy(touched.inodes)
         count(self._changing_by, zip(touched.inodes, repeat(change.session)))
         if touched.names:
             count(self._names_changing_in, map(itemgetter(0), touched.names))

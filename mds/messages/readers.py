@@ -25,7 +25,8 @@ class LeaseDirectories(Message, frozen=True):
 
 class DirectoriesLeased(Message, frozen=True):
     """The session has leases on the names of the ``granted`` directories, and on all inodes to which these lead, except
-    for the ``busy`` ones. None of that has changed since ``index``. ``readers``: addresses of nodes that keep up."""
+    for the ``busy`` ones. None of that has changed since ``index``. ``readers``: addresses of nodes that keep up;
+    an empty one is the leader's."""
 
     index: int
     granted: tuple[InodeId, ...]

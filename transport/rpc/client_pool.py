@@ -14,6 +14,7 @@ A connection that has fallen back from verbs to TCP is closed between two calls 
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, closing, suppress
+from functools import cached_property
 from math import inf
 from typing import Final
 
@@ -95,6 +96,12 @@ class Network:
         self._chance = chance
         self._room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX)
         self._peers: dict[str, _Peer] = {}  # Invariant: at most CONNECTIONS_MAX
+
+    @cached_property
+    def for_reads(self) -> "Network":
+        """The same peers over connections that are for reads only, which their native threads serve."""
+        hello = msgspec.structs.replace(self._hello, reads_only=True)
+        return Network(self._carriers, hello, self._nursery, Service(), self._chance, ())
 
     async def call(
         self,

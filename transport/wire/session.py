@@ -69,7 +69,7 @@ class Hello(Message, frozen=True):
     The sender speaks the versions from ``version`` to ``newest``, which is 0 if it is of a release that speaks one
     only. In the hello that a session keeps of its peer, ``version`` is the one that both have agreed on.
 
-    ``reads_only``: the dialler sends only GET and GET_MANY, a few at a time, and accepts Declined for an answer.
+    ``reads_only``: the dialler sends only GET and GET_MANY, or the requests for readers, and accepts Declined.
     ``takes_waits``: the sender understands WAIT frames, as releases from 0.5.0 on do.
     """
 

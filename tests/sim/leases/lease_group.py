@@ -33,6 +33,7 @@ from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.raft.interfaces import Proposed
+from shoalfs.mds.readers.service import ReaderService
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Call, Service
@@ -142,6 +143,7 @@ async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_stat
     state = LeaderState(SessionTable(TTL_MS))
     metadata = MdsService(group.store, log, batcher, state, _now_ms)
     metadata.install(service)
+    ReaderService(group.store.read).install(service)
     group.services[node], group.states[node] = metadata, state
 
     async def who_leads(call: Call, request: WhoLeads, payload: memoryview) -> LeaderIs:

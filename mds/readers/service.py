@@ -1,0 +1,77 @@
+"""Answers the requests of `mds/messages/readers.py`."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from shoalfs.base.buffers import Payload
+from shoalfs.base.errors import Declined, NotAllowed
+from shoalfs.base.ids import NO_SESSION
+from shoalfs.base.method import AnyMethod
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import readers as r
+from shoalfs.mds.model import dentry
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import grants
+from shoalfs.mds.query import reads
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import BulkTxn
+from shoalfs.transport.rpc.service import Call, Done, Service
+
+Answer = tuple[msgspec.Struct, Payload]
+Read = Callable[[BulkTxn, Any], Answer]
+
+
+def lookup(txn: BulkTxn, request: r.ReaderLookup) -> Answer:
+    dentry.check_name(request.name)
+    entry = dentry.find(txn, dentry.search(txn, m.ROOT_CREDENTIALS, request.parent), request.name)
+    inode = None if entry is None else inodes.load(txn, entry.ino)
+    if inode is None or not request.with_content or (content := reads.content_of(txn, inode)) is None:
+        return m.Fetched(inode), b""
+    return m.Fetched(inode, len(content.data), content.extents, leased=True), content.data
+
+
+def list_page(txn: BulkTxn, request: r.ReaderList) -> Answer:
+    page = m.ReadDir(
+        m.ROOT_CREDENTIALS, request.ino, request.cookie, request.count, with_kinds=True, end_cookie=request.end_cookie
+    )
+    return reads.read_names(txn, page) if request.names_only else (reads.readdir(txn, page), b"")
+
+
+def fetch(txn: BulkTxn, request: r.ReaderFetch) -> Answer:
+    return reads.fetch_files(txn, m.FetchFiles(NO_SESSION, request.inos))
+
+
+_READS: Final[dict[AnyMethod, Read]] = {r.READER_LOOKUP: lookup, r.READER_LIST: list_page, r.READER_FETCH: fetch}
+
+
+def has_applied(txn: BulkTxn, index: int) -> bool:
+    applied = records.APPLIED.load(txn, keys.APPLIED)
+    return applied is not None and applied.index >= index
+
+
+class ReaderService:
+    def __init__(self, view: Callable[[], AbstractContextManager[BulkTxn]]) -> None:
+        self._view = view
+
+    def install(self, service: Service) -> None:
+        for method, read in _READS.items():
+            service.add(method, partial(self._handle, read), partial(self._prompt, read))
+
+    async def _handle(self, read: Read, call: Call, request: Any, payload: memoryview) -> Answer:
+        return self._answer(read, call, request)
+
+    def _prompt(self, read: Read, call: Call, request: Any, payload: memoryview, done: Done[Any]) -> bool:
+        done(self._answer(read, call, request))
+        return True
+
+    def _answer(self, read: Read, call: Call, request: Any) -> Answer:
+        with self._view() as txn:
+            if (name := call.connection.client_name) and grants.restrictions(txn, name) is not None:
+                raise NotAllowed("a restricted client reads from the leader only")
+            if not has_applied(txn, request.index):
+                raise Declined(f"this node has yet to apply entry {request.index}")
+            return read(txn, request)
