@@ -21,7 +21,7 @@ import trio
 from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
 from shoalfs.base.ids import NodeId, PoolId
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.base.versions import FEATURES
+from shoalfs.base.versions import FEATURES, READER_NODES
 from shoalfs.mds import checkpoints, full_disk, metrics
 from shoalfs.mds.backup.dump_server import DumpServer
 from shoalfs.mds.backup.periodic import Backups
@@ -52,6 +52,7 @@ from shoalfs.mds.raft.membership import founders, founding
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.raft.node import RaftNode, boot_clock
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
+from shoalfs.mds.readers.native import NativeReaders
 from shoalfs.mds.readers.service import ReaderService
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
@@ -304,7 +305,6 @@ async def _serve(
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
         grants = GrantService(store, batcher, state, metadata, service)
-        ReaderService(store.read).install(service)  # not behind the guard of grants, which needs the leader
         plan = _background_plan(store, state, raft, options.table)
         jobs = BackgroundJobs(plan, raft, batcher, state)
         stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata, backups)))
@@ -312,6 +312,7 @@ async def _serve(
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
+            await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
             for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers, history):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
@@ -324,6 +325,36 @@ async def _serve(
             status.started(address)
             await fetch.run(raft.snapshot_source, lambda: machine.applied_index, network, node, directory, cluster_id)
             nursery.cancel_scope.cancel()
+
+
+async def _serve_reads(
+    store: LmdbStore,
+    map_rows: MapCache,
+    machine: Machine,
+    raft: RaftNode,
+    state: LeaderState,
+    service: Service,
+    *,
+    task_status: trio.TaskStatus[None],
+) -> None:
+    """Start it after the guard of grants is installed: that needs the leader, and must not cover these reads."""
+    native: NativeReaders | None = None
+
+    def prepare_readers() -> tuple[str, ...]:
+        if native is not None:
+            native.refresh()
+        return ("", *raft.prepare_readers()) if READER_NODES.is_in(machine.cluster_version) else ("",)
+
+    ReaderService(store.read, raft.contact_s).install(service)
+    state.readers = prepare_readers
+    try:
+        native = NativeReaders(store, service, lambda: machine.applied_index, raft.contact_s)
+    except OSError as error:
+        log.warning("Python serves all reads, on one core: cannot map %s: %s", store.data_path, error.strerror)
+        task_status.started()
+    else:
+        map_rows.on_grants = native.apply_grants
+        await native.run(task_status=task_status)
 
 
 def _raft_node(

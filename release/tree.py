@@ -40,7 +40,7 @@ def build(tools: Toolchain) -> Path:
 def _add_product(tools: Toolchain, base: Path, tree: Path) -> None:
     run("cp", "-al", f"{base}/.", tree)
     shutil.copytree(product.python_files(), tree / SITE, dirs_exist_ok=True)
-    names = ("MOUNT", "READ_ENGINE", "CHUNKSERVER", "PAYLOADS", "APPENDER", "VERBS")
+    names = ("MOUNT", "READ_ENGINE", "CHUNKSERVER", "PAYLOADS", "APPENDER", "STORE_READS", "VERBS")
     for extension in product.add_extensions(tools, PYTHON, names, tree / SITE / "shoalfs"):
         elf.look_in(tools, extension, tree / "lib")
     elf.check(tools, tree)

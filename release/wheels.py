@@ -13,7 +13,7 @@ from release.inputs import GLIBC
 from release.steps import VERSION, WORK, emptied
 from release.toolchain import Toolchain
 
-_EXTENSIONS: Final = ("READ_ENGINE", "CHUNKSERVER", "PAYLOADS", "APPENDER")
+_EXTENSIONS: Final = ("READ_ENGINE", "CHUNKSERVER", "PAYLOADS", "APPENDER", "STORE_READS")
 # A process has one library of each name, and the user's Python may have brought another release of these.
 _RENAMED: Final = ("libssl.so.3", "libcrypto.so.3", "libxxhash.so.0")
 

@@ -78,6 +78,7 @@ class ThisMachine:
                 "fs.engine._read_engine",
                 "chunkserver.native._chunk_reads",
                 "mds.raft._appender",
+                "mds.readers._store_reads",
             ):
                 loading.load(f"shoalfs.{name}", object)
             from shoalfs.fs.native import loader  # noqa: F401

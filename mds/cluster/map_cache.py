@@ -50,6 +50,7 @@ class MapCache:
         self._changed_in: dict[bytes, int] = {}  # the epoch in which each row was written last, the oldest first
         with store.read() as txn:
             self._complete_from = map_store.load_epoch(txn)  # since then all changes are noted, and no row was removed
+        self.on_grants: Callable[[], None] | None = None  # is called after a transaction that has changed any
         self.read = store.read
         self.durable_applied = store.durable_applied
 
@@ -60,7 +61,7 @@ class MapCache:
             with self._store.write() as txn:
                 noting = _Noting(txn, self, self._unread)
                 yield noting
-                if noting.has_changed_settings:
+                if noting.settings:
                     self._settings.clear()
                 epoch = map_store.load_epoch(txn) if noting.written else 0
         except BaseException:
@@ -72,6 +73,8 @@ class MapCache:
         if noting.has_removed:
             self._changed_in.clear()
             self._complete_from = epoch
+        if self.on_grants is not None and keys.GRANT_POLICY in noting.settings:
+            self.on_grants()
 
     def setting(self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
         """What ``load`` returns, which reads no rows but those of _OF_SETTINGS. Not within a write transaction."""
@@ -140,7 +143,7 @@ class _Noting(LayeredTxn):
         self.cache = cache
         self.written: set[bytes] = set()
         self.has_removed = False
-        self.has_changed_settings = False
+        self.settings: tuple[bytes, ...] = ()  # the keys of those that were written
         self.get = below.get
         self.range = below.range
 
@@ -151,7 +154,7 @@ class _Noting(LayeredTxn):
                 self.written.add(key)
                 self.has_removed |= rows[key] is None
             elif key in _OF_SETTINGS:
-                self.has_changed_settings = True
+                self.settings += (key,)
                 if key == keys.MAP_EPOCH:
                     self._unread.add(key)
         self._write_many(rows)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -54,7 +55,12 @@ def has_applied(txn: BulkTxn, index: int) -> bool:
 
 
 class ReaderService:
-    def __init__(self, view: Callable[[], AbstractContextManager[BulkTxn]]) -> None:
+    """For the connections that `mds/readers/native.py` leaves to Python. ``contact_s``: as there."""
+
+    def __init__(
+        self, view: Callable[[], AbstractContextManager[BulkTxn]], contact_s: Callable[[], float] = lambda: inf
+    ) -> None:
+        self._contact_s = contact_s
         self._view = view
 
     def install(self, service: Service) -> None:
@@ -72,6 +78,8 @@ class ReaderService:
         with self._view() as txn:
             if (name := call.connection.client_name) and grants.restrictions(txn, name) is not None:
                 raise NotAllowed("a restricted client reads from the leader only")
+            if not self._contact_s():
+                raise Declined("this node has lost contact with its group")
             if not has_applied(txn, request.index):
                 raise Declined(f"this node has yet to apply entry {request.index}")
             return read(txn, request)

@@ -26,6 +26,7 @@ class MetaPage:
     page_bytes: int
     last_page: int
     txn: int
+    root: int  # the page at the top of the rows
 
 
 def parse(page: bytes) -> MetaPage:
@@ -33,7 +34,7 @@ def parse(page: bytes) -> MetaPage:
     if len(page) < _HEADER.size + _META.size:
         raise StorageFailed("the metadata file is too short to be one")
     _, _, flags, _ = _HEADER.unpack_from(page)
-    magic, version, _, _, free_tree, _, last_page, txn = _META.unpack_from(page, _HEADER.size)
+    magic, version, _, _, free_tree, main_tree, last_page, txn = _META.unpack_from(page, _HEADER.size)
     if magic != _MAGIC or not flags & _META_FLAG:
         raise StorageFailed("the metadata file is not an LMDB file, or its first pages are damaged")
     if version != _VERSION:
@@ -41,7 +42,7 @@ def parse(page: bytes) -> MetaPage:
     page_bytes = int.from_bytes(free_tree[:4], "little")
     if page_bytes < PAGE_BYTES_MIN or page_bytes & (page_bytes - 1) or page_bytes > 64 * 1024:
         raise StorageFailed(f"the metadata file claims pages of {page_bytes} bytes")
-    return MetaPage(page_bytes, last_page, txn)
+    return MetaPage(page_bytes, last_page, txn, int.from_bytes(main_tree[-8:], "little"))
 
 
 def newest(pages: bytes, file_bytes: int) -> MetaPage:

@@ -267,6 +267,8 @@ class LmdbStore:
     def __init__(self, path: str, env: lmdb.Environment, directory: int, boot_id: str, bytes_max: int) -> None:
         self._path = path
         self._env = env
+        self.data_path = os.path.join(path, DATA_FILE)
+        self.map_bytes = env.info()["map_size"]  # the file never grows beyond this while it is open
         self._directory = directory  # descriptor, holds the lock on the directory
         self._boot_id = boot_id
         self._bytes_max = bytes_max

@@ -125,3 +125,21 @@ def test_interrupted_replace_and_rejoin_can_be_finished(make_machines):
     b.run("shoal cluster start")
     eventually(lambda: [row["is_voter"] for row in a.json("shoal raft status")] == [True] * 2, "both nodes vote")
     assert len(b.run("ls -d /var/lib/shoalfs/mds/before-restore-*/store").split()) == 1
+
+
+def test_a_reader_joins_with_one_command_is_not_needed_and_is_removed(make_machines):
+    a, b = make_machines("a", "b")
+    b.run(a.run("shoal cluster init --disk /srv/disk1 --replicas 1").strip() + " --reader")
+    assert a.json("shoal status")["readers"] == [2]
+    assert [row["state"] for row in a.json("shoal raft status")] == ["leader", "reader"]
+    b.refuses("shoal cluster remove a", "has the only metadata node")
+    files = Files()
+    for machine in (a, b):
+        machine.run("shoal mount -d shoal: /mnt/shoal")
+    files.write(a)
+    files.verify(b)
+    b.run("shoal umount /mnt/shoal")
+    b.run("shoal cluster stop")
+    files.write(a)
+    a.run("shoal cluster remove b")
+    assert a.json("shoal status")["readers"] == []

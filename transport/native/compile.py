@@ -79,8 +79,9 @@ CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads", other_folders=("tr
 READ_ENGINE = Extension("fs/engine", "_read_engine")
 PAYLOADS = Extension("transport/carriers", "_payloads", other_folders=("transport/wire",))
 APPENDER = Extension("mds/raft", "_appender")
+STORE_READS = Extension("mds/readers", "_store_reads", other_folders=("transport/rpc",))
 VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
-EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS, APPENDER)
+EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS, APPENDER, STORE_READS)
 
 
 def for_this_machine() -> tuple[Extension, ...]:

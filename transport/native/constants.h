@@ -26,6 +26,10 @@
 #define READAHEAD_BYTES_MAX 16777216
 #define READAHEAD_BYTES_MIN 262144
 #define CHUNK_BYTES_DEFAULT 4194304
+#define FETCH_BATCH_MAX 256
+#define LISTING_BYTES_MAX 786432
+#define READDIR_ENTRIES_MAX 1000
+#define READDIR_NAMES_MAX 16384
 #define FRAME_CONTROL_BYTES_MAX 1048576
 #define FRAME_PAYLOAD_BYTES_MAX 67174400
 #define FRAME_ERROR_BYTES_MAX 512
@@ -42,6 +46,7 @@
 #define RDMA_BULK_SLOTS 8
 #define RDMA_BULK_SLOT_BYTES 262144
 #define RDMA_SIGNAL_EVERY 8
+#define FETCH_EXTENTS_MAX 4
 #define HELLO_BYTES_MAX 4096
 #define RECEIVE_SCRATCH_BYTES 98304
 #define REQUEST_TIMEOUT_MS_MAX 600000
@@ -168,6 +173,8 @@
 #define EXTENT_FIELD_FRAGMENTS 6
 #define EXTENT_FIELD_DATA 7
 #define EXTENT_FIELD_COUNT 8
+#define STORAGE_INLINE 0
+#define STORAGE_EXTENTS 1
 
 /* mds/model/access/ids.py */
 #define ALL_READ 292
@@ -178,6 +185,33 @@
 
 /* fs/vfs/write_gathering.py */
 #define GATHERED_HANDLES_MAX 32
+
+/* mds/query/listings.py */
+#define LISTED_ENTRY_BYTES 24
+
+/* mds/readers/native.py */
+#define METHOD_READER_LOOKUP 461
+#define METHOD_READER_LIST 462
+#define METHOD_READER_FETCH 463
+#define READER_PAYLOAD_BYTES_MAX 1048576
+#define READER_STATES_MAX 8
+
+/* mds/store/lmdb_store.py */
+#define STORE_VALUE_BYTES_MAX 66568
+
+/* mds/store/long_values.py */
+#define STORE_PIECES "\377"
+#define STORE_PIECE_BYTES 4080
+
+/* mds/store/records.py */
+#define DENTRY_FIELD_INO 0
+#define DENTRY_FIELD_KIND 1
+#define DENTRY_FIELD_COOKIE 2
+#define DENTRY_FIELD_COUNT 3
+#define LISTING_ROW_FIELD_NAME 0
+#define LISTING_ROW_FIELD_INO 1
+#define LISTING_ROW_FIELD_KIND 2
+#define LISTING_ROW_FIELD_COUNT 3
 
 /* process/config.py */
 #define RECEIVERS_MAX 64
