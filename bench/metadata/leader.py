@@ -45,36 +45,37 @@ CALLS = ("lookup", "commit", "mkdir")
 class Client:
     """On a blocking socket, so that it costs less than the leader, and the same whatever the transport does."""
 
-    def __init__(self, context: ssl.SSLContext, node: int) -> None:
+    def __init__(self, context: ssl.SSLContext, node: int, *, reads_only: bool = False) -> None:
         self.socket = context.wrap_socket(socket.create_connection((own_host(), PORT + node), START_S))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._stream = self.socket.makefile("rb")
         self._numbers = itertools.count(1)
-        self._session = 0
-        self._send(HELLO, Hello(cluster_id=CLUSTER, newest=NEWEST_VERSION))
-        self._receive(HELLO)
-        opening = m.OpenSession(os.urandom(16), "bench", wants_map=False)
-        self._session = self.change(m.Op.OPEN_SESSION, opening, m.SessionOpened).session
+        self.session = 0
+        self.send(HELLO, Hello(cluster_id=CLUSTER, newest=NEWEST_VERSION, reads_only=reads_only))
+        self.receive(HELLO)
+        if not reads_only:
+            opening = m.OpenSession(os.urandom(16), "bench", wants_map=False)
+            self.session = self.change(m.Op.OPEN_SESSION, opening, m.SessionOpened).session
 
-    def _send(self, kind: int, message, method: int = 0) -> None:
+    def send(self, kind: int, message, method: int = 0) -> None:
         control = encode(message)
         number, deadline_ms = (next(self._numbers), 30_000) if kind == REQUEST else (0, 0)
         fields = HEADER.pack(b"\x89SHL", 1, kind, 0, method, 0, number, len(control), 0, deadline_ms)
         self.socket.sendall(fields + struct.pack("<I", xxhash.xxh3_64_intdigest(fields) & 0xFFFF_FFFF) + control)
 
-    def _receive(self, kind: int = REPLY) -> bytes:
+    def receive(self, kind: int = REPLY) -> bytes:
         fields = HEADER.unpack_from(self._stream.read(HEADER.size + 4))
-        control = self._stream.read(fields[7])
+        control = self._stream.read(fields[7] + fields[8])[: fields[7]]
         if fields[2] != kind:
             raise ConnectionError(f"frame of kind {fields[2]}, status {fields[5]}: {control!r}")
         return control
 
     def _propose(self, op: m.Op, request) -> None:
         command = m.command_of(op, request, 0, next(self._numbers))
-        self._send(REQUEST, m.Mutate(self._session, (command,)), m.MUTATE.number)
+        self.send(REQUEST, m.Mutate(self.session, (command,)), m.MUTATE.number)
 
     def _outcome(self) -> m.Outcome:
-        (outcome,) = decode(self._receive(), type=m.Mutated).outcomes
+        (outcome,) = decode(self.receive(), type=m.Mutated).outcomes
         assert not outcome.code, outcome
         return outcome
 
@@ -83,11 +84,11 @@ class Client:
         return decode(self._outcome().body, type=reply)
 
     def renew(self) -> None:
-        self._send(REQUEST, m.Renew(self._session), m.RENEW.number)
-        self._receive()
+        self.send(REQUEST, m.Renew(self.session), m.RENEW.number)
+        self.receive()
 
     def end_session(self) -> None:
-        self.change(m.Op.END_SESSION, m.EndSession(self._session), object)
+        self.change(m.Op.END_SESSION, m.EndSession(self.session), object)
 
     def enter(self, directory: int) -> None:
         self._directory = directory
@@ -95,14 +96,14 @@ class Client:
 
     def begin(self, call: str) -> None:
         if call == "lookup":
-            self._send(REQUEST, m.Lookup(WHO, self._directory, b"file", self._session), m.LOOKUP.number)
+            self.send(REQUEST, m.Lookup(WHO, self._directory, b"file", self.session), m.LOOKUP.number)
         elif call == "commit":
             self._propose(m.Op.COMMIT_INLINE, m.CommitInline(self._file, (m.Patch(0, os.urandom(8) * 125),)))
         else:
             self._propose(m.Op.MKDIR, m.Mkdir(WHO, self._directory, os.urandom(8).hex().encode(), 0o755))
 
     def finish(self, call: str) -> None:
-        self._receive() if call == "lookup" else self._outcome()
+        self.receive() if call == "lookup" else self._outcome()
 
 
 def certify(root: Path) -> ssl.SSLContext:
@@ -148,16 +149,17 @@ def find_leader(context: ssl.SSLContext, root: Path, count: int) -> tuple[int, C
     sys.exit(f"no leader within {START_S} s:\n{(root / 'log').read_text()}")
 
 
+def busy_ns(pid: int) -> int:
+    """Of its main thread."""
+    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+
+
 def load(clients: list[Client], active: int, call: str, seconds: float, pid: int) -> tuple[float, float]:
     """Returns calls a second, and microseconds of the main thread of ``pid`` for each."""
-
-    def busy_ns() -> int:
-        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
-
     for client in clients:
         client.renew()
     waiting = {client.socket.fileno(): client for client in clients[:active]}
-    count, began, before_ns = 0, time.monotonic(), busy_ns()
+    count, began, before_ns = 0, time.monotonic(), busy_ns(pid)
     with select.epoll() as poll:
         for descriptor, client in waiting.items():
             poll.register(descriptor, select.EPOLLIN)
@@ -170,7 +172,7 @@ def load(clients: list[Client], active: int, call: str, seconds: float, pid: int
                     waiting[descriptor].begin(call)
                 else:
                     del waiting[descriptor]
-    return count / (time.monotonic() - began), (busy_ns() - before_ns) / count / 1000
+    return count / (time.monotonic() - began), (busy_ns(pid) - before_ns) / count / 1000
 
 
 def measure(shoal: Path, nodes: int, options: argparse.Namespace) -> dict[str, float]:

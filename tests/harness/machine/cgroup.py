@@ -66,13 +66,13 @@ def limited(size_bytes: int) -> Iterator[Cgroup | None]:
 
 
 @contextmanager
-def made(controller: str) -> Iterator[Cgroup | None]:
+def made(controller: str, suffix: str = "") -> Iterator[Cgroup | None]:
     """None where this process may make none. Its processes must have been ended when the block ends."""
     found = _parent(controller)
     if found is None or not os.access(found[0], os.W_OK):
         yield None
         return
-    group = Cgroup(found[0] / f"shoal-test-{os.getpid()}", is_v1=found[1])
+    group = Cgroup(found[0] / f"shoal-test-{os.getpid()}{suffix}", is_v1=found[1])
     group.path.mkdir()
     try:
         yield group
