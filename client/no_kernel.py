@@ -1,6 +1,6 @@
 """Stands in for the kernel where there is none: nothing is cached above the client, so there is nothing to forget."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import trio
 
@@ -11,6 +11,8 @@ from shoalfs.fs.base.thread_state import ENDED
 
 class NoKernel:
     """Implements :class:`~shoalfs.fs.base.interfaces.Kernel`."""
+
+    stale_tables: tuple[Container[InodeId], ...] = ()
 
     def detects_evictions(self) -> bool:
         return True

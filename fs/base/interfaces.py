@@ -6,7 +6,7 @@ implement them over a dictionary and over the real state machine. Both interface
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -182,6 +182,8 @@ class ThreadState(NamedTuple):
 class Kernel(Protocol):
     """Invalidates what the kernel has cached. Except where noted, no method waits for a lock that a program's request
     may hold."""
+
+    stale_tables: tuple[Container[InodeId], ...]  # built-in ones, with all for which :meth:`is_forgetting` holds
 
     def detects_evictions(self) -> bool:
         """Whether an invalidation holds even if the inode is evicted, and built again from an earlier reply."""

@@ -107,6 +107,7 @@ class FileTable:
         self.writer = self._services.writer
         self.slow_targets = SlowTargets(metadata, [self.writer.take_done, engine.take_done])
         self.plain = PlainFiles(self._services, self.written, self.file, files_max)
+        self.tables = (self._files.keys(), self.plain.dirty.keys())  # see `Known` in fs/native/miss_interface.py
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:

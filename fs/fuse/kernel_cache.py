@@ -27,7 +27,7 @@ import select
 import struct
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
 import trio
@@ -88,6 +88,7 @@ class KernelCache:
         # would wait for the same page.
         self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
         self._dropping: dict[InodeId, trio.Event] = {}
+        self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # those of them that a READ has held up for too long
         self._notified: set[InodeId] = set()  # those whose notification has begun
         self._idle = trio.lowlevel.ParkingLot()

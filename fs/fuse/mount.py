@@ -40,6 +40,7 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.libraries import check_libraries
 from shoalfs.fs.fuse.mapped_files import MappedFiles
+from shoalfs.fs.fuse.native_misses import NativeMisses
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.profiler import Profiler
@@ -325,6 +326,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 operations, native = _handlers(mount, parts, root, locks, known, written, nursery)
                 kept = None if held is None else held.files
                 nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files, kept).run)
+                nursery.start_soon(NativeMisses(loader.shim, core, parts.missed_natively).run, root.ino)
                 profiler = Profiler(operations, native.handlers, root, core)
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:

@@ -101,9 +101,12 @@ class LeaseCache:
         # Neither these names nor names that do not exist are in there. So the name of a new file needs no request.
         self._complete: dict[InodeId, set[bytes]] = {}
         self._asking: set[Asking] = set()
+        # See `Known` in fs/native/miss_interface.py.
+        self.cached, self.complete = self._inodes.keys(), self._complete.keys()
+        self.all_names: Mapping[InodeId, Collection[bytes]] = self._names
         # Files to which programs may write without a commit each. They are not cached data, so only the leader, a new
         # leader and the end of the session remove them. Bounded by the open files.
-        self.writes: set[InodeId] = set()
+        self.writes: Final[set[InodeId]] = set()
         # Directories under a write lease of this mount. All their names are needed (`fs/pending/directory_leases.py`),
         # so
         # they have a bound of their own.

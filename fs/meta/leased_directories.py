@@ -24,12 +24,12 @@ class DirectoryLease:
 
 
 class LeasedDirectories:
-    """``leases`` includes those that are being requested."""
+    """``leases`` includes those that are being requested. fs/native/cache/known.c reads both tables."""
 
     def __init__(self) -> None:
-        self.leases: dict[InodeId, DirectoryLease] = {}
+        self.leases: Final[dict[InodeId, DirectoryLease]] = {}
         self._requests = 0
-        self._invalidated: dict[InodeId, int] = {}  # with the number of the last request before that
+        self.invalidated: Final[dict[InodeId, int]] = {}  # with the number of the last request before that
 
     def request(self, directories: Iterable[InodeId]) -> DirectoryLease:
         if not self.leases or len(self.leases) >= DIRECTORIES_MAX:
@@ -46,7 +46,7 @@ class LeasedDirectories:
 
     def covers(self, lease: DirectoryLease, ino: InodeId) -> bool:
         """Of an inode in a directory that still has this lease."""
-        return ino not in lease.busy and self._invalidated.get(ino, 0) < lease.number
+        return ino not in lease.busy and self.invalidated.get(ino, 0) < lease.number
 
     def invalidate(self, inodes: Iterable[InodeId], names: Iterable[tuple[InodeId, bytes | None]] = ()) -> None:
         if not self.leases:
@@ -54,10 +54,10 @@ class LeasedDirectories:
         for directory, _ in names:
             self.leases.pop(directory, None)
         for ino in inodes:
-            self._invalidated[ino] = self._requests
-        if len(self._invalidated) > INVALIDATED_MAX:
+            self.invalidated[ino] = self._requests
+        if len(self.invalidated) > INVALIDATED_MAX:
             self.clear()
 
     def clear(self) -> None:
         self.leases.clear()
-        self._invalidated.clear()
+        self.invalidated.clear()

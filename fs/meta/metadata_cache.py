@@ -258,7 +258,7 @@ class MetadataCache:
         """The answers to the first of the names, as many as fit one reply, and its payload. Raises ShoalError."""
         cache = self._cache
         with cache.asking() as asking:
-            answer, payload = await self.read(m.LOOKUP_MANY, request)
+            answer, payload = await self.readers.answer(request) or await self.read(m.LOOKUP_MANY, request)
             for (parent, name), item in zip(request.items, answer.items, strict=False):
                 if item.name_leased:
                     cache.learn_name(asking, parent, name, None if item.inode is None else item.inode.ino)
@@ -382,7 +382,7 @@ class MetadataCache:
         """Send a read request, to a reader if possible. If the session has ended meanwhile, the request is sent again
         under the new session, which does no harm."""
         await self._listener.settle(request)
-        if self._cache.directories.leases and (reply := await self.readers.answer(request)) is not None:
+        if (reply := await self.readers.answer(request)) is not None:
             return reply
         try:
             return await self._session.read(method, request)
@@ -550,7 +550,7 @@ class MetadataCache:
     def session_lost(self) -> None:
         """There is a new session, which has no leases."""
         self.drop_everything()
-        self._cache.writes = set()
+        self._cache.writes.clear()
         self.contended.clear()
 
     async def meet_new_leader(self) -> None:

@@ -6,7 +6,7 @@ pages current; a commit of another client in between does not.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
@@ -28,6 +28,7 @@ class PageVersions:
         self._on_fallen_out = on_fallen_out
         self._on_spoiled = on_spoiled
         self._versions: OrderedDict[InodeId, int] = OrderedDict()
+        self.versions: Mapping[InodeId, int] = self._versions
 
     def __contains__(self, ino: InodeId) -> bool:
         return ino in self._versions

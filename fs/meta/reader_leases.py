@@ -4,16 +4,21 @@
 unusual goes to the leader: a busy inode, a missing permission, any error.
 """
 
+import errno
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.leased_directories import DirectoryLease
@@ -25,13 +30,19 @@ from shoalfs.transport.rpc.connection import Reply
 
 log: Final = logging.getLogger("shoal.fs.reader_leases")
 
+FEW_ENTRIES: Final = 16  # a directory with so few is loaded whole for about the cost of a lease
+
+_MISSED_MAX: Final = 16_384  # directories whose misses are counted
+_MISSES_BETWEEN_MAX: Final = 1_024  # two requests for one lease
+_FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 _REFUSED_S: Final = 300.0  # after which a restricted client, or one with a leader of 0.5.0, asks again
 _NOT_STORED: Final = frozenset({b".", b"..", SNAPSHOTS_NAME})
 _NO_PAYLOAD: Final = memoryview(b"")
 
 
 class ReaderLeases:
-    """``left_s``: of the lease clock. ``answers``: how many requests readers have answered."""
+    """``left_s``: of the lease clock. ``answers``: how many requests readers have answered. ``missed_reply``: as in
+    `fs/native/miss_interface.py`."""
 
     def __init__(self, session: MdsClient, cache: LeaseCache, left_s: Callable[[], float]) -> None:
         self._session = session
@@ -39,15 +50,34 @@ class ReaderLeases:
         self._table = cache.directories
         self._left_s = left_s
         self._refused_until = 0.0
+        self._misses = Counter[InodeId]()
         self.answers = 0
+        self.missed_reply: Callable[[InodeId, bytes], tuple[object, bytes, bytes] | None] = lambda parent, name: None
+
+    def missed(self, directory: InodeId) -> bool:
+        """A program reads there what is not cached. Returns whether to request the lease. One that is refused or
+        recalled again and again is requested less and less often."""
+        inode = self._cache.inode(directory)
+        if inode is None or inode.size_bytes <= FEW_ENTRIES or not self._lacks(directory):
+            return False
+        if len(self._misses) >= _MISSED_MAX:
+            self._misses.clear()
+        count = self._misses[directory] = self._misses[directory] + 1
+        return count.bit_count() == 1 or not count % _MISSES_BETWEEN_MAX
+
+    def _lacks(self, ino: InodeId) -> bool:
+        return not (
+            ino in self._table.leases or ino in self._cache.writes or ino in self._cache.shared or is_shown(ino)
+        )
 
     async def lease(self, directories: Iterable[InodeId]) -> None:
-        """Request leases on the first LEASED_TOGETHER_MAX of those that lack one. This is a hint, and never fails."""
-        session, table, cache = self._session, self._table, self._cache
-        lacking = (one for one in directories if not (one in table.leases or one in cache.writes or is_shown(one)))
-        inos = tuple(islice(lacking, r.LEASED_TOGETHER_MAX))
-        if not inos or trio.current_time() < self._refused_until:
-            return
+        """Request the leases that these lack, unless this client writes there. This is a hint, and never fails."""
+        lacking = filter(self._lacks, directories)
+        while trio.current_time() >= self._refused_until and (inos := tuple(islice(lacking, r.LEASED_TOGETHER_MAX))):
+            await self._request(inos)
+
+    async def _request(self, inos: tuple[InodeId, ...]) -> None:
+        session, table = self._session, self._table
         lease, refused = table.request(inos), set(inos)
         try:
             reply = (await session.read(r.LEASE_DIRECTORIES, r.LeaseDirectories(session.session, inos))).body
@@ -78,13 +108,24 @@ class ReaderLeases:
         if type(request) is m.Lookup and request.name not in _NOT_STORED:
             lease = self._permitting(request.who, request.parent, permission.EXECUTE)
             reply = None if lease is None else await self._lookup(lease, request)
+        elif type(request) is m.LookupMany:
+            reply = await self._lookup_many(request)
+        elif type(request) is m.FetchFiles:
+            reply = await self._fetch(request.inos)
         elif type(request) is m.ReadDir:
+            if self._is_long(request) and self.missed(request.ino):
+                await self.lease((request.ino,))
             lease = self._permitting(request.who, request.ino, permission.READ)
             reply = None if lease is None else await self._list(lease, request)
         else:
             return None
         self.answers += reply is not None
         return reply
+
+    def _is_long(self, request: m.ReadDir) -> bool:
+        """Whether it is a part of a listing of several pages that goes beyond the first entries."""
+        inode, goes_on = self._cache.inode(request.ino), request.cookie > 0 or request.names_only
+        return inode is not None and inode.size_bytes > READDIR_ENTRIES_MAX and goes_on and not request.is_uncached
 
     def _permitting(self, who: m.Credentials, directory: InodeId, mask: int) -> DirectoryLease | None:
         lease, inode = self.lease_of(directory), self._cache.inode(directory)
@@ -96,7 +137,7 @@ class ReaderLeases:
 
     async def _lookup(self, lease: DirectoryLease, request: m.Lookup) -> Reply[m.LookedUp] | None:
         asked = r.ReaderLookup(lease.index, request.parent, request.name, request.with_content)
-        reply = await self._session.readers.call(r.READER_LOOKUP, asked)
+        reply = self._of_extension(lease, request) or await self._session.readers.call(r.READER_LOOKUP, asked)
         if reply is None or self.lease_of(request.parent) is not lease:
             return None
         found, inode = reply.body, reply.body.inode
@@ -104,6 +145,46 @@ class ReaderLeases:
             return None
         content = m.Content(bytes(reply.payload), found.extents) if found.leased else None
         return Reply(m.LookedUp(inode, leased=inode is not None, name_leased=True, content=content), _NO_PAYLOAD)
+
+    def _of_extension(self, lease: DirectoryLease, request: m.Lookup) -> Reply[m.Fetched] | None:
+        """The reply that the mount's extension has just got for this name, and has left to Python."""
+        if (missed := self.missed_reply(request.parent, request.name)) is not None and missed[0] is lease:
+            with suppress(msgspec.DecodeError):  # Python's own request reports that
+                return Reply(_FETCHED.decode(missed[1]), memoryview(missed[2]))
+        return None
+
+    async def _lookup_many(self, request: m.LookupMany) -> Reply[m.FoundMany] | None:
+        names, parents = request.items, dict(request.items)
+        if request.want_data:
+            await self.lease(filter(self.missed, parents))
+        leases = {one: lease for one in parents if (lease := self._permitting(request.who, one, permission.EXECUTE))}
+        if len(leases) < len(parents) or any(name in _NOT_STORED for _, name in names):
+            return None
+        asked = [r.ReaderLookup(leases[parent].index, parent, name, request.want_data) for parent, name in names]
+        replies = await self._session.readers.call_all(r.READER_LOOKUP, asked)
+        if replies is None or any(self.lease_of(parent) is not lease for parent, lease in leases.items()):
+            return None
+        found = []
+        for (parent, _), (body, data) in zip(names, replies, strict=True):
+            if (inode := body.inode) is not None and not self._is_current(leases[parent], inode):
+                return None
+            found.append(m.Found(0 if inode else errno.ENOENT, inode, len(data), inode is not None, True))
+        return Reply(m.FoundMany(tuple(found)), memoryview(b"".join([data for _, data in replies])))
+
+    async def _fetch(self, inos: tuple[InodeId, ...]) -> Reply[m.FetchedMany] | None:
+        """Only for cached inodes: their versions say whether the reader's files are current."""
+        cached = self._cache.inode
+        parents = {inode and inode.parent for inode in map(cached, inos)}
+        indexes = [lease.index for parent in parents if parent and (lease := self.lease_of(parent))]
+        if not indexes or len(indexes) < len(parents):
+            return None
+        reply = await self._session.readers.call(r.READER_FETCH, r.ReaderFetch(max(indexes), inos))
+        if reply is None or not self._left_s() or not self._cache.writes.isdisjoint(inos):
+            return None
+        for ino, item in zip(inos, reply.body.items, strict=False):
+            if (known := cached(ino)) is None or (item.inode is not None and item.inode.version != known.version):
+                return None
+        return reply
 
     async def _list(self, lease: DirectoryLease, request: m.ReadDir) -> Reply[m.Listing] | None:
         asked = r.ReaderList(

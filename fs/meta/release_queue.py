@@ -36,7 +36,8 @@ class ReleaseQueue:
         self._metadata = metadata
         # Invariant: an inode is in at most one of the two.
         self._pending: dict[InodeId, bool] = {}  # whether the leader is known to count it as open
-        self._sending: frozenset[InodeId] = frozenset()
+        self._sending: set[InodeId] = set()
+        self.tables = (self._pending.keys(), self._sending)  # see `Known` in fs/native/miss_interface.py
         self._sent = trio.Event()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -98,7 +99,7 @@ class ReleaseQueue:
             batch = tuple(ino for ino, _ in zip(self._pending, range(_BATCH_MAX), strict=False))
             for ino in batch:
                 del self._pending[ino]
-            self._sending = frozenset(batch)
+            self._sending.update(batch)
             try:
                 await self._metadata.read(RELEASE, Release(self._metadata.session, batch))
             except SessionGone:
@@ -106,7 +107,7 @@ class ReleaseQueue:
             except ShoalError as error:
                 log.warning("cannot report %d closed files: %s", len(batch), error)
             finally:
-                self._sending = frozenset()
+                self._sending.clear()
                 sent, self._sent = self._sent, trio.Event()
                 sent.set()
             for ino in batch:

@@ -8,6 +8,7 @@ from mmap import mmap
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.native.miss_interface import Misses, ReaderLinks
 from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
 
@@ -153,7 +154,7 @@ class Records(Protocol):
         """False if the file is not loaded."""
 
 
-class Loading(Protocol):
+class Loading(Misses, Protocol):
     """``loaded.c`` and ``loaded_replies.c``."""
 
     def load(
@@ -192,7 +193,7 @@ class Loading(Protocol):
     ) -> tuple[int, list[tuple[int, bytes, bytes, bytes]]]:
         """Load the packed ``items`` of the reply to a FETCH_FILES for ``inos``, which are in the order of ``names``.
         ``parent`` 0: each name has its own in place of the cookie. Returns the number of items, and parent, name, item
-        and inline bytes of those that were left out or are unusual. Raises ValueError."""
+        and inline bytes of those that were left out, are known or are unusual. Raises ValueError."""
 
     def idle_files(self, idle_s: float, bytes_max: int, /) -> bytearray:
         """What to evict, as an array of 64-bit numbers. Of directories that were not used for so long: the files whose
@@ -200,6 +201,9 @@ class Loading(Protocol):
 
     def loaded_bytes(self) -> int:
         """The memory that the loaded files take."""
+
+    def loaded_in(self, directory: int, /) -> int:
+        """How many of its files are loaded."""
 
     def prefetch_loaded(self, parent: int, name: bytes, /) -> bool:
         """Fetch the chunks of a small file that is about to be read. False: it is not loaded."""
@@ -341,7 +345,7 @@ class Gathering(Protocol):
         journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end."""
 
 
-class Shim(Tables, Active, MadeCopies, Reads, Gathering, Protocol):
+class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(

@@ -101,6 +101,7 @@ class PendingChanges:
         self._sender: QueueSender = QueueSender(core, lambda request: self._creates.created(request))
         self._queue = queue = self._sender.queue
         self.stepped = queue.inodes  # those that steps have changed
+        self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
         self._failed = FailedCloses(core, lambda file: self.commit(file, durable=False), released)
         self._closes = ClosedFiles(core, self._sender, self._failed.release)
         self._commits = Commits(core, self._sender, self._closes)

@@ -281,7 +281,9 @@ class WriteRecalls:
     def meet_new_leader(self) -> None:
         """Keep only the leases that are re-asserted in the report to the new leader."""
         self._ranges.meet_new_leader()
-        self._cache.writes = {*self._unwritten(), *self._cache.writes.intersection(self._queue.inodes)}
+        kept = {*self._unwritten(), *self._cache.writes.intersection(self._queue.inodes)}
+        self._cache.writes.clear()
+        self._cache.writes.update(kept)
         self._owed.clear()
 
 

@@ -62,6 +62,7 @@ class AccessTimes:
         self._now_ns = now_ns
         # In the order of the reads. The mount shows these times at once.
         self._unsent: dict[InodeId, m.ReadFile] = {}
+        self.unsent = self._unsent.keys()
         self._uncounted: set[InodeId] = set()
         self._cache_hits: set[InodeId] = set()
 
@@ -92,9 +93,6 @@ class AccessTimes:
             self._handles.invalidator.attributes(ino)
         self._unsent[ino] = m.ReadFile(ino, atime_ns, now_ns)
         return True
-
-    def is_unsent(self, ino: InodeId) -> bool:
-        return ino in self._unsent
 
     def unsent_among(self, inos: Sequence[InodeId]) -> set[InodeId]:
         return self._unsent.keys() & inos

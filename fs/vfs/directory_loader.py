@@ -1,13 +1,14 @@
-"""DirectoryLoader: loads the names and files of the directories and trees that programs read, in bulk.
+"""DirectoryLoader: leases the directories and trees that programs read, and prefetches their names and files.
 
 `fs/vfs/scan_misses.py` decides what. A mount loads files into its extension (`fs/vfs/loaded_files.py`), and the Python
-client into memory of its own (`fs/vfs/prefetched_files.py`). All of this is a hint: after a failure, the next lookup or
-open sends its own request, and gets the error.
+client into memory of its own (`fs/vfs/prefetched_files.py`). All of this is a hint, for which no program waits: a
+lookup or open that misses sends its own request, and gets any error.
 
 Files are loaded for all users: permissions are checked before a name is looked up, and nothing else shows these names.
 """
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -20,32 +21,22 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_EXTENTS_MAX, LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import UNKNOWN
 from shoalfs.fs.meta.metadata_cache import FetchedFile
-from shoalfs.fs.pending.changes import PendingChanges
-from shoalfs.fs.vfs.loaded_files import LoadedFiles, Waiting
+from shoalfs.fs.meta.reader_leases import FEW_ENTRIES
+from shoalfs.fs.native.miss_interface import UNOPENED_MAX, Miss
+from shoalfs.fs.vfs.loaded_files import LoadedFiles
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
 from shoalfs.fs.vfs.prefetched_files import PrefetchedFiles
-from shoalfs.fs.vfs.scan_misses import (
-    FEW_ENTRIES,
-    MISSES_PER_PAGE,
-    SMALL_ENTRIES,
-    Directory,
-    ScanMisses,
-    Tree,
-)
+from shoalfs.fs.vfs.scan_misses import SMALL_ENTRIES, Directory, ScanMisses, Tree
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.directory_loader")
 
 _AT_ONCE: Final = 6  # so that the leader, the network and this mount all have work, also beside a long listing
 _QUEUED_MAX: Final = 1_024
-_WAIT_S: Final = 1.0  # of a lookup for its directory; then it sends its own request
-_MISSES_PER_HIT: Final = 1 / 8  # for the Python client, whose pages are small: a scan stays ahead of its program
 _TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tree stay in the lease cache
 _LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
 _ENTRIES_TOGETHER: Final = 512  # of one request for a tree
-_CONTENTS_MAX: Final = 64  # lookups that fetch a content, of which each open that misses pays for two
 _WITHOUT_SUBDIRECTORIES: Final = 2  # links
 
 
@@ -55,19 +46,18 @@ class DirectoryLoader:
     def __init__(
         self,
         core: Core,
-        pending: PendingChanges,
         files: LoadedFiles | PrefetchedFiles,
         on_page: Callable[[InodeId, Sequence[m.DirEntry]], None],
     ) -> None:
         self._core = core
-        self._pending = pending
         self._files = files
         self._native = files if isinstance(files, LoadedFiles) else None  # others cost too much to load whole trees
         self._on_page = on_page
         self._misses = ScanMisses(core.cache.inode, files.FIRST_MISSES, core.cache.share)
-        self._waiting: dict[Directory, Waiting] = {}  # of those that are being loaded
+        self._readers = core.metadata.readers
         self._together_max = m.LISTED_TOGETHER_MAX
-        self._contents_left = self._opens = 0
+        self._contents_left = 0  # lookups that may fetch a content; each open that misses pays for two
+        self._opens = 0
         self._send, self._receive = trio.open_memory_channel[Callable[[], Awaitable[None]]](_QUEUED_MAX)
 
     # --- what programs do --------------------------------------------------------------------------------------------
@@ -77,38 +67,14 @@ class DirectoryLoader:
         """Whether programs open most of the files that they look up, so that the reply should have the content."""
         return self._contents_left > 0
 
-    async def before_lookup(self, parent: InodeId, name: bytes) -> None:
-        """Wait for the file, if it comes with its whole directory."""
-        inode = self._core.cache.inode(parent)
-        if inode is None or inode.size_bytes <= FEW_ENTRIES or self._core.cache.name(parent, name) is not UNKNOWN:
-            return
-        if self._load_whole(inode):
-            self._pay_tree(inode)
-        directory = self._misses.find(parent)
-        if directory is not None and directory.is_awaited and directory.is_loading:
-            with trio.move_on_after(_WAIT_S):
-                await self._waiting[directory].setdefault(name, trio.Event()).wait()
-
-    def _load_whole(self, inode: m.Inode) -> bool:
-        """Returns whether that has begun now."""
-        cache, ino, now_s = self._core.cache, inode.ino, trio.current_time()
-        if self._native is None or ino in cache.shared or ino in cache.writes or self._pending.has_changed(ino):
-            return False
-        if self._native.is_full() or not self._misses.may_await(inode, self._native.opens(), now_s):
-            return False
-        directory = self._misses.directory(ino, now_s)
-        directory.is_awaited = True
-        self._begin(ino, directory)
-        return True
-
     def looked_up(self, request: m.Lookup, found: m.LookedUp) -> None:
         """A name had to be requested."""
         who, parent, inode, native = request.who, request.parent, found.inode, self._native
         if inode is not None and found.content is not None:
             self._contents_left -= 1
-            if native and native.is_full() and native.load_briefly(parent, request.name, inode, found.content):
+            if native and native.load_missed(parent, request.name, inode, found.content):
                 if (opens := native.opens()) > self._opens:  # Python does not see these
-                    self._opens, self._contents_left = opens, _CONTENTS_MAX
+                    self._opens, self._contents_left = opens, UNOPENED_MAX
                     self.missed(inode.ino)
                 return
             self._core.fetched.put(inode.ino, FetchedFile(inode, found.content.data, found.content.extents, True))
@@ -129,24 +95,33 @@ class DirectoryLoader:
         inode, now_s = self._core.cache.inode(ino), trio.current_time()
         if inode is None or not inode.parent or not inode.nlink:
             return False
-        self._contents_left = min(max(self._contents_left, 0) + 2, _CONTENTS_MAX)
+        self._contents_left = min(max(self._contents_left, 0) + 2, UNOPENED_MAX)
         if inode.parent in self._core.cache.shared:
             return True
+        if self._native is not None:
+            self._native.expect_opens()
         directory, parent = self._misses.directory(inode.parent, now_s), self._core.cache.inode(inode.parent)
-        if parent is not None and not is_open:
-            self._load_whole(parent)
-        directory.misses += 1
-        directory.all_misses += 1
-        directory.opened_s = now_s
+        was_opened = math.isfinite(directory.opened_s)
+        directory.pay(self._files.MISS_FILES, 0 if inode.extents else inode.size_bytes)
         directory.lacks_data |= is_open and not inode.extents
-        if parent is None:
+        is_large = parent is None or parent.size_bytes > FEW_ENTRIES
+        if self._readers.missed(inode.parent):
+            self._ask(partial(self._readers.lease, (inode.parent,)))
+        has_tree = parent is not None and not directory.lacks_data and self._pay_tree(parent, is_open=True)
+        if is_large or not has_tree or directory.misses > directory.threshold:
             self._begin(inode.parent, directory)
-            return False
-        comes_with_tree = not directory.lacks_data and self._pay_tree(parent) and parent.size_bytes <= FEW_ENTRIES
-        if not comes_with_tree or directory.misses > MISSES_PER_PAGE:
-            self._begin(inode.parent, directory)
-        is_scanned = parent.size_bytes > FEW_ENTRIES and (directory.all_misses > 1 or directory.has_pass)
-        return is_scanned or self._misses.is_in_a_tree(parent, now_s)
+        return parent is not None and ((is_large and was_opened) or self._misses.is_in_a_tree(parent, now_s))
+
+    def missed_natively(self, misses: Sequence[Miss]) -> None:
+        """The extension has loaded these files from readers."""
+        assert self._native is not None
+        now_s = trio.current_time()
+        self._core.files.counters["native_misses"] += len(misses)
+        self._native.make_room_for(misses)
+        for parent, _, inline_bytes in misses:
+            directory = self._misses.directory(parent, now_s)
+            directory.pay(LoadedFiles.NATIVE_MISS_FILES, inline_bytes)
+            self._begin(parent, directory)
 
     async def fetch_alone(self, ino: InodeId) -> None:
         """For :meth:`take`. This one request replaces OPEN, GET_EXTENTS and RELEASE. Raises ShoalError."""
@@ -166,9 +141,6 @@ class DirectoryLoader:
             self.missed(inode.ino)
         elif isinstance(self._files, PrefetchedFiles) and self._files.use(inode.ino) and file is not None:
             self._core.files.counters["scanned_used"] += 1
-            if (directory := self._misses.find(inode.parent)) is not None and directory.cookie:
-                directory.misses += _MISSES_PER_HIT
-                self._begin(inode.parent, directory)
         return file
 
     def removed(self, ino: InodeId) -> None:
@@ -217,68 +189,82 @@ class DirectoryLoader:
                 self._on_page(directory, page.entries)
                 self._core.files.counters["scanned_pages"] += 1
 
+    def _is_due(self, ino: InodeId, directory: Directory) -> bool:
+        inode, page_files = self._core.cache.inode(ino), self._files.PAGE_FILES
+        return directory.is_due(self._files.MISS_FILES if inode is None else min(inode.size_bytes, page_files))
+
     def _begin(self, ino: InodeId, directory: Directory) -> None:
-        if directory.is_due and not directory.is_loading and self._ask(partial(self._load_pages, ino, directory)):
-            directory.is_loading, self._waiting[directory] = True, {}
+        if not directory.is_loading and self._is_due(ino, directory):
+            directory.is_loading = self._ask(partial(self._load_pages, ino, directory))
 
     async def _load_pages(self, ino: InodeId, directory: Directory) -> None:
         try:
-            while directory.is_due and await self._files.make_room():
-                directory.misses = max(0, directory.misses - MISSES_PER_PAGE)
-                if not await self._files.load_page(ino, directory, self._waiting[directory]):
-                    directory.end_pass()
+            while self._is_due(ino, directory):
+                directory.paid_files = max(0, directory.paid_files - self._files.PAGE_FILES)
+                if not await self._files.make_room():
+                    break
+                if not await self._files.load_page(ino, directory):
+                    directory.rewind()
         except Exception:
-            directory.end_pass()
+            directory.rewind()
             raise
         finally:
-            directory.is_loading = directory.is_awaited = False
-            for came in self._waiting.pop(directory).values():
-                came.set()
+            directory.is_loading = False
 
     # --- trees -------------------------------------------------------------------------------------------------------
 
-    def _pay_tree(self, directory: m.Inode) -> bool:
-        """Returns whether a tree has got credit for a miss in this directory."""
+    def _pay_tree(self, directory: m.Inode, *, is_open: bool = False) -> bool:
+        """Returns whether a miss in this directory has paid for a tree."""
         if self._native is None or len(self._core.cache) > _TREE_INODES_MAX * self._core.cache.share:
             return False
         tree = self._misses.tree(directory, trio.current_time())
-        if tree is not None and tree.credit > 0 and not tree.is_loading:
+        if tree is None:
+            return False
+        tree.has_opens |= is_open
+        if tree.paid_entries > 0 and not tree.is_loading:
             tree.is_loading = self._ask(partial(self._load_tree, self._native, tree))
-        return tree is not None
+        return True
 
     async def _load_tree(self, native: LoadedFiles, tree: Tree) -> None:
         try:
-            while tree.left and tree.credit > 0 and await native.make_room():
+            while tree.left and tree.paid_entries > 0 and await native.make_room():
                 await self._load_branches(native, tree)
         finally:
-            tree.is_loading, tree.credit = False, min(0, tree.credit)
+            tree.is_loading, tree.paid_entries = False, min(0, tree.paid_entries)
 
     async def _load_branches(self, native: LoadedFiles, tree: Tree) -> None:
         """Depth first, so that files come early."""
         files: list[NamedFile] = []
         found: list[tuple[m.Inode, int]] = []
-        tree.credit -= 1
+        large: list[InodeId] = []
+        tree.paid_entries -= 1
         for directory, page in await self._list_next(tree):
-            tree.credit -= len(page.entries)
+            tree.paid_entries -= len(page.entries)
             for entry in page.entries:
                 inode = entry.inode
                 if inode.is_file and not entry.damaged:
                     files.append(NamedFile(inode.ino, directory.ino, entry.name))
-                elif inode.is_dir and (inode.size_bytes <= FEW_ENTRIES or inode.nlink > _WITHOUT_SUBDIRECTORIES):
-                    found.append((inode, 0))
+                elif inode.is_dir:
+                    if inode.size_bytes <= FEW_ENTRIES or inode.nlink > _WITHOUT_SUBDIRECTORIES:
+                        found.append((inode, 0))
+                    if inode.size_bytes > FEW_ENTRIES and tree.has_opens:
+                        large.append(inode.ino)
                     native.offer_directory(directory.ino, entry.name, inode.ino)
             if page.entries and not page.eof:
                 found.append((directory, page.entries[-1].cookie))
         tree.left.extendleft(reversed(found))
         self._core.files.counters["scanned_pages"] += 1
+        await self._readers.lease(large)
         await native.load_named(files)
 
     async def _list_next(self, tree: Tree) -> list[tuple[m.Inode, m.Listing]]:
         metadata, (first, cookie) = self._core.metadata, tree.left.popleft()
         if cookie or first.size_bytes > SMALL_ENTRIES:
+            if tree.has_opens and self._readers.missed(first.ino):
+                await self._readers.lease((first.ino,))
             request = m.ReadDir(m.MOUNT_CREDENTIALS, first.ino, cookie, READDIR_ENTRIES_MAX)
             return [(first, await metadata.readdir(request))]
-        some, room = [first], min(tree.credit, _ENTRIES_TOGETHER) - first.size_bytes
+        some, room = [first], min(tree.paid_entries, _ENTRIES_TOGETHER) - first.size_bytes
         while tree.left and len(some) < self._together_max and room > 0:
             if tree.left[0][1] or tree.left[0][0].size_bytes > SMALL_ENTRIES:
                 break

@@ -1,17 +1,16 @@
 """LoadedFiles: loads files into the native extension, for `fs/vfs/directory_loader.py`.
 
 From then on the extension looks them up, opens and reads them without Python (fs/native/cache/loaded.h), and Python
-keeps nothing of them. The leader keeps one bit for the lease on each (`mds/leases/compact_leases.py`), and recalls it
-as any other. A file is unloaded in the step in which Python invalidates or uses it (`fs/meta/invalidation.py`).
-The extension parses the replies. Python decodes only the files of which it knows something, those for which a lookup
-waits, and those with holes, fragments or times before 1970.
+keeps nothing of them. The leader recalls them as any other file. A file is unloaded in the step in which Python
+invalidates or uses it (`fs/meta/invalidation.py`). The extension parses the replies. Python decodes only the files of
+which it knows something, and those with holes, fragments or times before 1970.
 
 When memory is short, directories that are in use stay: evicting the least recently used would leave a shuffled epoch
 with no hits at all. A further file is loaded from the reply to its lookup, just for the open and the reads that follow.
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple, Never
 
 import msgspec
@@ -23,33 +22,30 @@ from shoalfs.base.machine_memory import room_bytes
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.native.interface import Loading, Part
+from shoalfs.fs.native.miss_interface import Known, Miss
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.named_files import NamedFile
-from shoalfs.fs.vfs.packed_replies import Files
+from shoalfs.fs.vfs.packed_replies import PackedFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_misses import PAGE_FILES, Directory, Rounds
+from shoalfs.fs.vfs.scan_misses import Directory, Rounds
 from shoalfs.mds import messages as m
-
-Waiting = dict[bytes, trio.Event]
-"""Lookups that wait for their directory, by name."""
+from shoalfs.mds.messages.readers import ReaderFetch
+from shoalfs.transport.rpc.connection import Reply
 
 _IDLE_S: Final = 60.0  # a directory that was not used for so long, and for a round, may be unloaded
 _BOUND_S: Final = 5.0  # between two looks at the free memory
 _DIRECTORY_FILES_MAX: Final = 1_500_000  # a recall unloads them in one step
 _PASSING_MAX: Final = 512  # files that are loaded beyond the bound
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
-_NAMES: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, InodeId]])
 
 
 class _Names(NamedTuple):
-    """Of files to load. ``directories``: by the kernel's numbers. ``batch``: how many files one request may name."""
+    """Of files to load. ``directories``: by the kernel's numbers."""
 
     packed: bytes
     directories: dict[int, InodeId]
-    waiting: Waiting
-    batch: int = FETCH_BATCH_MAX
 
 
 class LoadedFiles:
@@ -57,6 +53,9 @@ class LoadedFiles:
     ``admit``: where the kernel reports no opens, decides in their place whether a file may be loaded."""
 
     FIRST_MISSES: Final = 2
+    PAGE_FILES: Final = 1_024
+    MISS_FILES: Final = 256  # that are prefetched for the cost of a miss that Python serves
+    NATIVE_MISS_FILES: Final = 32
 
     def __init__(
         self,
@@ -80,6 +79,23 @@ class LoadedFiles:
         self._is_evicting = False
         self._rounds = Rounds()
         self._passing: list[InodeId] = []
+        self.expect_opens = native.expect_opens
+        core.metadata.readers.missed_reply = native.missed_reply
+        native.share_known(self._known())
+
+    def _known(self) -> Known:
+        """``inodes`` has all those of which :meth:`_add` would learn anything from Python's state."""
+        core, cache, handles = self._core, self._core.cache, self._core.handles
+        unsent = () if self._access_times is None else self._access_times.unsent
+        inodes = (cache.cached, cache.writes, handles.held, handles.registered, handles.unlinking, unsent)
+        return Known(
+            cache.directories.leases,
+            cache.directories.invalidated,
+            cache.all_names,
+            core.pages.versions,
+            (cache.complete, cache.writes, *self._pending.tables),
+            (*inodes, *self._pending.tables, *core.files.tables, *core.releases.tables, *core.kernel.stale_tables),
+        )
 
     def opens(self) -> int:
         """How many loaded files have been opened."""
@@ -100,6 +116,9 @@ class LoadedFiles:
     def is_full(self, share: float = 15 / 16) -> bool:
         """``share``: of the bound. The rest is for files that programs name, and for pages that have been begun."""
         return self._native.loaded_bytes() > self._bound() * share
+
+    def _is_crowded(self, directory: InodeId) -> bool:
+        return self._native.loaded_in(self._core.handles.node_of(directory)) >= _DIRECTORY_FILES_MAX
 
     def _bound(self) -> int:
         """It falls when programs take the machine's memory."""
@@ -123,6 +142,16 @@ class LoadedFiles:
                 self._is_evicting = False
         return not self.is_full(share)
 
+    def make_room_for(self, missed: Sequence[Miss]) -> None:
+        """Misses have loaded these. Beyond the bound they replace the earlier ones."""
+        is_full = self.is_full()
+        self._passing += [ino for directory, ino, _ in missed if is_full or self._is_crowded(directory)]
+        if len(self._passing) > _PASSING_MAX:
+            if self._access_times is not None:
+                self._access_times.opened_natively()
+            self._core.handles.invalidator.invalidate(self._passing[: -_PASSING_MAX // 2], (), Part.LOADED)
+            del self._passing[: -_PASSING_MAX // 2]
+
     async def evict_idle(self) -> Never:
         while True:
             await trio.sleep(_IDLE_S)
@@ -131,90 +160,82 @@ class LoadedFiles:
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
-    def load_briefly(self, directory: InodeId, name: bytes, inode: m.Inode, content: m.Content) -> bool:
+    def load_missed(self, directory: InodeId, name: bytes, inode: m.Inode, content: m.Content) -> bool:
         """Call this in the step that has cached the reply to the lookup. False: Python has to open the file."""
         core = self._core
-        if (
-            self._admit
-            or core.cache.inode(inode.ino) is None
-            or not core.metadata.keeps_name(directory, name, inode.ino)
-        ):
+        if self._admit or not (self.is_full() or core.metadata.readers.lease_of(directory)):
             return False
-        if len(self._passing) >= _PASSING_MAX:
-            core.handles.invalidator.invalidate(self._passing[: _PASSING_MAX // 2], (), Part.LOADED)
-            del self._passing[: _PASSING_MAX // 2]
-        self._passing.append(inode.ino)
+        if core.cache.inode(inode.ino) is None or not core.metadata.keeps_name(directory, name, inode.ino):
+            return False
+        self.make_room_for([(directory, inode.ino, len(content.data))])
         with core.cache.asking() as asking:
             item = m.Fetched(inode, len(content.data), content.extents, leased=True)
-            return self._add(asking, directory, name, item, content.data, is_awaited=False)
+            return self._add(asking, directory, name, item, content.data)
 
     async def load_named(self, files: Sequence[NamedFile]) -> None:
         """Those whose names are cached. Raises ShoalError."""
         leased = [one for one in files if self._core.metadata.keeps_name(one.directory, one.name, one.ino)]
         node_of = self._core.handles.node_of
         packed = msgspec.msgpack.encode([(node_of(one.directory), one.name, one.ino) for one in leased])
-        names = _Names(packed, {node_of(one.directory): one.directory for one in leased}, {})
+        names = _Names(packed, {node_of(one.directory): one.directory for one in leased})
         with self._core.cache.asking() as asking:
             await self._load(asking, names, [one.ino for one in leased])
 
-    async def load_page(self, ino: InodeId, directory: Directory, waiting: Waiting) -> bool:
+    async def load_page(self, ino: InodeId, directory: Directory) -> bool:
         """Returns whether more pages follow. Raises ShoalError."""
-        metadata, directories = self._core.metadata, {self._core.handles.node_of(ino): ino}
+        if self._is_crowded(ino):
+            return False
+        metadata, node = self._core.metadata, self._core.handles.node_of(ino)
         with self._core.cache.asking() as asking:
-            request = m.ReadDir(m.MOUNT_CREDENTIALS, ino, directory.cookie, PAGE_FILES, metadata.session, True)
-            request = msgspec.structs.replace(request, with_files=not directory.has_pass)
-            page, payload = await metadata.read(m.READDIR, request)
+            request = m.ReadDir(m.MOUNT_CREDENTIALS, ino, directory.cookie, self.PAGE_FILES, metadata.session, True)
+            page, payload = await metadata.read_in_session(m.READDIR, request)
             packed = bytes(packed_replies.names_of(page, payload))
-            inos, listed, cookie = self._native.not_loaded(packed, directory.lacks_data)
+            inos, listed, directory.cookie = self._native.not_loaded(packed, directory.lacks_data)
             if page.leased:
-                names = _Names(packed, directories, waiting, max(FETCH_BATCH_MAX, page.fetch_max))
-                first = packed_replies.files_of(page, payload) if len(inos) == listed else None
-                directory.added += await self._load(asking, names, inos, first)
-        directory.listed += listed
-        directory.cookie = cookie
-        return bool(page.leased and listed and not page.eof) and directory.listed < _DIRECTORY_FILES_MAX
+                await self._load(asking, _Names(packed, {node: ino}), inos)
+        return bool(page.leased and listed and not page.eof)
 
-    async def _load(self, asking: Asking, names: _Names, inos: list[InodeId], first: Files | None = None) -> int:
-        """The names must have been leased since ``asking`` began. ``first`` replaces the first request. Returns how
-        many files were added."""
-        metadata, counters, added = self._core.metadata, self._core.files.counters, 0
-        directories, waiting = names.directories, names.waiting
+    async def _load(self, asking: Asking, names: _Names, inos: list[InodeId]) -> None:
+        """The names must have been leased since ``asking`` began."""
+        metadata, counters, directories = self._core.metadata, self._core.files.counters, names.directories
         parent = min(directories) if len(directories) == 1 else 0
         while inos and await self.make_room(1):
-            request = m.FetchFiles(metadata.session, tuple(inos[: names.batch]), is_compact=True, may_relay=True)
-            (fetched, payload), first = await self._fetch(request, first), None
+            asked = tuple(inos[:FETCH_BATCH_MAX])
+            reply = await self._from_reader(asking, directories.values(), asked)
+            if reply is None:
+                request = m.FetchFiles(metadata.session, asked, is_compact=True)
+                reply = await metadata.read(packed_replies.FETCH_FILES, request)
             counters["scanned_requests"] += 1
             if asking.everything or not metadata.left_s():
                 break
-            self._core.handles.native.believe_until(self._core.session.leased_until)  # its timer may not have yet
             recalled = asking.directories.union(directory for directory, _ in asking.names)
-            are_names_current = recalled.isdisjoint(directories.values())
-            answered = request.inos[: packed_replies.count_of(fetched)]
-            left_out = {ino for ino in answered if not (are_names_current and self._is_unknown(asking, ino))}
-            if waiting:
-                left_out.update(ino for _, name, ino in _NAMES.decode(names.packed) if name in waiting)
+            left_out = asking.inodes if recalled.isdisjoint(directories.values()) else set(asked)
+            self._core.handles.native.believe_until(self._core.session.leased_until)  # its timer may not have yet
             count, others = self._native.load_fetched(
-                parent, names.packed, request.inos, left_out, bytes(fetched.items), payload
+                parent, names.packed, asked, left_out, bytes(reply.body.items), reply.payload
             )
-            added += count - len(others)
             for node, name, packed, data in others:
-                item = _FETCHED.decode(packed)
-                if (came := waiting.pop(name, None)) is not None:
-                    came.set()
-                added += self._add(asking, directories[node], name, item, data, is_awaited=came is not None)
+                self._add(asking, directories[node], name, _FETCHED.decode(packed), data)
             counters["scanned_files"] += count
             counters["scanned_decoded"] += len(others)
             del inos[: max(1, count)]
-        return added
 
-    async def _fetch(self, request: m.FetchFiles, known: Files | None) -> Files:
-        fetched, payload = known or await self._core.metadata.read(packed_replies.FETCH_FILES, request)
-        if not fetched.relayed:
-            return fetched, payload
-        if (data := await self._core.session.relays.read(fetched.relayed)) is not None:
-            return fetched, memoryview(data)
-        direct = msgspec.structs.replace(request, may_relay=False)
-        return await self._core.metadata.read(packed_replies.FETCH_FILES, direct)
+    async def _from_reader(
+        self, asking: Asking, directories: Collection[InodeId], inos: tuple[InodeId, ...]
+    ) -> Reply[PackedFiles] | None:
+        """None: ask the leader. Those that the leases do not cover count as invalidated."""
+        readers = self._core.metadata.readers
+        held = [*map(readers.lease_of, directories)]
+        if not all(held):
+            return None
+        leases = set(filter(None, held))
+        request = ReaderFetch(max(lease.index for lease in leases), inos)
+        reply = await self._core.session.readers.call(packed_replies.READER_FETCH, request)
+        if reply is None or held != [*map(readers.lease_of, directories)]:
+            return None
+        for lease in leases:
+            asking.inodes.update([ino for ino in inos if not readers.covers(lease, ino)])
+        return reply
 
     def _is_busy(self, asking: Asking, ino: InodeId) -> bool:
         """Whether the inode has changed since the request, or an open needs Python."""
@@ -222,15 +243,6 @@ class LoadedFiles:
         if ino in asking.inodes or ino in handles.registered or ino in handles.unlinking or ino in core.releases:
             return True
         return ino in self._pending or self._pending.has_changed(ino) or core.kernel.is_forgetting(ino)
-
-    def _is_unknown(self, asking: Asking, ino: InodeId) -> bool:
-        """Whether there is nothing here to compare the reply with."""
-        core = self._core
-        if ino in core.pages or core.cache.inode(ino) is not None or core.files.find(ino) is not None:
-            return False
-        if self._access_times is not None and self._access_times.is_unsent(ino):
-            return False
-        return not core.handles.is_held(ino) and not self._is_busy(asking, ino)
 
     def _is_current(self, asking: Asking, inode: m.Inode) -> bool:
         """Whether the reply is what programs here have to see, and an open needs nothing of Python."""
@@ -246,15 +258,10 @@ class LoadedFiles:
             return not handles.is_held(ino)
         return not core.pages.are_older(inode) and self._admit(inode)
 
-    def _add(
-        self, asking: Asking, directory: InodeId, name: bytes, item: m.Fetched, data: bytes, *, is_awaited: bool
-    ) -> bool:
+    def _add(self, asking: Asking, directory: InodeId, name: bytes, item: m.Fetched, data: bytes) -> bool:
         inode, extents = item.inode, item.extents
         if not (item.leased and inode and asking.may_learn_name(directory, name) and self._is_current(asking, inode)):
             return False
-        if is_awaited:  # Python answers that lookup
-            self._core.cache.learn_name(asking, directory, name, inode.ino)
-            self._core.cache.learn_inode(asking, inode)
         self._core.session.permits.learn(m.FetchedMany((item,)))
         self._native.load(
             self._core.handles.node_of(directory),

@@ -55,6 +55,7 @@ async def _inodes(metadata: MetadataCache, who: m.Credentials, names: Sequence[N
         found[parent, name] = metadata.known(ino) if isinstance(ino, int) else None
         if found[parent, name] is None:
             unknown.append((parent, name))
+    await metadata.readers.lease(filter(metadata.readers.missed, dict(unknown)))
     while unknown:
         request = m.LookupMany(who, tuple(unknown[:FETCH_BATCH_MAX]), session=metadata.session)
         items, _ = await metadata.lookup_many(request)

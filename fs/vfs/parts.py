@@ -128,10 +128,10 @@ class Parts:
         self._opens = NativeOpens(core, self.pending, repeats, durable_close=options.durable_close)
         self._scans: DirectoryLoader = DirectoryLoader(
             core,
-            self.pending,
             self._make_loaded(attributes, native, options),
             lambda directory, entries: self.vfs.offer_listed(directory, entries),
         )
+        self.missed_natively = self._scans.missed_natively
         self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
         self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)

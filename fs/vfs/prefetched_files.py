@@ -21,9 +21,8 @@ from shoalfs.mds import messages as m
 
 SCAN_BYTES_MAX: Final = 64 * MIB  # of inline bytes and extents, and one page more
 
-_PAGE_FILES: Final = 64
 _CHUNKS_PER_HIT: Final = 8
-_CHUNKS_CREDIT_MAX: Final = 64 * _PAGE_FILES
+_CHUNKS_CREDIT_MAX: Final = 4_096
 _OLD_S: Final = 60.0
 
 
@@ -37,6 +36,8 @@ class PrefetchedFiles:
     """``has_all``: whether a file can be read without a request. ``chunk_bytes_max``: of unread chunks."""
 
     FIRST_MISSES: Final = 3
+    PAGE_FILES: Final = 64
+    MISS_FILES: Final = 32  # that are prefetched for the cost of a miss
 
     def __init__(self, core: Core, has_all: Callable[[InodeId], bool], chunk_bytes_max: int) -> None:
         self._core = core
@@ -44,7 +45,7 @@ class PrefetchedFiles:
         self._chunk_bytes_max = chunk_bytes_max
         self._unread: OrderedDict[InodeId, _Unread] = OrderedDict()  # the oldest first
         self._cost_bytes = self._chunk_bytes = 0  # Invariant: the sums over ``_unread``
-        self._chunks_credit = _PAGE_FILES  # files whose chunks may come along
+        self._chunks_credit = self.PAGE_FILES  # files whose chunks may come along
 
     def use(self, ino: InodeId) -> bool:
         """A program opens the file. Returns whether it was among these."""
@@ -67,10 +68,10 @@ class PrefetchedFiles:
         has_room = self._cost_bytes < SCAN_BYTES_MAX * self._core.cache.share
         return has_room and self._chunk_bytes <= self._chunk_bytes_max * 3 // 4
 
-    async def load_page(self, ino: InodeId, directory: Directory, waiting: object) -> bool:
+    async def load_page(self, ino: InodeId, directory: Directory) -> bool:
         """Returns whether more pages follow. Raises ShoalError."""
         metadata, files = self._core.metadata, self._core.files
-        page = await metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, directory.cookie, _PAGE_FILES))
+        page = await metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, directory.cookie, self.PAGE_FILES))
         listed = dict.fromkeys(entry.inode.ino for entry in page.entries if entry.inode.is_file and not entry.damaged)
         inos = [one for one in listed if one not in self._unread and not self._has_all(one)]
         chunks: list[m.Extent] = []
@@ -79,12 +80,10 @@ class PrefetchedFiles:
             files.counters.update(scanned_requests=1, scanned_files=len(fetched))
             for one, file in zip(inos, fetched, strict=False):
                 if file.inode is not None and one not in self._unread:
-                    directory.added += 1
                     chunks += self._add(one, file)
             del inos[: max(1, len(fetched))]
         if chunks:
             await files.fetch_many(chunks)
-        directory.listed += len(page.entries)
         directory.cookie = page.entries[-1].cookie if page.entries else 0
         return bool(page.entries) and not page.eof
 

@@ -80,7 +80,6 @@ class Vfs:
             ino = self._cache.shared.name(parent, name) or self._cache.name(parent, name)
             if isinstance(ino, int) and (shared := self.attributes.last_shown(InodeId(ino))) is not None:
                 return self.attributes.seen(shared)
-        await self._scans.before_lookup(parent, name)
         inode = await self._metadata.lookup(who, parent, name, with_content=self._scans.expects_opens)
         if inode is None and await self._pending.make_room(parent):
             inode = await self._metadata.lookup(who, parent, name)

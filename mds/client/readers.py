@@ -2,13 +2,16 @@
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
 
 from shoalfs.base.errors import Declined, PosixError, ShoalError, UserError
 from shoalfs.base.method import A, Method, Q
+from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.connection import Reply
 
@@ -50,29 +53,69 @@ class Readers:
         turned = (named[(at + turn) % len(named)] or self._leader() for at in range(len(named)))
         self._readers = {address: self._readers.get(address) or _Reader() for address in turned}
 
+    def usable(self) -> list[str]:
+        """Those that have not just failed, the quickest first."""
+        now, readers = trio.current_time(), self._readers
+        usable = [address for address, one in readers.items() if not (one.has_failed and now < one.known_until)]
+        return sorted(usable, key=lambda address: readers[address].wait_s(now))
+
+    def failed(self, address: str, why: str) -> None:
+        if (reader := self._readers.get(address)) is not None:
+            if not reader.has_failed:
+                log.info("other metadata nodes answer the reads for %s: %s", address, why)
+            reader.has_failed, reader.known_until = True, trio.current_time() + FORGET_S
+
+    def dial(self, address: str) -> AbstractAsyncContextManager[Bare | None]:
+        """As :meth:`Network.dial_for_reads`."""
+        return self._network.dial_for_reads(address)
+
     async def call(self, method: Method[Q, A], request: Q) -> Reply[A] | None:
         """None: ask the leader, which also reports any error."""
-        now = trio.current_time()
-        usable = [one for one in self._readers.items() if not (one[1].has_failed and now < one[1].known_until)]
-        for address, reader in sorted(usable, key=lambda one: one[1].wait_s(now))[:ATTEMPTS]:
+        replies = await self.call_all(method, [request])
+        return None if replies is None else replies[0]
+
+    async def call_all(self, method: Method[Q, A], requests: Sequence[Q]) -> list[Reply[A]] | None:
+        """As :meth:`call`, together and to one reader."""
+        for address, reader in [(address, self._readers[address]) for address in self.usable()[:ATTEMPTS]]:
             began = trio.current_time()
             reader.in_flight += 1
             try:
-                reply = await self._network.for_reads.call(address, method, request, timeout_ms=TIMEOUT_MS)
+                replies = await self._send(address, method, requests)
             except PosixError:
                 return None
             except Declined:
                 reader.delay_s, reader.has_failed = min(2 * max(reader.delay_s, _FAST_S), TIMEOUT_MS / 1000), False
             except (ShoalError, UserError) as error:
-                if not reader.has_failed:
-                    log.info("other metadata nodes answer the reads for %s: %s", address, error)
-                reader.has_failed = True
+                self.failed(address, str(error))
             else:
                 share = _NEW_SHARE if began < reader.known_until else 1.0
                 reader.delay_s += (trio.current_time() - began - reader.delay_s) * share
                 reader.has_failed = False
-                return reply
+                return replies
             finally:
                 reader.in_flight -= 1
                 reader.known_until = trio.current_time() + FORGET_S
         return None
+
+    async def _send(self, address: str, method: Method[Q, A], requests: Sequence[Q]) -> list[Reply[A]]:
+        """Raises ShoalError or UserError if any of them fails."""
+        network, ended = self._network.for_reads, trio.Event()
+        outcomes: dict[int, Reply[A] | ShoalError] = {}
+
+        def done(at: int, outcome: Reply[A] | ShoalError) -> None:
+            outcomes[at] = outcome
+            if len(outcomes) == len(requests):
+                ended.set()
+
+        for at, request in enumerate(requests):
+            is_last = at == len(requests) - 1
+            if is_last or not network.begin_call(address, method, request, partial(done, at), timeout_ms=TIMEOUT_MS):
+                done(at, await network.call(address, method, request, timeout_ms=TIMEOUT_MS))
+        if len(outcomes) < len(requests):
+            await ended.wait()
+        replies = []
+        for at in range(len(requests)):
+            if isinstance(outcome := outcomes[at], ShoalError):
+                raise outcome
+            replies.append(outcome)
+        return replies

@@ -46,7 +46,6 @@ from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.readers import Readers
-from shoalfs.mds.client.relays import Relays
 from shoalfs.mds.client.request_batcher import Carried, RequestBatcher, would_wait
 from shoalfs.mds.client.slots import STEPS_SLOTS, Slots
 from shoalfs.mds.client.waiting_places import WaitingPlaces
@@ -184,7 +183,6 @@ class MdsClient:
         self._reserving = trio.Lock()
         self.outages = Outages(trio.current_time, is_hard=start.is_hard)
         self.permits = Permits()
-        self.relays = Relays(leader.network, lambda: self._map)
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
         self.locks = LockClient(self, owner.on_locks_lost)

@@ -39,6 +39,7 @@ SHARED = {
     "fs.engine.interface": "COUNTER=COUNTERS",
     "fs.meta.open_handles": "OPENED_NATIVELY",
     "fs.native.interface": "PART=Part OUTSIDERS_MAX",
+    "fs.native.miss_interface": "READER_LINKS_MAX UNOPENED_MAX",
     "fs.native.protocol": "SECTOR_BYTES BLOCK_SIZE_BYTES",
     "fs.pending.native_creates": "GRANTS_MAX=_GRANTS_MAX",
     "mds.messages.grants": "UNMAPPED_ID=NOBODY",

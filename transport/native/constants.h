@@ -107,6 +107,10 @@
 #define PART_LOADED 32
 #define OUTSIDERS_MAX 16
 
+/* fs/native/miss_interface.py */
+#define READER_LINKS_MAX 4
+#define UNOPENED_MAX 64
+
 /* fs/native/protocol.py */
 #define SECTOR_BYTES 512
 #define BLOCK_SIZE_BYTES 65536

@@ -233,6 +233,13 @@ static PyObject *loaded_bytes(PyObject *module, PyObject *Py_UNUSED(args))
     return PyLong_FromSize_t(session_of(module)->records.loaded_bytes);
 }
 
+static PyObject *loaded_in(PyObject *module, PyObject *node)
+{
+    const struct directory *directory = directory_find(&session_of(module)->records, PyLong_AsUnsignedLongLong(node));
+
+    return PyErr_Occurred() ? NULL : PyLong_FromSize_t(directory ? directory->loaded_count : 0);
+}
+
 static PyObject *loaded_name(PyObject *module, PyObject *args)
 {
     const struct inode_record *file;
@@ -315,6 +322,7 @@ PyMethodDef loaded_methods[] = {
     {"unread_files", unread_files, METH_VARARGS, NULL},
     {"idle_files", idle_files, METH_VARARGS, NULL},
     {"loaded_bytes", loaded_bytes, METH_NOARGS, NULL},
+    {"loaded_in", loaded_in, METH_O, NULL},
     {"loaded_name", loaded_name, METH_VARARGS, NULL},
     {"prefetch_loaded", prefetch_loaded, METH_VARARGS, NULL},
     {"opened_file", opened_file, METH_VARARGS, NULL},

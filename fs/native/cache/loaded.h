@@ -1,5 +1,5 @@
 /*
- * Files that Python has loaded in bulk, and of which it keeps nothing (fs/vfs/loaded_files.py). The records of such a
+ * Files that a miss or a prefetch has loaded; Python keeps nothing (fs/vfs/loaded_files.py). The records of such a
  * file and of one of its names have all that LOOKUP, GETATTR, GETXATTR, OPEN and READ need, and end together.
  *
  * Python invalidates the file whenever it has anything to do with its inode or that name, and then asks the leader as
@@ -26,4 +26,4 @@ void loaded_put(struct session *session, const struct fetched *fetched);
 /* With the lock: the request opens the file. */
 void loaded_opened(struct session *session, struct request *request, const struct inode_record *file);
 
-extern PyMethodDef loaded_methods[], loaded_replies_methods[];
+extern PyMethodDef loaded_methods[];

@@ -1,12 +1,11 @@
-/* Loads files straight from the leader's replies to READDIR and FETCH_FILES (mds/messages). Python decodes what is
- * unusual. */
-#include "cache/loaded.h"
+#include "cache/loaded_replies.h"
 
+#include <sys/stat.h>
+
+#include "cache/known.h"
 #include "core/lists.h"
 #include "core/session.h"
-#include "transport/native/msgpack.h"
 
-#define EXTENTS_MAX 4
 #define NAME_FIELDS 3 /* cookie, name, inode */
 
 /* Returns how many fields the message has beyond these. */
@@ -105,8 +104,7 @@ static uint64_t parse_extent(struct unpacker *from, struct extent *extent, uint6
     return extent->end;
 }
 
-/* A Fetched. False: it is not a leased, ordinary file with this inode number. */
-static bool parse_fetched(struct unpacker from, struct fetched *file, uint64_t ino, struct extent extents[EXTENTS_MAX])
+bool parse_fetched(struct unpacker from, struct fetched *file, struct extent extents[FETCH_EXTENTS_MAX])
 {
     size_t count, permits;
     uint64_t end = 0;
@@ -115,7 +113,7 @@ static bool parse_fetched(struct unpacker from, struct fetched *file, uint64_t i
     parse_inode(&from, file);
     unpack_skip(&from, 1);
     count = unpack_array(&from);
-    if (count > EXTENTS_MAX)
+    if (count > FETCH_EXTENTS_MAX)
         return false;
     for (size_t i = 0; i < count; i++)
         end = parse_extent(&from, &extents[i], end);
@@ -126,7 +124,7 @@ static bool parse_fetched(struct unpacker from, struct fetched *file, uint64_t i
         return false;
     for (size_t i = 0; i < permits; i++)
         extents[i].range.permit_bytes = copy_bytes(&from, extents[i].range.permit, sizeof extents->range.permit);
-    if (from.failed || !ino || file->attr.ino != ino || !file->attr.nlink ||
+    if (from.failed || !file->attr.ino || !S_ISREG(file->attr.mode) || !file->attr.nlink ||
         file->attr.size != (count ? end : file->data_bytes) || !extents_are_valid(extents, count * sizeof *extents))
         return false;
     file->extents_count = count;
@@ -176,7 +174,7 @@ static PyObject *load_fetched(PyObject *module, PyObject *args)
         uint64_t ino = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(inos, at));
         struct unpacker item = items, head = items;
         struct fetched file = {.data = (const char *)payload.buf + used_bytes};
-        struct extent extents[EXTENTS_MAX];
+        struct extent extents[FETCH_EXTENTS_MAX];
 
         while (next_name(&names, &file) != ino && !names.failed)
             continue;
@@ -187,7 +185,8 @@ static PyObject *load_fetched(PyObject *module, PyObject *args)
         file.data_bytes = unpack_uint(&head);
         if (file.data_bytes > payload.len - used_bytes || names.failed || items.failed || head.failed)
             break;
-        if (!PySet_Contains(left_out, PyTuple_GET_ITEM(inos, at)) && parse_fetched(item, &file, ino, extents))
+        if (!PySet_Contains(left_out, PyTuple_GET_ITEM(inos, at)) && parse_fetched(item, &file, extents) &&
+            file.attr.ino == ino && known_admits(&session_of(module)->known, &file))
             loaded_put(session_of(module), &file);
         else
             list_append(&unusual,

@@ -267,6 +267,7 @@ static void link_name(struct records *records, struct directory *directory, stru
     }
     TAILQ_INSERT_TAIL(&directory->loaded, name, in_directory);
     mutex_unlock(&records->lock);
+    directory->loaded_count++;
     records->loaded_count++;
 }
 
@@ -285,6 +286,7 @@ static void unlink_name(struct records *records, struct directory *directory, st
         records->loaded_bytes -= DIRECTORY_BYTES;
     }
     mutex_unlock(&records->lock);
+    directory->loaded_count--;
     records->loaded_count--;
 }
 

@@ -66,6 +66,7 @@ struct directory {
     struct hash_link link;
     uint64_t node;
     struct name_list offered, loaded; /* the latter in the order of a listing */
+    size_t loaded_count;
     /* Use, all of them: */
     TAILQ_ENTRY(directory) in_order; /* while it has loaded files */
     _Atomic double used_s;

@@ -10,6 +10,7 @@
 #include "cache/records.h"
 #include "core/node_table.h"
 #include "transport/native/constants.h"
+#include "transport/native/frame.h"
 #include "transport/native/msgpack.h"
 #include "transport/native/threads.h"
 
@@ -57,6 +58,62 @@ struct expiring {
             uint32_t granted, pauses;
         } directories[EXPIRING_DIRECTORIES];
     } *tables; /* NULL: nothing is granted */
+};
+
+/* --- known.h ------------------------------------------------------------------------------------------------------ */
+
+struct known {
+    PyObject *owner; /* the tuple of the others; NULL: there are none */
+    PyObject *leases, *invalidated, *names, *pages, *directories, *inodes;
+};
+
+/* --- misses.h and reader_links.h ---------------------------------------------------------------------------------- */
+
+#define MISSES_OF_LINK 64
+#define MISSES_LOADED_MAX 1024 /* until Python has taken note of them, and evicted as many if memory is short */
+#define LOOKUP_FRAME_BYTES_MAX (FRAME_HEADER_BYTES + NAME_BYTES_MAX + 32)
+
+struct miss {
+    TAILQ_ENTRY(miss) in_list;
+    struct fuse_in_header header;
+    char name[NAME_BYTES_MAX + 1];
+    size_t length;
+    uint64_t directory, id; /* the former as the metadata service numbers it */
+    PyObject *lease; /* owned */
+    double asked_s;
+    unsigned char *reply; /* control and payload; NULL: there is none */
+    size_t control_bytes, payload_bytes;
+};
+
+TAILQ_HEAD(miss_list, miss);
+
+struct reader_link {
+    struct stream *stream; /* NULL: the rest is zero, except for the owner */
+    PyObject *owner; /* keeps the stream's channel alive */
+    struct miss_list asked; /* the oldest first */
+    unsigned count;
+    uint64_t last_id;
+    double delay_s; /* a moving average */
+    bool is_quiet; /* the last wait has seen no input */
+    struct frame frame;
+    unsigned char header[FRAME_HEADER_BYTES], *body; /* the latter is NULL until the former is complete */
+    size_t done_bytes, output_bytes;
+    unsigned char output[MISSES_OF_LINK * LOOKUP_FRAME_BYTES_MAX];
+};
+
+struct misses {
+    unsigned long long root;
+    int wake; /* an eventfd; -1: no reader is asked */
+    bool has_woken, wants_link;
+    uint64_t opens; /* of the extension, at the last miss */
+    unsigned unopened; /* files that were loaded since that number has changed */
+    struct miss_list ended;
+    struct miss *last; /* that was served again: Python may need its reply */
+    size_t loaded_count;
+    struct loaded_miss {
+        unsigned long long directory, ino, data_bytes;
+    } loaded[MISSES_LOADED_MAX];
+    struct reader_link links[READER_LINKS_MAX];
 };
 
 /* --- opens.h ------------------------------------------------------------------------------------------------------ */

@@ -27,10 +27,14 @@
 #include "cache/entries.h"
 #include "cache/expiring.h"
 #include "cache/invalidate.h"
+#include "cache/known.h"
 #include "cache/loaded.h"
+#include "cache/loaded_replies.h"
+#include "cache/misses.h"
 #include "cache/names.h"
 #include "cache/offers.h"
 #include "cache/opens.h"
+#include "cache/reader_links.h"
 #include "cache/unloaded.h"
 #include "core/askers.h"
 #include "core/current.h"
@@ -365,7 +369,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         askers_methods,         dirents_methods,       entries_methods,    invalidate_methods, loaded_methods,
         loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,      names_methods,
         offers_methods,         opens_methods,         reads_methods,      trace_methods,      unloaded_methods,
-        expiring_methods,       gathering_methods,
+        expiring_methods,       gathering_methods,     known_methods,      misses_methods,     reader_links_methods,
     };
     PyObject *module;
 

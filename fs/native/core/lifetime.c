@@ -2,6 +2,8 @@
 
 #include "cache/dirents.h"
 #include "cache/expiring.h"
+#include "cache/known.h"
+#include "cache/misses.h"
 #include "cache/opens.h"
 #include "cache/unloaded.h"
 #include "core/askers.h"
@@ -26,6 +28,7 @@ void session_init(struct session *session)
     records_init(&session->records);
     in_flight_init(&session->reads.in_flight, &session->device);
     gathering_init(&session->gathering);
+    misses_init(&session->misses);
     makes_init(&session->makes);
     unloaded_clear(&session->unloaded);
 }
@@ -34,6 +37,8 @@ void session_end(struct session *session)
 {
     serve_end(session);
     reads_end(session);
+    misses_end(session);
+    known_end(&session->known);
     /* No other thread is left. */
     session->device.fd = -1;
     session->leases = (struct lease_clock){0};

@@ -80,6 +80,7 @@ struct request_kind {
     handler *cached; /* any thread, under the records' lock */
     handler *unlocked; /* any thread */
     handler *for_new_files; /* Python's thread, between two steps of Python */
+    handler *deferred; /* the same; it puts the request aside, which is then served again without this handler */
     enum concern concerns;
     enum gathered_writes writes;
     size_t name_at; /* bytes of the body before the name */

@@ -3,6 +3,7 @@
 #include <sys/eventfd.h>
 
 #include "cache/dirents.h"
+#include "cache/misses.h"
 #include "cache/names.h"
 #include "cache/opens.h"
 #include "core/askers.h"
@@ -47,7 +48,12 @@ static bool ignore_forget(struct session *session, struct request *Py_UNUSED(req
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
-    [FUSE_LOOKUP] = {.cached = answer_lookup, .for_new_files = deny_here, .concerns = ITS_NAME, WAITED_FOR, LOOKS},
+    [FUSE_LOOKUP] = {.cached = answer_lookup,
+                     .for_new_files = deny_here,
+                     .deferred = ask_reader,
+                     .concerns = ITS_NAME,
+                     WAITED_FOR,
+                     LOOKS},
     [FUSE_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
     [FUSE_GETATTR] =
         {.cached = answer_getattr, .for_new_files = describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR, APART},

@@ -3,6 +3,8 @@
 #include <poll.h>
 #include <sys/eventfd.h>
 
+#include "cache/misses.h"
+#include "cache/reader_links.h"
 #include "core/receivers.h"
 #include "core/reply.h"
 #include "core/requests.h"
@@ -31,6 +33,26 @@ void serve_end(struct session *session)
     *serving = (struct serving){.wake = -1};
 }
 
+static bool defer(struct session *session, struct request *request)
+{
+    return request->kind->deferred && !session->serving.is_in_step && request->kind->deferred(session, request);
+}
+
+static bool has_ended_misses(const struct session *session)
+{
+    return !session->serving.is_in_step && !TAILQ_EMPTY(&session->misses.ended);
+}
+
+static void serve_missed(struct session *session)
+{
+    struct serving *serving = &session->serving;
+    size_t size = misses_take(session, serving->memory);
+    struct request request;
+
+    if (!request_parse(session, &request, serving->memory, size) || !answer_concurrently(session, &request))
+        serving->waiting = size;
+}
+
 /* Returns the size of the request, or 1 after a failure. 0: there is none. */
 static size_t serve_one(struct session *session)
 {
@@ -47,16 +69,36 @@ static size_t serve_one(struct session *session)
         return 1;
     }
     is_concurrent = answer_concurrently(session, &request); /* also if it was queued: the records may have changed */
-    if (!is_concurrent && !answer_for_new_files(session, &request, serving->is_in_step))
+    if (!is_concurrent && !answer_for_new_files(session, &request, serving->is_in_step) && !defer(session, &request))
         serving->waiting = (size_t)size;
     if (!queued)
         receivers_count(session, &request, is_concurrent);
     return (size_t)size;
 }
 
+static enum serve_outcome serve_batch(struct session *session, int limit)
+{
+    struct serving *serving = &session->serving;
+
+    for (int done = 0; done < limit; done++) {
+        size_t size = 0;
+
+        if (serving->waiting || serving->failing)
+            return SERVE_WAITING;
+        serving->waiting = read_returned(session, serving->memory);
+        if (!serving->waiting && has_ended_misses(session))
+            serve_missed(session);
+        else if (!serving->waiting && !(size = serve_one(session)))
+            return SERVE_EMPTY;
+        done += (int)(size / REQUEST_BYTES);
+    }
+    return serving->waiting || serving->failing ? SERVE_WAITING : SERVE_MORE;
+}
+
 enum serve_outcome serve_some(struct session *session, int limit)
 {
     struct serving *serving = &session->serving;
+    enum serve_outcome outcome;
 
     if (!serving->memory)
         return SERVE_UNABLE;
@@ -66,17 +108,10 @@ enum serve_outcome serve_some(struct session *session, int limit)
         eventfd_read(serving->wake, &count);
         serving->wake = -1;
     }
-    for (int done = 0; done < limit; done++) {
-        size_t size = 0;
-
-        if (serving->waiting || serving->failing)
-            return SERVE_WAITING;
-        serving->waiting = read_returned(session, serving->memory);
-        if (!serving->waiting && !(size = serve_one(session)))
-            return SERVE_EMPTY;
-        done += (int)(size / REQUEST_BYTES);
-    }
-    return serving->waiting || serving->failing ? SERVE_WAITING : SERVE_MORE;
+    links_receive(&session->misses);
+    outcome = serve_batch(session, limit);
+    links_flush(&session->misses);
+    return outcome;
 }
 
 ssize_t serve_receive(struct session *session, void **memory)
@@ -132,12 +167,16 @@ enum waker {
 
 static enum waker sleep_for_both(struct session *session, int events, double left_s)
 {
-    struct pollfd all[] = {{.fd = events, .events = POLLIN},
-                           {.fd = session->receivers.is_active ? -1 : session->device.fd, .events = POLLIN},
-                           {.fd = receivers_descriptor(&session->receivers), .events = POLLIN}};
+    struct pollfd all[3 + READER_LINKS_MAX] = {
+        {.fd = events, .events = POLLIN},
+        {.fd = session->receivers.is_active ? -1 : session->device.fd, .events = POLLIN},
+        {.fd = receivers_descriptor(&session->receivers), .events = POLLIN}};
     struct timespec left = {.tv_sec = (time_t)left_s, .tv_nsec = (long)((left_s - (double)(time_t)left_s) * 1e9)};
+    bool has_work = has_ended_misses(session);
+    int ready = ppoll(all, 3 + links_watch(&session->misses, all + 3), has_work ? &(struct timespec){0} : &left, NULL);
 
-    if (ppoll(all, 3, &left, NULL) <= 0)
+    links_woken(&session->misses, all + 3);
+    if (ready <= 0 && !has_work)
         return FROM_CLOCK; /* or a signal, which the interpreter has to handle */
     return all[0].revents ? FROM_EVENTS : FROM_KERNEL;
 }

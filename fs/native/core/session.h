@@ -35,6 +35,8 @@ struct session {
     struct serving serving;
     struct makes makes;
     struct unloaded unloaded;
+    struct known known;
+    struct misses misses;
 
     struct {
         atomic_ullong lookups, loaded_lookups, first_opens, xattrs;

@@ -42,6 +42,9 @@ class Kernel(NoKernel):
     threads: dict[int, ThreadState] = field(default_factory=dict)
     forgetting: set[InodeId] = field(default_factory=set)
 
+    def __post_init__(self) -> None:
+        self.stale_tables = (self.forgetting,)
+
     def is_forgetting(self, ino: InodeId) -> bool:
         return ino in self.forgetting
 

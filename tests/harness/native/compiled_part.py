@@ -18,8 +18,10 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Copies, Part, Shown
+from shoalfs.fs.native.miss_interface import UNOPENED_MAX, Known
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Fetched, Inode, SetAttr
+from shoalfs.mds.messages.readers import READER_LOOKUP, ReaderLookup
 
 MADE_NATIVELY = 1 << 62
 MADE_FILES_MAX = 256
@@ -107,6 +109,9 @@ class CompiledPart:
     limit_bytes: int = MADE_BYTES_ALL_MAX
     inodes: list[int] = field(default_factory=list)
     take: Callable[[int, bool], None] | None = None
+    known: Known | None = None
+    unopened: int = UNOPENED_MAX
+    last_miss: dict[tuple[int, bytes], tuple[object, bytes, bytes]] = field(default_factory=dict)
     believed: Callable[[], bool] = lambda: True
 
     def invalidate(self, nodes, names, parts: Part, /) -> list[tuple[int, int]]:
@@ -248,11 +253,52 @@ class CompiledPart:
         for ino, item in zip(inos, items, strict=False):
             own_parent, name, _ = next(one for one in names if one[2] == ino)
             data, payload = payload[: item.data_bytes], payload[item.data_bytes :]
-            if ino not in left_out and item.leased and item.inode and item.inode.nlink:
-                self.load(parent or own_parent, name, item.inode, 0, False, True, False, data, b"")
-            else:
+            if ino in left_out or not self._load_unknown(parent or own_parent, name, item, data):
                 others.append((parent or own_parent, name, msgspec.msgpack.encode(item), data))
         return len(items), others
+
+    def _load_unknown(self, parent: int, name: bytes, item: Fetched, data: bytes) -> bool:
+        inode, pages = item.inode, self.known.pages
+        if not (item.leased and inode and inode.nlink and inode.is_file):
+            return False
+        is_known = any(inode.ino in table for table in self.known.inodes)
+        if is_known or pages.get(inode.ino, inode.data_version) != inode.data_version:
+            return False
+        self.load(parent, name, inode, 0, inode.ino in pages, True, False, data, b"")
+        return True
+
+    def share_known(self, known: Known, /) -> None:
+        self.known = known
+
+    def expect_opens(self) -> None:
+        self.unopened = 0
+
+    def lease_for(self, parent: int, name: bytes):
+        """None: no reader is asked."""
+        known, lease = self.known, self.known.leases.get(parent)
+        is_known = name in known.names.get(parent, ()) or any(parent in table for table in known.directories)
+        return lease if lease and lease.index and self.believes() and not is_known else None
+
+    def miss_ended(self, lease, parent: int, name: bytes, item: Fetched, data: bytes) -> None:
+        self.last_miss = {(parent, name): (lease, msgspec.msgpack.encode(item), data)}
+        ino = item.inode and item.inode.ino
+        is_covered = ino not in lease.busy and self.known.invalidated.get(ino, 0) < lease.number
+        if is_covered and self.lease_for(parent, name) is lease:
+            self.unopened += self._load_unknown(parent, name, item, data)
+
+    async def miss(self, call, parent: int, name: bytes) -> bytes | None:
+        """As :meth:`lookup`, after a reader was asked with ``call`` if the extension would."""
+        may_ask = self.lookup(parent, name) is None and self.unopened < UNOPENED_MAX
+        lease = self.lease_for(parent, name) if may_ask else None
+        if lease and (reply := await call(READER_LOOKUP, ReaderLookup(lease.index, parent, name, True))):
+            self.miss_ended(lease, parent, name, reply.body, bytes(reply.payload))
+        return self.lookup(parent, name)
+
+    def missed_reply(self, parent: int, name: bytes, /):
+        return self.last_miss.pop((parent, name), None)
+
+    def loaded_in(self, directory: int, /) -> int:
+        return sum(file.name[0] == directory for file in self.loaded.values())
 
     def _is_loaded(self, node: int, with_data: bool, /) -> bool:
         file = self.loaded.get(node)
@@ -316,6 +362,7 @@ class CompiledPart:
         if ino not in self.opens:
             return None
         self.opens[ino] += 1
+        self.unopened = 0
         self.opened_lately.add(ino)
         self.number += 1
         return self.number

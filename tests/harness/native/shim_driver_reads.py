@@ -43,6 +43,7 @@ from harness.native.shim_session import (
 from shoalfs.fs import engine
 from shoalfs.fs.engine.interface import EXTENT
 from shoalfs.fs.native.interface import Part
+from shoalfs.fs.native.miss_interface import Known
 from shoalfs.fs.native.protocol import attributes
 from shoalfs.fs.native.read_interface import Seen
 from shoalfs.mds.messages import Extent, Fetched, Inode
@@ -323,9 +324,12 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
     items = {chunk: fetched_file(rig, rng, chunk) for chunk in list(SMALL)[:10]}
     names, inos = pack([(chunk, b"p%d" % chunk, 200 + chunk) for chunk in items]), tuple(200 + chunk for chunk in items)
     packed, payload = pack([*items.values()]), b"".join(SMALL[chunk][: items[chunk].data_bytes] for chunk in items)
+    shim.share_known(Known({}, {}, {}, {}, (), ()))
+    before = shim.loaded_in(DIRECTORY)
     assert shim.not_loaded(names, True) == ([*inos], 10, max(items))
     assert shim.load_fetched(DIRECTORY, names, inos, set(), packed, payload) == (10, [])
     assert not shim.not_loaded(names, True)[0]
+    assert (shim.loaded_in(DIRECTORY), shim.loaded_in(200)) == (before + 10, 0)
     for chunk, item in items.items():
         inode = item.inode
         assert rig.ask(LOOKUP, DIRECTORY, b"p%d\0" % chunk).endswith(attributes(inode))

@@ -10,7 +10,14 @@ from types import ModuleType
 
 import pytest
 
-from harness.native import shim_driver, shim_driver_reads, shim_driver_records, shim_driver_writes, shim_fuzz
+from harness.native import (
+    shim_driver,
+    shim_driver_misses,
+    shim_driver_reads,
+    shim_driver_records,
+    shim_driver_writes,
+    shim_fuzz,
+)
 from harness.native import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
 from shoalfs.transport.native.compile import EXTENSIONS, MOUNT, READ_ENGINE
@@ -68,6 +75,7 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
     assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
+    assert drive(shim_driver_misses, library, 2_000, **environment) == "passed\n"
     assert drive(shim_driver_writes, library, 20, **environment) == "passed\n"
 
 
@@ -77,6 +85,10 @@ def test_invalidation_while_receivers_are_preempted(tmp_path: Path):
     subprocess.run(["gcc", "-D_GNU_SOURCE", "-shared", "-fPIC", source, "-o", library], check=True)
     assert drive(shim_driver_records, loader.shim.__file__, 40, LD_PRELOAD=str(library)) == "passed\n"
     assert drive(shim_driver_writes, loader.shim.__file__, 10, LD_PRELOAD=str(library)) == "passed\n"
+
+
+def test_misses():
+    assert drive(shim_driver_misses, loader.shim.__file__, 400) == "passed\n"
 
 
 def test_reads(tmp_path: Path):

@@ -145,13 +145,13 @@ async def test_an_old_access_time_is_renewed_and_the_file_stays_loaded(cluster):
 async def test_inline_bytes_that_the_kernel_has_dropped_are_loaded_again(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await scanned(one, two)
-        first, second, *others = inline = [ino for ino, file in two.compiled.loaded.items() if file.data]
+        inline = [ino for ino, file in two.compiled.loaded.items() if file.data]
         for ino in inline:
             await read_natively(two, ino)
-        for ino in (first, second):
+        for ino in inline[:4]:
             await two.vfs.files.adopt(two.compiled.open(ino), ino)
         with trio.fail_after(5):
-            while not all(two.compiled.loaded[ino].data for ino in others):
+            while not all(two.compiled.loaded[ino].data for ino in inline[4:]):
                 await trio.sleep(0.01)
 
 
@@ -269,31 +269,6 @@ async def test_a_late_reply_loads_nothing_stale(cluster, change, late, here):
         found = two.compiled.lookup(ROOT_INODE, b"f9")
         now = await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9")
         assert found in (None, now and wire.attributes(now))
-
-
-@pytest.mark.parametrize("late", ["mds.readdir", "mds.fetch_files"])
-@pytest.mark.parametrize("change", [None, by_a_rename, by_another_mode], ids=["none", "rename", "chmod"])
-async def test_a_lookup_that_waits_for_its_directory_gets_nothing_stale(cluster, monkeypatch, change, late):
-    monkeypatch.setattr("shoalfs.fs.vfs.directory_loader._WAIT_S", 60.0)
-    async with cluster.client() as one, cluster.client() as two:
-        await leased(one, two)
-        await filled(one)
-        await two.vfs.attributes.getattr(ROOT_INODE)
-        await read_all(two, [0])
-        questions, read = asked(two), two.session.read
-
-        async def overtaken(method, request):
-            reply = await read(method, request)
-            if method.name == late and change:
-                two.session.read = read
-                await change(one, 9)
-            return reply
-
-        two.session.read = overtaken
-        found = await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9")
-        assert found == await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9")
-        assert "mds.fetch_files" in questions
-        assert change or ("mds.lookup" not in questions and found.ino in two.compiled.loaded)
 
 
 async def test_name_without_a_lease_is_not_looked_up_natively(cluster):

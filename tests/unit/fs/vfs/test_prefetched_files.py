@@ -182,14 +182,14 @@ async def read_slowly(client, numbers):
         used = client.data_path.counters["scanned_used"]
         await read_all(client, [number])
         missed += client.data_path.counters["scanned_used"] == used
-        while loader._waiting:
+        while loader._misses.find(ROOT_INODE).is_loading:
             await trio.sleep(0.002)
     return missed
 
 
 @pytest.mark.parametrize(("is_shuffled", "missed_max"), [(False, 3), (True, 8)])
 async def test_an_epoch_of_several_pages_misses_few_files(cluster, monkeypatch, is_shuffled, missed_max):
-    monkeypatch.setattr(prefetched_files, "_PAGE_FILES", 24)
+    monkeypatch.setattr(prefetched_files.PrefetchedFiles, "PAGE_FILES", 24)
     await written(cluster, 60)
     async with cluster.client(is_active=False) as two:
         await leased(two)
@@ -200,7 +200,7 @@ async def test_an_epoch_of_several_pages_misses_few_files(cluster, monkeypatch, 
 
 
 async def test_what_was_fetched_and_not_opened_is_bounded(cluster, monkeypatch):
-    monkeypatch.setattr(prefetched_files, "_PAGE_FILES", 4)
+    monkeypatch.setattr(prefetched_files.PrefetchedFiles, "PAGE_FILES", 4)
     monkeypatch.setattr(prefetched_files, "SCAN_BYTES_MAX", 7 * ENTRY_BYTES)
     await written(cluster, FILES)
     async with cluster.client(is_active=False) as two:

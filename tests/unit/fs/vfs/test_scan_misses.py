@@ -1,43 +1,28 @@
-"""Which lookups wait for their directory, and that only hits pay for more of them."""
+"""What the misses pay for."""
 
-from shoalfs.base.ids import InodeId
-from shoalfs.fs.vfs.scan_misses import CREDIT_FILES_MAX, PAGE_FILES, Rounds, ScanMisses
-from shoalfs.mds.messages import Inode
+import pytest
 
-
-def directory(ino, parent=2):
-    return Inode(InodeId(ino), 0o40755, 2, 0, 0, 0, PAGE_FILES, 0, 0, 0, 0, 0, 1, 1, parent=InodeId(parent))
+from shoalfs.fs.vfs.scan_misses import Directory, Rounds
 
 
-def reading(count):
-    """A job has missed one file in each of so many directories."""
-    misses = ScanMisses({2: directory(2, 1)}.get, 2, 1.0)
-    for ino in range(10, 10 + count):
-        misses.directory(ino, 0).all_misses += 1
-        misses.tree(directory(ino), 0)
-    return misses
+@pytest.mark.parametrize(
+    ("page_files", "inline_bytes", "misses"), [(1_024, 0, 32), (1_024, 4_096, 91), (1_024, 20_000, 264), (5, 0, 2)]
+)
+def test_a_page_is_due_when_the_misses_have_cost_as_much(page_files, inline_bytes, misses):
+    directory = Directory(2, 0)
+    while not directory.is_due(page_files):
+        directory.pay(32, inline_bytes)
+    assert directory.misses == misses
 
 
-def test_a_lookup_waits_in_a_directory_or_tree_that_is_being_read():
-    assert reading(1).may_await(directory(10), 0, 1)
-    assert not reading(3).may_await(directory(99), 0, 1)
-    assert reading(4).may_await(directory(99), 0, 1)
-    assert not reading(4).may_await(directory(99, parent=3), 0, 1)
-    assert not reading(4).may_await(directory(10), 0, 100), "the job has ended"
-
-
-def test_reading_one_file_of_each_directory_soon_loads_no_more():
-    misses, opens = reading(4), 0
-    for ino in range(100, 200):
-        opens += misses.may_await(directory(ino), opens, 1)
-    assert opens == CREDIT_FILES_MAX // PAGE_FILES
-    assert [misses.may_await(directory(ino), opens + 2, 1) for ino in range(3)] == [True, True, False]
-
-
-def test_a_directory_that_was_loaded_is_not_waited_for_again():
-    misses = reading(4)
-    misses.find(10).end_pass()
-    assert not misses.may_await(directory(10), 0, 1)
+def test_a_directory_that_keeps_missing_is_loaded_less_and_less_often():
+    directory, loads = Directory(2, 0), 0
+    for _ in range(1_000):
+        directory.pay(256, 0)
+        if directory.is_due(20):
+            directory.rewind()
+            loads += 1
+    assert loads == 8
 
 
 def test_directories_of_a_large_epoch_are_not_idle_after_a_minute():

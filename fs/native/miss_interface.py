@@ -1,0 +1,55 @@
+"""The interface between Python and ``known.c``, ``misses.c`` and ``reader_links.c``. Pure."""
+
+from collections.abc import Container, Mapping
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from shoalfs.base.ids import InodeId
+
+READER_LINKS_MAX: Final = 4
+UNOPENED_MAX: Final = 64  # lookups in a row that fetch a content although nothing is opened
+
+Miss: TypeAlias = tuple[InodeId, InodeId, int]
+"""A directory, the file that was loaded from it, and the number of its inline bytes."""
+
+
+class Known(NamedTuple):
+    """Python's own tables, which the extension reads in place. So their owners never replace them. All are built-in
+    containers. The first two are those of :class:`LeasedDirectories`."""
+
+    leases: Mapping[InodeId, object]
+    invalidated: Mapping[InodeId, int]
+    names: Mapping[InodeId, Container[bytes]]  # that Python has cached
+    pages: Mapping[InodeId, int]  # the data versions that the kernel may have
+    directories: tuple[Container[InodeId], ...]  # in which only Python looks up
+    inodes: tuple[Container[InodeId], ...]  # that only Python loads
+
+
+class Misses(Protocol):
+    def share_known(self, known: Known, /) -> None:
+        """Until then the extension loads nothing from replies."""
+
+    def expect_opens(self) -> None:
+        """Python has opened a file for which it needed a request."""
+
+    def missed_reply(self, directory: InodeId, name: bytes, /) -> tuple[object, bytes, bytes] | None:
+        """If the last miss was for this name: the lease under which a reader was asked, and the body and the payload
+        of its reply, unchecked."""
+
+
+class ReaderLinks(Protocol):
+    def allow_misses(self, root: InodeId, wake: int, /) -> None:
+        """Let the extension ask readers, unless the eventfd ``wake`` is -1. That is signalled at the first miss after
+        take_misses() has returned none, and when it has many to return."""
+
+    def take_misses(self) -> list[Miss]:
+        """Those that have loaded a file since the last call. Beyond 1,024 they are left to Python."""
+
+    def add_reader(self, place: int, fd: int, session: object, owner: object, channel: object, /) -> None:
+        """Continue a connection, as :meth:`Engine.add_link` does. Raises OSError."""
+
+    def close_reader(self, place: int, /) -> None:
+        """The lookups that wait for it are served again, by Python."""
+
+    def review_readers(self) -> tuple[list[float | None], bool]:
+        """For each place, how many seconds its oldest request has waited; None: it has no connection. And whether a
+        miss has found no quick reader since the last call."""
