@@ -18,6 +18,7 @@ import errno
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -44,6 +45,8 @@ FULL_THROUGH_MS: Final = 1_000  # then the mount asks again for the lease of a f
 
 _RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
 _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
+_MAY_MAKE: Final = _MAKING | {m.Op.STEPS}
+_op_of: Final = attrgetter("op")
 
 
 class _Asked(Message, frozen=True):
@@ -164,7 +167,7 @@ class QuotaLeases:
     def applied(self, session: SessionId, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """These mutations were applied. If they have made something for a tight account, recall the session's leases
         under which it could make more."""
-        if not any(command.op in _MAKING or command.op == m.Op.STEPS for command in commands):
+        if _MAY_MAKE.isdisjoint(map(_op_of, commands)):
             return
         with self._view() as txn, suppress(DamagedRecord):  # the next operation that needs the record reports it
             if usage.has_quotas(txn):

@@ -280,6 +280,8 @@ class Coherence:
     def lease_directories(self, change: Change, stepped: set[InodeId]) -> tuple[InodeId, ...]:
         """Grant the session of ``change`` leases on the directories in which it changed names: after a create, the
         kernel next requests the directory's times. Also on the inodes of ``stepped``."""
+        if not stepped and not change.touched.names:
+            return ()
         changed = stepped.union(directory for directory, _ in change.touched.names)
         return tuple(ino for ino in changed if self.table.lease_inode(change.session, ino, change))
 

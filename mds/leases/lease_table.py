@@ -313,6 +313,8 @@ class LeaseTable:
         if held is None or held.surplus is not None:
             return None
         some = max(1, self._share // 16)
+        if max(len(held.inodes), len(held.names), self._compact.blocks(session)) <= self._share - some:
+            return None
         found = WriteSet()
         if len(held.inodes) > self._share - some:
             found.inodes.update(_oldest(held.inodes, some, self._changing_inodes))
