@@ -102,6 +102,7 @@ class Shared:
     leases: PartialLeases
     changed_ms: int
     altering: int = 0  # mutations
+    is_inherited: bool = False  # it is shared for the contention in its parent
     is_closing: bool = False  # no partial lease is granted any more
     is_ending: bool = False  # nor any part
     removing: set[bytes] = field(default_factory=set)  # names that admitted mutations may remove or replace
@@ -424,11 +425,12 @@ class Sharing:
             made, session = _entry(outcome.body).inode, change.session
             if (parent := self.inodes.get(made.parent)) is None:
                 return
-            if parent.leases.sessions <= {session} and self._leases.conflicts.turns(made.parent, session) < 2:
+            is_watched = not parent.is_inherited and not parent.leases.sessions <= {session}
+            if not is_watched and self._leases.conflicts.turns(made.parent, session) < 2:
                 return
             is_new = made.is_dir and _stored(self._admitted[change].view, made.ino) == made  # or this is a repetition
             if is_new and (shared := self.share(made.ino, Claims, session)) is not None:
-                shared.times.may_run = shared.ready.is_set()
+                shared.is_inherited, shared.times.may_run = True, shared.ready.is_set()
 
     def end(self, change: Change) -> None:
         """End the claims on the names that the mutation has made."""

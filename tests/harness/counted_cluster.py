@@ -33,4 +33,5 @@ def mnt(cluster: Cluster) -> Path:
     directory.chmod(0o755)
     sync(directory)
     until_leased(cluster.point)
+    until_leased(directory)
     return directory

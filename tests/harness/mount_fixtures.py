@@ -64,6 +64,7 @@ def mnt(session_cluster: Cluster | None, request: pytest.FixtureRequest) -> Iter
     directory = Path(tempfile.mkdtemp(prefix="test-", dir=parent))
     directory.chmod(0o755)
     until_leased(Path(parent))  # earlier tests with two mounts have made it contended
+    until_leased(directory)
     yield directory
     os.umask(mask)
     try:

@@ -112,6 +112,7 @@ def cost(site, here, there, uid, row):
     def prepare():
         here.mkdir(0o700)
         until_leased(here.parent)
+        until_leased(here)
         for name in NAMES if exists else ():
             put(here / name)
         sync(here)

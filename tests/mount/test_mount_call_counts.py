@@ -27,7 +27,8 @@ class Place:
     def __init__(self, here: Path, there: Path) -> None:
         self.here, self.there, self._chance = here, there, random.Random(1)
         here.mkdir()
-        until_leased(here.parent)  # or the next row's directory would be born contended
+        until_leased(here.parent)  # earlier rows have made it contended
+        until_leased(here)
 
     def name(self) -> str:
         return self._chance.randbytes(8).hex()

@@ -12,6 +12,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.posix.trees import assert_same
+from harness.waits import until_leased
 
 COUNT = 300
 
@@ -85,6 +86,7 @@ def test_each_change_is_seen_elsewhere_at_once(mnt: Path, there: Path):
         (here / "d3" / "link").symlink_to("target")
         assert (seen / "d3" / "link").readlink() == Path("target")
         assert ((seen / "d1").exists(), (seen / "renamed").exists(), (seen / "d2").exists()) == (False, True, False)
+        until_leased(seen)
         assert seen.stat().st_nlink == 31
 
 

@@ -16,6 +16,7 @@ from random import Random
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from harness.waits import until_leased
 
 LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 UNCACHED = "entry_timeout_ms=0,receivers=8"
@@ -126,7 +127,14 @@ def test_no_mount_sees_an_old_state(two: list[Path], seed: int):
         elif what == "remove":
             path.unlink()
             assert not path.exists()
+        is_leased = step % 10 == 0  # otherwise the directories are soon shared, and their times run
+        for directory in (here, here / "sub") if is_leased else ():
+            until_leased(directory)
         views = [{name: seen(root / name) for name in [*names, "sub", "new"]} for root in two]
+        assert views[0]["sub"][-1] <= views[1]["sub"][-1]
+        for view in () if is_leased else views:
+            ino, mode, _, entries, _ = view["sub"]
+            view["sub"] = ino, mode, entries
         assert views[0] == views[1], (step, what, path, other)
         for name, told in views[0].items():
             if told is not None and name not in ("sub", "new"):

@@ -12,6 +12,8 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
+from harness.waits import until_leased
+
 COMPAT = Path(__file__).parents[2] / "compat"
 STATE = "state.tar.xz"
 MANIFEST = "manifest.json"
@@ -41,6 +43,8 @@ def describe(root: Path) -> dict[str, Any]:
 
 
 def _of_inode(path: bytes) -> dict[str, Any]:
+    if stat.S_ISDIR(os.lstat(path).st_mode):
+        until_leased(Path(os.fsdecode(path)))
     status = os.lstat(path)
     told: dict[str, Any] = {
         "mode": status.st_mode,

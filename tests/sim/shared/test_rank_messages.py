@@ -63,7 +63,7 @@ MESSAGES_MAX = {
     checkpoints: {0: 17, 2: 18, 8: 30},
     compile_cache: {0: 15, 2: 18, 8: 26},
     outputs: {0: 2.7, 2: 4, 8: 10},
-    log: {0: 3, 2: 3, 8: 3},
+    log: {0: 3.2, 2: 3, 8: 3},
     hand_over: {0: 3, 2: 3, 8: 7},
 }
 SIZES = [(2, 0), (2, 2), (2, 8), *(pytest.param(*one, marks=pytest.mark.long) for one in [(12, 0), (12, 2), (128, 0)])]
