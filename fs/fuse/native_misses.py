@@ -30,6 +30,7 @@ class NativeMisses:
         self._readers = core.session.readers
         self._on_loaded = on_loaded
         self._addresses: dict[int, str] = {}  # by the extension's places
+        self._named: list[str] = []  # when they change, the mounts spread over them again
         self._next_dial_s = -math.inf
 
     async def run(self, root: InodeId) -> Never:
@@ -43,6 +44,8 @@ class NativeMisses:
                         os.eventfd_read(wake)
                     if loaded := self._native.take_misses():
                         self._on_loaded(loaded)
+                    if self._core.metadata.readers.are_readers_old():
+                        nursery.start_soon(self._core.metadata.readers.update_readers)
                     is_busy = self._review(nursery) or bool(loaded)
         finally:
             self._native.allow_misses(root, -1)
@@ -55,9 +58,10 @@ class NativeMisses:
             wait_s = waits[place]
             if is_late := wait_s is not None and wait_s > TIMEOUT_MS / 1000:
                 self._readers.failed(address, "it is silent")
-            if is_late or wait_s is None or address not in named:
+            if is_late or wait_s is None or named != self._named:
                 self._native.close_reader(place)
                 del self._addresses[place]
+        self._named = named
         if wants_more and None in waits and trio.current_time() >= self._next_dial_s:
             used = list(self._addresses.values())
             if chosen := min(self._readers.usable(), key=used.count, default=None):

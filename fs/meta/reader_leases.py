@@ -35,6 +35,7 @@ FEW_ENTRIES: Final = 16  # a directory with so few is loaded whole for about the
 _MISSED_MAX: Final = 16_384  # directories whose misses are counted
 _MISSES_BETWEEN_MAX: Final = 1_024  # two requests for one lease
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
+_READERS_S: Final = 30.0
 _REFUSED_S: Final = 300.0  # after which a restricted client, or one with a leader of 0.5.0, asks again
 _NOT_STORED: Final = frozenset({b".", b"..", SNAPSHOTS_NAME})
 _NO_PAYLOAD: Final = memoryview(b"")
@@ -49,7 +50,7 @@ class ReaderLeases:
         self._cache = cache
         self._table = cache.directories
         self._left_s = left_s
-        self._refused_until = 0.0
+        self._refused_until = self._asked_s = 0.0
         self._misses = Counter[InodeId]()
         self.answers = 0
         self.missed_reply: Callable[[InodeId, bytes], tuple[object, bytes, bytes] | None] = lambda parent, name: None
@@ -76,12 +77,20 @@ class ReaderLeases:
         while trio.current_time() >= self._refused_until and (inos := tuple(islice(lacking, r.LEASED_TOGETHER_MAX))):
             await self._request(inos)
 
+    def are_readers_old(self) -> bool:
+        """A job may read for days under its first leases, while an operator adds and removes readers."""
+        return bool(self._table.leases) and trio.current_time() > self._asked_s + _READERS_S
+
+    async def update_readers(self) -> None:
+        if self.are_readers_old():
+            await self._request(())
+
     async def _request(self, inos: tuple[InodeId, ...]) -> None:
-        session, table = self._session, self._table
+        session, table, self._asked_s = self._session, self._table, trio.current_time()
         lease, refused = table.request(inos), set(inos)
         try:
             reply = (await session.read(r.LEASE_DIRECTORIES, r.LeaseDirectories(session.session, inos))).body
-            if reply.granted:
+            if reply.readers:
                 session.readers.use(reply.readers, session.session)
                 lease.index, lease.busy = reply.index, frozenset(reply.busy)
                 refused.difference_update(reply.granted)
@@ -105,6 +114,8 @@ class ReaderLeases:
     async def answer(self, request: object) -> Reply[Any] | None:
         """None: ask the leader."""
         reply: Reply[Any] | None
+        if type(request) in (m.Lookup, m.LookupMany):
+            await self.update_readers()
         if type(request) is m.Lookup and request.name not in _NOT_STORED:
             lease = self._permitting(request.who, request.parent, permission.EXECUTE)
             reply = None if lease is None else await self._lookup(lease, request)

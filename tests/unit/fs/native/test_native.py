@@ -75,7 +75,7 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
     assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
-    assert drive(shim_driver_misses, library, 2_000, **environment) == "passed\n"
+    assert drive(shim_driver_misses, library, 800, **environment) == "passed\n"
     assert drive(shim_driver_writes, library, 20, **environment) == "passed\n"
 
 

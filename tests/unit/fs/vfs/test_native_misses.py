@@ -130,3 +130,13 @@ async def test_a_lease_that_is_not_granted_is_requested_less_and_less_often(clus
         await leased(two)
         await two.metadata.getattr(ROOT_INODE)
         assert sum(two.metadata.readers.missed(ROOT_INODE) for _ in range(1_000)) == 10
+
+
+async def test_a_client_that_needs_no_new_lease_learns_of_new_readers(cluster, monkeypatch):
+    async with cluster.client() as two:
+        await begin(two)
+        present = two.session.readers.addresses
+        two.session.readers.use(["memory:removed"], 0)
+        monkeypatch.setattr("shoalfs.fs.meta.reader_leases._READERS_S", 0)
+        await read_all(two, [1])
+        assert two.session.readers.addresses == present
