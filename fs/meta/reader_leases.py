@@ -169,18 +169,18 @@ class ReaderLeases:
         if request.want_data:
             await self.lease(filter(self.missed, parents))
         leases = {one: lease for one in parents if (lease := self._permitting(request.who, one, permission.EXECUTE))}
-        if len(leases) < len(parents) or any(name in _NOT_STORED for _, name in names):
+        if not leases or len(leases) < len(parents) or any(name in _NOT_STORED for _, name in names):
             return None
-        asked = [r.ReaderLookup(leases[parent].index, parent, name, request.want_data) for parent, name in names]
-        replies = await self._session.readers.call_all(r.READER_LOOKUP, asked)
-        if replies is None or any(self.lease_of(parent) is not lease for parent, lease in leases.items()):
+        asked = r.ReaderLookupMany(max(lease.index for lease in leases.values()), names, request.want_data)
+        reply = await self._session.readers.call(r.READER_LOOKUP_MANY, asked)
+        if reply is None or any(self.lease_of(parent) is not lease for parent, lease in leases.items()):
             return None
         found = []
-        for (parent, _), (body, data) in zip(names, replies, strict=True):
-            if (inode := body.inode) is not None and not self._is_current(leases[parent], inode):
+        for (parent, _), item in zip(names, reply.body.items, strict=False):
+            if (inode := item.inode) is not None and not self._is_current(leases[parent], inode):
                 return None
-            found.append(m.Found(0 if inode else errno.ENOENT, inode, len(data), inode is not None, True))
-        return Reply(m.FoundMany(tuple(found)), memoryview(b"".join([data for _, data in replies])))
+            found.append(m.Found(0 if inode else errno.ENOENT, inode, item.data_bytes, inode is not None, True))
+        return Reply(m.FoundMany(tuple(found)), reply.payload)
 
     async def _fetch(self, inos: tuple[InodeId, ...]) -> Reply[m.FetchedMany] | None:
         """Only for cached inodes: their versions say whether the reader's files are current."""

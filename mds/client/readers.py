@@ -4,7 +4,6 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 import trio
@@ -71,16 +70,11 @@ class Readers:
 
     async def call(self, method: Method[Q, A], request: Q) -> Reply[A] | None:
         """None: ask the leader, which also reports any error."""
-        replies = await self.call_all(method, [request])
-        return None if replies is None else replies[0]
-
-    async def call_all(self, method: Method[Q, A], requests: Sequence[Q]) -> list[Reply[A]] | None:
-        """As :meth:`call`, together and to one reader."""
         for address, reader in [(address, self._readers[address]) for address in self.usable()[:ATTEMPTS]]:
             began = trio.current_time()
             reader.in_flight += 1
             try:
-                replies = await self._send(address, method, requests)
+                reply = await self._network.for_reads.call(address, method, request, timeout_ms=TIMEOUT_MS)
             except PosixError:
                 return None
             except Declined:
@@ -91,31 +85,8 @@ class Readers:
                 share = _NEW_SHARE if began < reader.known_until else 1.0
                 reader.delay_s += (trio.current_time() - began - reader.delay_s) * share
                 reader.has_failed = False
-                return replies
+                return reply
             finally:
                 reader.in_flight -= 1
                 reader.known_until = trio.current_time() + FORGET_S
         return None
-
-    async def _send(self, address: str, method: Method[Q, A], requests: Sequence[Q]) -> list[Reply[A]]:
-        """Raises ShoalError or UserError if any of them fails."""
-        network, ended = self._network.for_reads, trio.Event()
-        outcomes: dict[int, Reply[A] | ShoalError] = {}
-
-        def done(at: int, outcome: Reply[A] | ShoalError) -> None:
-            outcomes[at] = outcome
-            if len(outcomes) == len(requests):
-                ended.set()
-
-        for at, request in enumerate(requests):
-            is_last = at == len(requests) - 1
-            if is_last or not network.begin_call(address, method, request, partial(done, at), timeout_ms=TIMEOUT_MS):
-                done(at, await network.call(address, method, request, timeout_ms=TIMEOUT_MS))
-        if len(outcomes) < len(requests):
-            await ended.wait()
-        replies = []
-        for at in range(len(requests)):
-            if isinstance(outcome := outcomes[at], ShoalError):
-                raise outcome
-            replies.append(outcome)
-        return replies

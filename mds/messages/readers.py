@@ -44,6 +44,14 @@ class ReaderLookup(Message, frozen=True):
     with_content: bool
 
 
+class ReaderLookupMany(Message, frozen=True):
+    """Up to FETCH_BATCH_MAX names with their directories, each as by ReaderLookup."""
+
+    index: int
+    names: tuple[tuple[InodeId, bytes], ...]
+    with_content: bool
+
+
 class ReaderList(Message, frozen=True):
     """As ReadDir; ``names_only`` includes their kinds."""
 
@@ -66,3 +74,4 @@ LEASE_DIRECTORIES: Final = Method(460, "mds.lease_directories", LeaseDirectories
 READER_LOOKUP: Final = Method(461, "reader.lookup", ReaderLookup, Fetched, 0, MIB, CLIENTS)
 READER_LIST: Final = Method(462, "reader.list", ReaderList, Listing, 0, MIB, CLIENTS)
 READER_FETCH: Final = Method(463, "reader.fetch", ReaderFetch, FetchedMany, 0, MIB, CLIENTS)
+READER_LOOKUP_MANY: Final = Method(464, "reader.lookup_many", ReaderLookupMany, FetchedMany, 0, MIB, CLIENTS)

@@ -11,44 +11,6 @@
 #define PACKED_MINUS_ONE 0xff
 #define KIND_SHIFT 12 /* from S_IFMT to d_type of readdir(3) */
 
-/* --- requests --- */
-
-int request_decode(struct request *request, const struct frame *frame, const unsigned char *control)
-{
-    struct unpacker from = {.at = control, .left = frame->control_bytes};
-    size_t fields = unpack_array(&from), known;
-
-    request->index = unpack_uint(&from);
-    if (frame->method == METHOD_READER_LOOKUP) {
-        request->method = LOOKUP;
-        request->ino = unpack_uint(&from);
-        request->name.at = unpack_bytes(&from, &request->name.size);
-        request->with_content = unpack_is_true(&from);
-        known = 4;
-    } else if (frame->method == METHOD_READER_LIST) {
-        request->method = LIST;
-        request->ino = unpack_uint(&from);
-        request->cookie = unpack_uint(&from);
-        request->count = unpack_uint(&from);
-        request->end_cookie = unpack_uint(&from);
-        request->names_only = unpack_is_true(&from);
-        known = 6;
-    } else if (frame->method == METHOD_READER_FETCH) {
-        request->method = FETCH;
-        if ((request->count = unpack_array(&from)) > FETCH_BATCH_MAX)
-            return CODE_BAD_MESSAGE;
-        for (size_t at = 0; at < request->count; at++)
-            request->inos[at] = unpack_uint(&from);
-        known = 2;
-    } else {
-        return CODE_DECLINED;
-    }
-    if (fields < known)
-        return CODE_BAD_MESSAGE;
-    unpack_skip(&from, fields - known);
-    return from.failed || from.left ? CODE_BAD_MESSAGE : 0;
-}
-
 /* --- rows (mds/store/keys.py, mds/store/records.py) --- */
 
 struct work {
@@ -248,11 +210,18 @@ static bool pack_with_content(struct work *work, const struct inode *file, bool 
     return true;
 }
 
-static void lookup(struct work *work, const struct request *request)
+static bool load_directory(struct work *work, uint64_t ino, struct inode *inode)
 {
-    uint64_t ino = of_dentry(work, request->ino, request->name, DENTRY_FIELD_INO);
+    return require(work, load_inode(work, ino, inode) && S_ISDIR(inode->mode));
+}
+
+static void lookup(struct work *work, const struct request *request, size_t at)
+{
+    uint64_t parent = request->inos[at], ino = 0;
     struct inode inode;
 
+    if (load_directory(work, parent, &inode))
+        ino = of_dentry(work, parent, request->names[at], DENTRY_FIELD_INO);
     if (!ino)
         pack_without_content(work, NULL);
     else if (require(work, load_inode(work, ino, &inode)) &&
@@ -271,7 +240,9 @@ static void fetch(struct work *work, const struct request *request)
         struct packer control = work->control, payload = work->payload;
         struct inode inode;
 
-        if (!load_inode(work, request->inos[count], &inode) || !pack_with_content(work, &inode, inode.nlink))
+        if (request->method == LOOKUP_MANY)
+            lookup(work, request, count);
+        else if (!load_inode(work, request->inos[count], &inode) || !pack_with_content(work, &inode, inode.nlink))
             pack_without_content(work, NULL);
         if (count && (work->control.failed || work->payload.failed)) {
             work->control = control;
@@ -366,13 +337,11 @@ int answer_make(struct answer *answer, const struct request *request, struct tre
     };
     struct inode directory;
 
-    if (request->method == FETCH)
+    if (request->method == LOOKUP)
+        lookup(&work, request, 0);
+    else if (request->method != LIST)
         fetch(&work, request);
-    else if (!load_inode(&work, request->ino, &directory) || !S_ISDIR(directory.mode))
-        return CODE_DECLINED;
-    else if (request->method == LOOKUP)
-        lookup(&work, request);
-    else
+    else if (load_directory(&work, request->ino, &directory))
         list(&work, request, &directory);
     answer->control_bytes = FRAME_CONTROL_BYTES_MAX - work.control.left;
     answer->payload_bytes = sizeof answer->payload - work.payload.left;

@@ -4,23 +4,7 @@
  */
 #pragma once
 
-#include "transport/native/frame.h"
-#include "tree.h"
-
-/* As METHODS in native.py. */
-enum reader_method {
-    LOOKUP,
-    LIST,
-    FETCH
-};
-
-struct request {
-    enum reader_method method;
-    uint64_t index, ino, cookie, count, end_cookie;
-    bool with_content, names_only;
-    struct span name; /* in the control bytes */
-    uint64_t inos[FETCH_BATCH_MAX];
-};
+#include "requests.h"
 
 struct answer {
     size_t control_bytes, payload_bytes;
@@ -31,6 +15,5 @@ struct answer {
     unsigned char kinds[READDIR_NAMES_MAX];
 };
 
-/* Both return 0, or a wire code. */
-int request_decode(struct request *request, const struct frame *frame, const unsigned char *control);
+/* Returns 0, or a wire code. */
 int answer_make(struct answer *answer, const struct request *request, struct tree tree);

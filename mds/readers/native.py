@@ -17,7 +17,7 @@ from typing import Final, Never, Protocol, cast
 import trio
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed
-from shoalfs.mds.messages.readers import READER_FETCH, READER_LIST, READER_LOOKUP
+from shoalfs.mds.messages.readers import READER_FETCH, READER_LIST, READER_LOOKUP, READER_LOOKUP_MANY
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.store import lmdb_meta
 from shoalfs.mds.store.lmdb_store import Image, LmdbStore
@@ -29,7 +29,7 @@ from shoalfs.transport.rpc.service import Service
 
 log: Final = logging.getLogger("shoal.mds.readers")
 
-METHODS: Final = (READER_LOOKUP, READER_LIST, READER_FETCH)
+METHODS: Final = (READER_LOOKUP, READER_LIST, READER_FETCH, READER_LOOKUP_MANY)
 STATES_MAX: Final = 8  # pinned at a time: the newest, and those in which a thread waits for the disk
 WAIT_MS: Final = 50  # of a request for its entry: a round trip from the leader, and a sync
 

@@ -9,8 +9,9 @@ from typing import Any, Final
 import msgspec
 
 from shoalfs.base.buffers import Payload
-from shoalfs.base.errors import Declined, NotAllowed
+from shoalfs.base.errors import BadMessage, Declined, NotAllowed
 from shoalfs.base.ids import NO_SESSION
+from shoalfs.base.limits import FETCH_BATCH_MAX
 from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import readers as r
@@ -26,13 +27,26 @@ Answer = tuple[msgspec.Struct, Payload]
 Read = Callable[[BulkTxn, Any], Answer]
 
 
-def lookup(txn: BulkTxn, request: r.ReaderLookup) -> Answer:
+def lookup(txn: BulkTxn, request: r.ReaderLookup) -> tuple[m.Fetched, bytes]:
     dentry.check_name(request.name)
     entry = dentry.find(txn, dentry.search(txn, m.ROOT_CREDENTIALS, request.parent), request.name)
     inode = None if entry is None else inodes.load(txn, entry.ino)
     if inode is None or not request.with_content or (content := reads.content_of(txn, inode)) is None:
         return m.Fetched(inode), b""
     return m.Fetched(inode, len(content.data), content.extents, leased=True), content.data
+
+
+def lookup_many(txn: BulkTxn, request: r.ReaderLookupMany) -> Answer:
+    if len(request.names) > FETCH_BATCH_MAX:
+        raise BadMessage(f"at most {FETCH_BATCH_MAX} names are looked up at a time")
+    items, payload, room_bytes = [], [], r.READER_LOOKUP_MANY.reply_payload_bytes_max
+    for parent, name in request.names:
+        item, data = lookup(txn, r.ReaderLookup(request.index, parent, name, request.with_content))
+        if (room_bytes := room_bytes - len(data)) < 0:
+            break
+        items.append(item)
+        payload.append(data)
+    return m.FetchedMany(tuple(items)), b"".join(payload)
 
 
 def list_page(txn: BulkTxn, request: r.ReaderList) -> Answer:
@@ -46,7 +60,12 @@ def fetch(txn: BulkTxn, request: r.ReaderFetch) -> Answer:
     return reads.fetch_files(txn, m.FetchFiles(NO_SESSION, request.inos))
 
 
-_READS: Final[dict[AnyMethod, Read]] = {r.READER_LOOKUP: lookup, r.READER_LIST: list_page, r.READER_FETCH: fetch}
+_READS: Final[dict[AnyMethod, Read]] = {
+    r.READER_LOOKUP: lookup,
+    r.READER_LIST: list_page,
+    r.READER_FETCH: fetch,
+    r.READER_LOOKUP_MANY: lookup_many,
+}
 
 
 def has_applied(txn: BulkTxn, index: int) -> bool:

@@ -149,10 +149,10 @@ static bool report_on(const struct served *served, PyObject *capsule, int64_t sl
     } else if (!is_busy && !report.requests && !report.declined && !report.malformed) {
         return true;
     }
-    item = Py_BuildValue("OiNNL(KKKK)(NNN)", capsule, report.error, PyBool_FromLong(is_busy),
+    item = Py_BuildValue("OiNNL(KKKK)(NNNN)", capsule, report.error, PyBool_FromLong(is_busy),
                          PyBool_FromLong(is_in_the_way), on_peer_ms, report.requests, report.expired, report.declined,
                          report.malformed, from_timing(&report.timings[0]), from_timing(&report.timings[1]),
-                         from_timing(&report.timings[2]));
+                         from_timing(&report.timings[2]), from_timing(&report.timings[3]));
     is_appended = item && !PyList_Append(list, item);
     Py_XDECREF(item);
     return is_appended;

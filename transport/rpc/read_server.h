@@ -16,7 +16,7 @@
 #include "transport/native/timing.h"
 
 #define READ_THREADS 64 /* at most, unless a service allows more */
-#define READ_METHODS_MAX 3
+#define READ_METHODS_MAX 4
 
 /* What has happened since Python last asked. */
 struct connection_report {

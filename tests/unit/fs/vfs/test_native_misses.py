@@ -62,23 +62,24 @@ async def test_a_file_comes_without_the_leader(cluster, read):
 @pytest.mark.parametrize("here", [True, False], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("change", [by_a_rename, by_removal, by_another_mode, by_more_bytes])
 @pytest.mark.parametrize(
-    ("read", "late"), [(miss, "lookup"), (prefetch, "fetch"), (fetch_together, "lookup"), (fetch_together, "fetch")]
+    ("read", "late"),
+    [(miss, "lookup"), (prefetch, "fetch"), (fetch_together, "lookup_many"), (fetch_together, "fetch")],
 )
 async def test_a_late_reply_leaves_nothing_stale(cluster, read, late, change, here):
     async with cluster.client() as one, cluster.client() as two:
         await begin(two)
-        call_all = two.session.readers.call_all
+        call = two.session.readers.call
 
-        async def overtaken(method, requests):
-            replies = await call_all(method, requests)
+        async def overtaken(method, request):
+            reply = await call(method, request)
             if method.name == f"reader.{late}":
-                two.session.readers.call_all = call_all
+                two.session.readers.call = call
                 await change(two if here else one, 9)
-            return replies
+            return reply
 
-        two.session.readers.call_all = overtaken
+        two.session.readers.call = overtaken
         await read(two)
-        assert two.session.readers.call_all is call_all
+        assert two.session.readers.call is call
         found = two.compiled.lookup(ROOT_INODE, b"f9")
         now = await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9")
         assert found in (None, now and wire.attributes(now))

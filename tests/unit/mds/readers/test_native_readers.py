@@ -126,6 +126,7 @@ def some_request(md, chance, names):
     return chance.choice(
         (
             r.ReaderLookup(index, parent, name, flag),
+            r.ReaderLookupMany(index, (*chance.choices(names, k=chance.choice((0, 30, 256))), (parent, name)), flag),
             r.ReaderList(index, parent, cookie, chance.choice((0, 1, 5, 1 << 40)), end, flag),
             r.ReaderFetch(index, tuple(chance.choices(inos, k=chance.choice((0, 1, 30, 257))))),
         )
@@ -151,7 +152,11 @@ async def test_long_replies_end_where_those_of_python_do(md):
     assert md.store._env.stat()["depth"] > 2
     pages = [r.ReaderList(0, ROOT_INODE, cookie, 1 << 20, 0, only) for cookie in (0, 3_000) for only in (False, True)]
     async with serving(md) as node:
-        for request in (*pages, r.ReaderFetch(0, (ino,) * 20)):
+        for request in (
+            *pages,
+            r.ReaderFetch(0, (ino,) * 20),
+            r.ReaderLookupMany(0, ((ROOT_INODE, b"file"),) * 20, True),
+        ):
             assert (found := await node.native(request)) == await node.python(request)
             assert not found[0].eof if request in pages else len(found[0].items) == 16
 
