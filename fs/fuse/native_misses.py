@@ -18,7 +18,7 @@ from shoalfs.fs.native.miss_interface import Miss, ReaderLinks
 from shoalfs.mds.client.readers import FORGET_S, TIMEOUT_MS
 
 _REVIEW_S: Final = 0.02
-_DIAL_S: Final = 0.5  # between two new connections
+_DIAL_S: Final = 2.0  # between two new connections: a handshake costs as much as hundreds of misses
 
 
 class NativeMisses:
