@@ -202,10 +202,6 @@ class NameProgram(Running):
             ino, number = await self._programs.create(self.world.directory, name, os.O_RDWR)
             if data:
                 await self._programs.write(number, data)
-            if self._filled % (2 * _FILL) == 0:
-                await self._programs.fsync(number)
-                if self.mount.session.session == session:
-                    self.world.filled([ino], len(data))
             await self._programs.close(number)
             filled.append(ino)
         if self.chance.random() < 0.5:
