@@ -58,8 +58,6 @@ def _covered_or_above(reach: Reach, request: above.Request) -> Any:
         return Answered(above.answer(reach, inode, request))
     if isinstance(request, m.Lookup) and request.with_content:  # FETCH_FILES has the checks and permits for that
         request = replace(request, with_content=False)
-    if isinstance(request, m.ReadDir) and request.with_files:  # likewise
-        request = replace(request, with_files=False)
     goes_up = isinstance(request, m.Lookup) and request.name == b".." and inode.is_dir
     if goes_up and (parent := above.parent_of(reach, inode)) is not None:
         return Answered(parent)
@@ -116,7 +114,7 @@ def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
         inode = reach.find(ino)
         return ino if inode is not None and reach.covering(inode) and reach.may_lease(inode) else _NO_INODE
 
-    return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])), may_relay=False)
+    return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])))
 
 
 def _readdir_many(reach: Reach, request: m.ReadDirMany) -> m.ReadDirMany:

@@ -55,7 +55,6 @@ from shoalfs.mds.messages.reads import (
     GetMap,
     GetXattr,
     GetXattrMany,
-    InlineBatch,
     LinkTarget,
     Listing,
     Listings,
@@ -131,7 +130,7 @@ RECLAIM_LOCKS: Final = Method(118, "mds.tell_locks", ReclaimLocks, LocksReclaime
 INVALIDATE: Final = Method(119, "client.invalidate", Invalidate, Invalidated, roles=frozenset({MDS}))
 EVICT: Final = Method(121, "mds.evict", EvictSession, Nothing, roles=OPERATORS)
 FETCH_FILES: Final = Method(140, "mds.fetch_files", FetchFiles, FetchedMany, 0, _BULK, CLIENTS)
-READ_INLINE: Final = Method(153, "mds.read_inline", InlineBatch, Nothing, 0, _BULK, ANY_CLIENT)  # also of chunkservers
+# 153 is in use in 0.5.0.
 LEASE_WRITE: Final = Method(123, "mds.lease_write", LeaseWrite, WriteLeased, roles=CLIENTS)
 LEASE_FREE: Final = Method(125, "mds.lease_free", LeaseFree, FreeLeased, roles=CLIENTS)
 CLAIM: Final = Method(372, "mds.claim", Claim, Claimed, roles=CLIENTS)

@@ -76,7 +76,7 @@ class FetchFiles(Message, frozen=True):
     session: SessionId
     inos: tuple[InodeId, ...]
     is_compact: bool = False  # of the leases: mds/leases/compact_leases.py
-    may_relay: bool = False  # the reply may name its payload instead of carrying it
+    # Mounts of 0.5.0 send a further field.
 
 
 class Fetched(Message, frozen=True):
@@ -91,18 +91,11 @@ class Fetched(Message, frozen=True):
     permits: tuple[bytes, ...] = ()  # as in ExtentMap
 
 
-class InlineBatch(Message, frozen=True):
-    """The name of the inline bytes of some files. ``token`` is random, so only who got it can ask for them."""
-
-    token: bytes
-    checksum: bytes
-
-
 class FetchedMany(Message, frozen=True):
     """May be shorter than the request, to limit the size of the reply."""
 
     items: tuple[Fetched, ...]
-    relayed: tuple[InlineBatch, ...] = ()  # the parts of the payload, if chunkservers serve it
+    # Mounts of 0.5.0 would read a further field.
 
 
 class GetAttr(Message, frozen=True):
@@ -148,7 +141,7 @@ class ReadDir(Message, frozen=True):
     with_kinds: bool = False
     is_uncached: bool = False  # grant no leases, but name the inodes that would get none. Older leaders ignore it
     end_cookie: int = 0  # set: only entries before it. Older leaders ignore it
-    with_files: bool = False  # with ``names_only``: the reply may have Listing.files
+    # Mounts of 0.5.0 send a further field.
 
     def after(self, page: "Listing") -> "ReadDir":
         """The request for the page after this one, which has entries."""
@@ -176,10 +169,7 @@ class Listing(Message, frozen=True):
     # For the requests of the next pages. It leaves out the names that are made from now on, so a listing ends even if
     # its reader renames or creates entries. 0: there is no such bound.
     end_cookie: int = 0
-    fetch_max: int = 0  # how many files a compact FETCH_FILES may name; 0: FETCH_BATCH_MAX
-    # The encoded reply to a compact FETCH_FILES for all these names. Its payload is the end of this one.
-    files: bytes = b""
-    files_payload_bytes: int = 0
+    # Mounts of 0.5.0 would read three further fields.
 
 
 LISTED_TOGETHER_MAX: Final = 64

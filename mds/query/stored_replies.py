@@ -27,9 +27,6 @@ class StoredListing(Message, frozen=True):
     kinds: bytes = b""
     last_cookie: int = 0
     end_cookie: int = 0
-    fetch_max: int = 0
-    files: bytes = b""
-    files_payload_bytes: int = 0
 
 
 class StoredListings(Message, frozen=True):

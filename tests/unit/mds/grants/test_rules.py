@@ -24,7 +24,7 @@ KEY = bytes(range(32))
 
 def test_every_method_of_clients_has_a_rule_or_is_refused_on_purpose():
     methods = {one for one in vars(m).values() if isinstance(one, Method) and m.CLIENT in one.roles}
-    assert methods - requests.RULES.keys() - requests.FOR_ALL == {m.MUTATE, m.READ_CHANGES, m.READ_INLINE}
+    assert methods - requests.RULES.keys() - requests.FOR_ALL == {m.MUTATE, m.READ_CHANGES}
     for method in requests.FOR_ALL - {m.RELEASE}:
         assert "InodeId" not in str(typing.get_type_hints(method.request)), method
 
@@ -65,8 +65,6 @@ def test_mapped_ids_lease_only_what_all_may_read_to_a_client_that_asks_to_write(
         )
         listed = requests.RULES[m.READDIR_MANY](reach, m.ReadDirMany(ROOT, (fs.team, ROOT_INODE), fs.session))
         assert (listed.who.uid, listed.inos) == (NOBODY, (fs.team, 0))
-        names = m.ReadDir(m.MOUNT_CREDENTIALS, fs.team, 0, 10, fs.session, names_only=True, with_files=True)
-        assert not requests.RULES[m.READDIR](reach, names).with_files, "they would pass without these checks"
 
 
 def test_retry_gets_its_recorded_outcome_although_its_directory_is_gone(fs):
