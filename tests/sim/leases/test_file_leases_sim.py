@@ -3,12 +3,12 @@ docs/internals/leases.md promises; and the checkers that say so find planted mis
 
 import pytest
 
-from shoalfs.fs.pending.change_queue import ChangeQueue
 from sim.broken import Broken
 from sim.hunt import hunt
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
 from sim.leases.file_world import CAUSES, OrderedFileWorld, simulate_files
 from sim.leases.planted_leases import MISTAKES
+from sim.names.test_order_sim import commands_pass_the_queue, ready_entries_pass_waiting_ones
 from sim.seeds import seeds
 
 SECONDS = 14.0
@@ -47,7 +47,8 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
 @pytest.mark.long
 @pytest.mark.release
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(ChangeQueue, "place", lambda self, ino, batch=0: None)
+    ready_entries_pass_waiting_ones(monkeypatch)
+    commands_pass_the_queue(monkeypatch)
     hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS)
 
 
