@@ -7,7 +7,8 @@ the name. Checked, of everybody's loads:
 
 * what is loaded is one checkpoint, whole: never pieces of two, never a part, and its bytes are on some disk;
 * the name is a register (Herlihy and Wing 1990) whose values are checkpoints, for all mounts; a save whose answer never
-  came may have happened at any time since, or never;
+  came may have happened at any time since, or never. A load during a rename on its own mount counts from the start of
+  that call: the kernel holds the directory's lock, so its cached name cannot be dropped until the rename returns;
 * at the end, whatever has crashed, every mount loads it.
 
 **The log**, to which all append, is followed by programs that keep it open and read on where they stopped: what each
@@ -78,6 +79,7 @@ class CheckpointWorld(FileWorld):
         self.directory = InodeId(0)
         self.checkpoints: list[CheckpointCall] = []
         self.repeats: dict[bytes, int] = {}
+        self.renaming: dict[CheckpointCall, float] = {}  # saves, and since when
         super().__init__(seed, calm_s)
 
     def program(self, mount: FileMount) -> "Job":
@@ -177,12 +179,18 @@ class Job(Program):
                 await self.mount.linux.close(number)
             raise
         await self.mount.linux.close(number)
-        await self.mount.linux.rename(world.directory, temporary, NAME)
+        world.renaming[call] = trio.current_time()
+        try:
+            await self.mount.linux.rename(world.directory, temporary, NAME)
+        finally:
+            del world.renaming[call]
         call.ended = trio.current_time()
 
     async def load(self) -> None:
         """Raises ShoalError; Broken if what is there is no whole checkpoint."""
         call = self._begin(is_save=False)
+        own_renames = (since for save, since in self.world.renaming.items() if save.mount == call.mount)
+        call.began = min(own_renames, default=call.began)
         for attempt in range(_LOAD_ATTEMPTS):
             ino = await self.mount.linux.lookup((self.world.directory, NAME))
             if ino is None:
