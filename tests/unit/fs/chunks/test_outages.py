@@ -16,6 +16,16 @@ POOLS = pytest.mark.parametrize(
 )
 
 
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch):
+    """The clock would jump while a thread encodes."""
+
+    async def in_loop(function, *arguments):
+        return function(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", in_loop)
+
+
 class Cluster(World):
     def hard_mount(self):
         mount = self.mount()

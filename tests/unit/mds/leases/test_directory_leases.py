@@ -109,7 +109,9 @@ async def test_an_uncommitted_write_is_seen_and_leaves_the_lease_on_the_rest(cli
 async def test_the_leader_learns_of_an_open_file_before_it_is_removed(clients):
     one, two = clients
     ino = (await two.metadata.lookup(ROOT, ROOT_INODE, b"a")).ino
+    await two.vfs.files._scans.fetch_alone(ino)  # the lookup has left the bytes to the extension
     await two.open(b"a", os.O_RDONLY)
+    assert two.metadata.readers.answers == 2
     assert ino not in two.metadata._handles.registered
     await one.vfs.unlink(ROOT, ROOT_INODE, b"a")
     assert ino in two.metadata._handles.registered
