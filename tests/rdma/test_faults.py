@@ -81,15 +81,14 @@ GIVE = Method(60, "test.give", Number, Number, 0, 64 * MIB, ANYBODY)
 
 PEER = """
 import os, signal, sys, trio
-from shoalfs.transport.native import payloads
+from functools import partial
 from harness.in_process.echo_server import Place, Server
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.base.limits import MIB
 from shoalfs.base.method import Method
-from harness.in_process.echo_server import ANYBODY, ANYBODY, Number
+from harness.in_process.echo_server import ANYBODY, Number
 
 transport, dies_when = sys.argv[1:]
-payloads.JOBS_MAX = 0  # a job would move all before it can die
 
 def mortal(link):
     '''The process dies in the middle of what is received, or of what is sent.'''
@@ -122,6 +121,20 @@ class Mortal(Carriers):
         listener.accept = accept_mortal
         return listener
 
+async def relay(port, client):
+    '''For sockets, whose bytes do not pass a link's methods.'''
+    async def copy(source, sink):
+        copied = 0
+        async for data in source:
+            if (copied := copied + len(data)) > 5 * MIB:
+                os.kill(os.getpid(), signal.SIGKILL)
+            await sink.send_all(data)
+
+    server = await trio.open_tcp_stream("127.0.0.1", port)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(copy, client, server)
+        nursery.start_soon(copy, server, client)
+
 async def give(call, request, payload):
     return request, bytes(64 * MIB)
 
@@ -130,7 +143,11 @@ async def main():
         server = Server()
         server.service.add(Method(60, "test.give", Number, Number, 0, 64 * MIB, ANYBODY), give)
         await Place(Mortal.standard(None, transport), "tcp:127.0.0.1:0", nursery).start(server)
-        print(server.address, flush=True)
+        port = int(server.address.rpartition(":")[2])
+        if transport == "tcp":
+            (listener,) = await nursery.start(partial(trio.serve_tcp, partial(relay, port), 0, host="127.0.0.1"))
+            port = listener.socket.getsockname()[1]
+        print(f"tcp:127.0.0.1:{port}", flush=True)
 
 trio.run(main)
 """
