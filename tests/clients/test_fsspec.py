@@ -118,7 +118,7 @@ def test_a_transaction_shows_all_files_at_its_end_or_none(fs, here, there):
         fs.pipe({f"{here}/d/b": b"b"})
         with fs.open(f"{here}/log", "ab") as log:
             log.write(b"2")
-        assert [path.name for path in there.iterdir() if not path.name.startswith(".")] == ["log", "d"]
+        assert {path.name for path in there.iterdir() if not path.name.startswith(".")} == {"log", "d"}
         assert (there / "log").read_bytes() == b"1"
     assert sorted(os.listdir(there)) == ["a", "d", "log"]
     assert (there / "log").read_bytes() == b"12"
