@@ -93,8 +93,9 @@ class History:
         world = self.world
         world.silent = world.unreachable = frozenset()
         world.md.do(m.Upkeep(deletions_held=False), session=0)
-        # After a new rack, each group may have to move twice, and four move in three heartbeats.
-        come_to_rest(world, max(400, len(world.md.map().groups) * 3 // 2))
+        # After a new rack, each group may have to move twice, and four move in three heartbeats. Pools also gain
+        # groups when their targets return.
+        come_to_rest(world, max(400, len(world.md.map().groups) * 2))
         world.hurt = frozenset()
         for writer in world.writers:
             writer.state = "gone"
