@@ -101,6 +101,7 @@ class Shared:
     parts: Claims | ByteRanges
     leases: PartialLeases
     changed_ms: int
+    changer: SessionId | None = None  # the last
     altering: int = 0  # mutations
     is_inherited: bool = False  # it is shared for the contention in its parent
     is_closing: bool = False  # no partial lease is granted any more
@@ -367,8 +368,13 @@ class Sharing:
 
     def changed(self, shared: Shared, session: SessionId) -> None:
         """The session has got a part."""
-        shared.changed_ms, shared.times.may_run = self._now_ms(), True
+        self._note_change(shared, session)
         self._leases.conflicts.changed(shared.ino, session)
+
+    def _note_change(self, shared: Shared, session: SessionId) -> None:
+        if shared.changer not in (None, session):  # no recall shows it, but alone the session would not have to ask
+            self._leases.contention.waited(shared.ino, 0)
+        shared.changer, shared.changed_ms, shared.times.may_run = session, self._now_ms(), True
 
     def applied(self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """A mutation has these outcomes, and its marks are still set."""
@@ -417,7 +423,7 @@ class Sharing:
         if is_due and ino not in self.inodes and (inode := _stored(admitted.view, ino)) is not None:
             self.share(ino, Claims if inode.is_dir else ByteRanges, session)
         if (shared := self.inodes.get(ino)) is not None:
-            shared.changed_ms, shared.times.may_run = self._now_ms(), True
+            self._note_change(shared, session)
 
     def _inherit(self, change: Change, outcome: m.Outcome) -> None:
         """Ranks that meet in a directory go on to meet in the next one, and have left it before its second conflict."""

@@ -60,7 +60,7 @@ class HoldupList(Message, frozen=True):
 
 class Contended(Message, frozen=True):
     """``recalls``: of leases on a file, or on a directory and its names, for the sake of another session. ``waits``:
-    requests of all sessions that have waited for those."""
+    requests of all sessions that have waited for those, or have changed a shared inode after another session."""
 
     ino: InodeId
     recalls: int

@@ -224,7 +224,8 @@ def test_directory_is_shared_only_with_another_mount(own):
     create = "for n in $(seq %d); do echo > $me-$n; done"
     (own.point / "jobs/shared").mkdir(parents=True)
     with slow_mount(own) as point:
-        alone = profiled(point, f"mkdir alone; cd alone; for me in a b c; do {create % 60} & done; wait")
+        (point / "alone").mkdir()  # not by the job, which would wait for the other mount's lease on the root
+        alone = profiled(point / "alone", f"for me in a b c; do {create % 60} & done; wait")
         with subprocess.Popen(["sh", "-c", create % 200_000], cwd=own.point / "jobs/shared") as other:
             try:
                 found = profiled(point, f"cd jobs/shared; me=a; {create % 100}")
