@@ -10,6 +10,7 @@ import pytest
 from chaos.test_chaos_redundancy import HUNG_S, is_whole
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.daemons.parts import one_line
+from harness.waits import sync
 from harness.workloads.workload import stored_bytes
 
 
@@ -58,6 +59,7 @@ def test_a_pool_is_removed_when_nobody_uses_it_and_not_before(three: Cluster):
         return one_line(shoal("pool", *arguments, "--state", three.state), 2)
 
     (three.point / "thin" / "small").write_bytes(b"in its inode")
+    sync(three.point / "thin")
     said = refusal("remove", "thin")
     assert "1 files and 1 directories" in said
     number = (three.point / "thin").stat().st_ino
