@@ -131,6 +131,7 @@ class Target:
         self._threads = trio.CapacityLimiter(threads)
         self._direct_threads = trio.CapacityLimiter(DIRECT_PUT_THREADS)  # reads must not wait behind them
         self._small_puts = JobQueue()
+        self._small_put_lock = threading.Lock()  # a lone PUT and a queued one must not both take the last room
         self._held_bytes = 0  # of PUTs that wait
         self._stream = _Stream()
         self._small_thread = trio.CapacityLimiter(1)
@@ -281,15 +282,16 @@ class Target:
             return False
 
         def work() -> None:
-            segment = store.put(
-                chunk=put.chunk,
-                ino=put.ino,
-                offset_bytes=put.offset_bytes,
-                data=[data],
-                expected_hash=put.chunk_hash,
-                fragment=put.fragment,
-                is_promised=put.is_promised,
-            )
+            with self._small_put_lock:
+                segment = store.put(
+                    chunk=put.chunk,
+                    ino=put.ino,
+                    offset_bytes=put.offset_bytes,
+                    data=[data],
+                    expected_hash=put.chunk_hash,
+                    fragment=put.fragment,
+                    is_promised=put.is_promised,
+                )
             store.sync(segment)
 
         def ended(result: Result) -> None:
@@ -335,14 +337,19 @@ class Target:
             and self._watch.longest_s * 1000 >= DISK_SHED_MS
         ):
             raise TargetDown(f"{self.path}: its disk has not answered for {DISK_SHED_MS} ms, and its queue is full")
+
+        def store_small() -> set[int]:
+            with self._small_put_lock:
+                return store()
+
         is_lone = durable and self._is_lone(size_bytes)
         self._held_bytes += size_bytes
         try:
             if is_lone:
-                await self._in_thread(lambda: [*map(self._store.sync, store())], limiter=self._sync_threads)
+                await self._in_thread(lambda: [*map(self._store.sync, store_small())], limiter=self._sync_threads)
                 return
             if size_bytes <= PUT_QUEUED_BYTES_MAX:
-                segments = await self._small_puts.run(store)
+                segments = await self._small_puts.run(store_small)
             else:
                 limiter = self._direct_threads if size_bytes >= DIRECT_BYTES_MIN else None
                 segments = await self._in_thread(store, limiter=limiter)
