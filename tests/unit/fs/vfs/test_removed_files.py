@@ -9,7 +9,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.vfs.test_prefetched_files import filled, read_slowly
+from unit.fs.vfs.test_prefetched_files import read_slowly, written
 
 COUNT = 40
 LARGE = b"x" * 100_000  # in a chunk
@@ -99,13 +99,14 @@ async def test_names_that_are_gone_are_not_kept_where_all_are_known(cluster):
         assert list(one.cache.names(ROOT_INODE)) == [b"stays"]
 
 
-async def test_removed_files_are_not_remembered_for_scans(cluster):
-    async with cluster.client() as writer, cluster.client(is_active=False) as one:
-        await ready(writer, one)
-        made = await filled(writer)
-        await read_slowly(one, range(3))
+async def test_removed_files_are_not_remembered_for_scans(tmp_path):
+    """With the usual TTL, so that no lease expires on a busy machine."""
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client(is_active=False) as one:
+        await written(cluster, COUNT)
+        await ready(one)
+        await read_slowly(one, range(8))
         assert one.vfs._scans._files._unread
-        for number in range(len(made)):
+        for number in range(COUNT):
             await one.vfs.unlink(ROOT, ROOT_INODE, b"f%d" % number)
         assert not one.vfs._scans._files._unread
         assert not one.parts.core.fetched._entries
