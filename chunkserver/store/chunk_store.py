@@ -369,11 +369,12 @@ class ChunkStore:
         if row is None:
             raise ChunkMissing(f"chunk {chunk:#x} is not here")
         reason = self.reader.check(chunk, row) if deep else ""
-        if reason and self._index.get(chunk) != row:  # deleted, moved or stored again, while it was read
-            return self.verify(chunk, deep=deep)
-        if reason:
-            raise ChunkCorrupt(f"chunk {chunk:#x} is damaged: {reason}")
-        return row
+        if not reason:
+            return row
+        with self._mover.lock:  # a deletion or a move marks the record as dead before it changes the index
+            if self._index.get(chunk) == row:
+                raise ChunkCorrupt(f"chunk {chunk:#x} is damaged: {reason}")
+        return self.verify(chunk, deep=deep)  # it was deleted, moved or stored again while it was read
 
     def open_for_client(self, segment: int, *, direct: bool) -> int | None:
         """As :meth:`Segments.open_for_client`."""

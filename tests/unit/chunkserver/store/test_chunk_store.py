@@ -677,3 +677,17 @@ def test_a_batch_with_other_bytes_under_one_id_keeps_the_first(rig):
     with pytest.raises(ChunkConflict):
         rig.store.put_new([NewChunk(1, 7, 0, [data], hash_of(data)) for data in (b"first", b"second")])
     assert (rig.get(1), rig.store.live_bytes, rig.store._segments.in_flight_bytes) == (b"first", record_bytes(5), 0)
+
+
+def test_a_chunk_that_is_being_deleted_is_not_damaged(rig, monkeypatch):
+    rig.put(1, content(1, 5_000))
+    verifying = []
+
+    def verify_meanwhile(row):
+        verifying.append(thread.submit(rig.store.verify, ChunkId(1), deep=True))
+        time.sleep(0.05)
+
+    monkeypatch.setattr(rig.store, "_punch", verify_meanwhile)
+    with ThreadPoolExecutor(1) as thread:
+        rig.store.delete([ChunkId(1)])
+    assert isinstance(verifying[0].exception(), ChunkMissing)
