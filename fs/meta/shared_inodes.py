@@ -51,7 +51,7 @@ class SharedInodes:
     certainly shared; the kernel may cache no name in them. Beyond the bounds the oldest is forgotten."""
 
     def __init__(self) -> None:
-        self._hints: dict[InodeId, None] = {}
+        self._hints: dict[InodeId, int] = {}  # each with the leader's time of this mount's last claim
         self._leased: dict[InodeId, _Leased] = {}
         self._changing: Counter[_Name] = Counter()  # no zero entries
         self._shown_ns = OrderedDict[InodeId, int]()  # outlasts the leases, for a new leader
@@ -60,11 +60,13 @@ class SharedInodes:
     def __contains__(self, directory: InodeId) -> bool:
         return directory in self._hints
 
-    def note(self, directory: InodeId, *, is_shared: bool) -> None:
+    def note(self, directory: InodeId, *, is_shared: bool, claimed_ns: int = 0) -> None:
+        """``claimed_ns``: the leader has granted a claim then. Attributes from before lack that file, and they stay
+        cached if a change overtakes the reply."""
         if not is_shared:
             self._hints.pop(directory, None)
             return
-        self._hints[directory] = None
+        self._hints[directory] = max(self._hints.get(directory, 0), claimed_ns)
         if len(self._hints) > _COUNT_MAX:
             del self._hints[next(iter(self._hints))]
 
@@ -113,7 +115,7 @@ class SharedInodes:
         """A directory with running times (`mds/leases/running_times.py`): this machine's time of day, which was read
         between those two moments, as far as the leader's can be the same. None: the leader has to be asked."""
         rights = self._rights(ino)
-        if rights is None or not rights.inode.is_dir:
+        if rights is None or not rights.inode.is_dir or rights.leader_ns < self._hints.get(ino, 0):
             return None
         if rights.is_unsure or rights.stats >= CONTENDED_READS_MAX or after_s - rights.received_s > _CLOCK_S:
             return None

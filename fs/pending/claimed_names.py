@@ -105,7 +105,8 @@ class ClaimedNames:
                 reply = (await self._metadata.read_in_session(m.CLAIM, request)).body
         finally:
             self._asked.remove(name)
-        self._cache.shared.note(parent, is_shared=reply.is_shared)
+        claimed_ns = 0 if reply.directory is None else reply.directory.ctime_ns
+        self._cache.shared.note(parent, is_shared=reply.is_shared, claimed_ns=claimed_ns)
         if reply.directory is not None:
             self._cache.has_quotas = reply.has_quotas
         if reply.rights_leased and reply.directory is not None:

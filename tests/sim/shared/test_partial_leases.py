@@ -1,6 +1,7 @@
 """What mounts cache of contended inodes is never outdated, and the times of a directory hide no change."""
 
 import os
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
@@ -184,6 +185,26 @@ def test_the_size_shows_the_changes_of_the_same_mount():
             assert (await rank.stat("d")).size_bytes == size
 
     run_job(2, script)
+
+
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
+def test_the_size_shows_a_create_that_overlaps_other_calls(seed):
+    async def script(job):
+        await contend(job)
+        rank, made = job.ranks[0], [8]
+
+        async def make():
+            for _ in range(10):
+                await trio.sleep(job.chance.random() * 0.01)
+                await job.chance.choice((rank.put, partial(rank.put, syncs=True)))(f"d/{next(NUMBERS):06}")
+                made[0] = least = made[0] + 1
+                assert (await rank.stat("d")).size_bytes >= least
+
+        async with trio.open_nursery() as threads:
+            for _ in range(3):
+                threads.start_soon(make)
+
+    run_job(2, script, seed)
 
 
 def test_a_dead_mount_holds_up_no_create_and_no_append():
