@@ -127,7 +127,7 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     the leases and locks of a dead mount."""
     session_courtesy_ms: Annotated[int, Meta(ge=0)] = COURTESY_MS_DEFAULT
     """A silent session keeps its uncommitted writes and its locks for this long, unless another client needs one of
-    them. 0: it ends with its TTL."""
+    them, or a new leader has to serve others. 0: it ends with its TTL."""
     target_out_ms: Annotated[int, Meta(ge=1_000)] = TARGET_OUT_MS_DEFAULT
     """A target that is down for this long is marked out, and its data is re-replicated to other targets."""
     repair_bytes_per_s: ByteSize = ByteSize(REPAIR_BYTES_PER_S_DEFAULT)

@@ -223,6 +223,8 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         is_for_read = wire.is_of_a_handle(_current()[3])
+        if self._vfs.still.opened:
+            await self._vfs.still.before_stat(self._ino(inode), ctx.pid)
         found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read)
         if self._known is not None:
             await self._known.before_open(found)
@@ -410,7 +412,8 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def opendir(self, inode: int, ctx: pyfuse3.RequestContext) -> int:
-        return self._vfs.opendir(self._who(ctx), self._ino(inode))
+        flags = wire.open_flags(_current()[3])
+        return self._vfs.opendir(self._who(ctx), self._ino(inode), flags, ctx.pid)
 
     @_handler
     async def releasedir(self, fh: int) -> None:

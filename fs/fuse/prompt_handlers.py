@@ -112,8 +112,8 @@ class PromptOps:
         return request
 
     def _opendir(self, request: RawRequest) -> bytes:
-        _, _, node, uid, gid, pid, _ = request
-        return wire.opened(self._vfs.opendir(self._who(pid, uid, gid), self._ino(node)))
+        _, _, node, uid, gid, pid, body = request
+        return wire.opened(self._vfs.opendir(self._who(pid, uid, gid), self._ino(node), wire.open_flags(body), pid))
 
     def _releasedir(self, request: RawRequest) -> bytes:
         self._vfs.releasedir(wire.handle(request[-1]))

@@ -226,6 +226,11 @@ def is_of_a_handle(body: bytes) -> bool:
     return bool(int.from_bytes(body[:4], sys.byteorder) & 1)
 
 
+def open_flags(body: bytes) -> int:
+    """Of an OPEN or an OPENDIR."""
+    return int.from_bytes(body[:4], sys.byteorder)
+
+
 def flush_owner(body: bytes) -> int:
     """Whose fcntl locks end with this close."""
     return _unpack(_FLUSH, body)[3]

@@ -26,6 +26,7 @@ from shoalfs.fs.vfs.link_targets import LinkTargets
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.outsiders import Outsiders
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
+from shoalfs.fs.vfs.still_directories import StillDirectories
 from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
@@ -51,6 +52,7 @@ class Vfs:
         derived = DerivedAttributes(core, pending, files, attributes)
         self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen)
         self.repeats = RepeatedAnswers(core.handles, attributes)
+        self.still = StillDirectories(core.metadata)
         self.outsiders = Outsiders(core.session.ids)
         self.begin_unlinks = pending.begin_unlinks
         self.fetch_named = scans.fetch_named
@@ -219,8 +221,11 @@ class Vfs:
 
     # --- directories -------------------------------------------------------------------------------------------------
 
-    def opendir(self, who: m.Credentials, ino: InodeId) -> int:
-        return self.listings.open(who, ino)
+    def opendir(self, who: m.Credentials, ino: InodeId, flags: int = os.O_DIRECTORY, thread: int = 0) -> int:
+        number = self.listings.open(who, ino)
+        if not flags & os.O_DIRECTORY:
+            self.still.open(number, ino, thread)
+        return number
 
     async def readdir(self, number: int, cookie: int) -> tuple[m.DirEntry, ...]:
         """The entries after ``cookie`` (0: from the start), without "." and ".."; none at the end. They may have been
@@ -275,6 +280,7 @@ class Vfs:
         return self._metadata.left_s()
 
     def releasedir(self, number: int) -> None:
+        self.still.close(number)
         self.listings.close(number)
         self.replies.listing_continued(number)
 

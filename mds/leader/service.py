@@ -91,7 +91,9 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 
 def _recalls_first(request: Any) -> bool:
     """See :meth:`WriteLeases.recall_first`."""
-    return (type(request) is m.LeaseFree and request.recalls) or (type(request) is m.GetAttr and request.is_by_handle)
+    if type(request) is m.GetAttr:
+        return request.is_by_handle or request.ends_sharing
+    return type(request) is m.LeaseFree and request.recalls
 
 
 def _settled_before(

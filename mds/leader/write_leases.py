@@ -114,10 +114,16 @@ class WriteLeases:
         return dentry.find(txn, directory, name) is None
 
     async def recall_first(self, call: Call, request: Any) -> None:
-        """Before a LEASE_FREE with ``recalls``, and a GETATTR that ``is_by_handle``."""
+        """Before a LEASE_FREE with ``recalls``, and a GETATTR that ``is_by_handle`` or ``ends_sharing``."""
         await self._lead()
         self._hear(call, request.session)
-        await (self._recall_small if isinstance(request, m.LeaseFree) else self._recall_new)(request)
+        if isinstance(request, m.LeaseFree):
+            await self._recall_small(request)
+        elif request.is_by_handle:
+            await self._recall_new(request)
+        else:
+            await self._coherence.settle(request.session, request.ino)
+            await self._coherence.sharing.end_directory(request.session, request.ino)
 
     async def _recall_new(self, request: m.GetAttr) -> None:
         """A file handle leads to an inode without any name, so no directory's lease is recalled on the way."""

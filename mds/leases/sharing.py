@@ -109,6 +109,7 @@ class Shared:
     removing: set[bytes] = field(default_factory=set)  # names that admitted mutations may remove or replace
     times: RunningTimes = field(default_factory=RunningTimes)
     ready: Signal = field(default_factory=Signal)
+    ended: Signal = field(default_factory=Signal)
     calm: trio.Event = field(default_factory=trio.Event)
     recalling: dict[SessionId, Signal] = field(default_factory=dict)
 
@@ -167,6 +168,14 @@ class Sharing:
         if ino in self.inodes:
             self.inodes[ino].calm.set()
 
+    async def end_directory(self, session: SessionId, ino: InodeId) -> None:
+        """Return when the present sharing of this directory has ended, if there is one."""
+        if (shared := self.inodes.get(ino)) is not None and isinstance(claims := shared.parts, Claims):
+            shared.is_closing = True
+            shared.calm.set()
+            with self._leases.needs.waiting(session, lambda: {*claims.members} - {session}):
+                await shared.ended.wait()
+
     async def _last(self, shared: Shared, change: Change) -> None:
         try:
             await self._leases.wait_settled(change)
@@ -184,11 +193,12 @@ class Sharing:
             shared.ready.set()
             del self.inodes[shared.ino]
             self._leases.end(change)
+            shared.ended.set()
 
     async def _wait_unused(self, shared: Shared) -> None:
         """All inodes are checked at the same moments, so that their recalls and log entries travel together."""
         parts = shared.parts
-        while not self._leases.is_over:
+        while not (self._leases.is_over or shared.is_closing):
             pause_ms = _APPENDS_PAUSE_MS if isinstance(parts, ByteRanges) and shared.leases.sessions else PAUSE_MS
             wait_ms = _LOOK_MS if pause_ms == PAUSE_MS else 10 * PAUSE_MS
             with trio.move_on_after((wait_ms - self._now_ms() % _LOOK_MS) / 1000):

@@ -104,6 +104,7 @@ class GetAttr(Message, frozen=True):
     is_for_rights: bool = False  # mounts of 0.4.0 set it; it has no effect
     is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
     answered: tuple[int, int] = (0, 0)  # a shared directory's version, and the stats that the mount has answered since
+    ends_sharing: bool = False  # of a directory, first; so its times stand still until the next change
 
 
 WHOLE_FILE: Final = b""

@@ -51,6 +51,15 @@ def test_races_of_writers_on_both_mounts(cluster, mnt, surroundings):
     race(cluster, mnt, 2.5, options, own_pids, [*words, "Ranks", "Stripes"])
 
 
+def test_tar_finds_no_change_right_after_ranks_have_saved(mnt, there, tmp_path):
+    for folder in ("run", "run/step"):
+        (mnt / folder).mkdir()
+        for number in range(8):
+            ((mnt, there)[number % 2] / folder / str(number)).write_bytes(bytes(20_000 * number))
+    done = subprocess.run(["tar", "cf", tmp_path / "run.tar", "-C", mnt, "run"], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
 @pytest.mark.parametrize("size", [100, 3000, 300_000])
 def test_sendfile_from_an_open_file_follows_its_size(mnt, there, size):
     """It requests no attributes."""

@@ -147,12 +147,26 @@ async def removed_while_open(job):
     assert job.group.states[job.group.leader].sessions.may_be_open(ino)
 
 
+async def archived(job):
+    ino, rank = await contend(job), job.ranks[0]
+    before = await times(job)
+    rank.mount.vfs.opendir(m.ROOT_CREDENTIALS, ino, os.O_RDONLY, 7)
+    with trio.fail_after(0.4):
+        await rank.mount.vfs.still.before_stat(ino, 7)
+    first = await rank.stat("d")
+    assert first.mtime_ns >= max(before)
+    assert len(await rank.linux.listdir(ino)) == first.size_bytes
+    await trio.sleep(STILL_S)
+    assert (await rank.stat("d")).ctime_ns == first.ctime_ns
+
+
 async def _nothing(*_):
     """In place of a method that waits."""
 
 
 MISTAKES = {
     end_of_the_changes: (Sharing, "_stop_times", _nothing),
+    archived: (Sharing, "end_directory", _nothing),
     failover: (SharedInodes, "shown", lambda self: ()),
     set_times: (PartialLeases, "recall_all", lambda *_: None),
     chmod: (PartialLeases, "recall_all", lambda *_: None),

@@ -1,0 +1,31 @@
+"""StillDirectories: stops the running times of a shared directory (docs/internals/sharing.md) for an archiver.
+
+GNU tar opens a directory like any file, without O_DIRECTORY. It calls fstat before and after it reads the subtree, and
+fails if the ctime differs. So the first stat of a thread after such an open ends the sharing. That recalls all mounts,
+which programs that only list or sync a directory must not cause.
+"""
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.mds import messages as m
+
+
+class StillDirectories:
+    """``opened``: the directories that await that stat, each with the thread, and the handle for them."""
+
+    def __init__(self, metadata: MetadataCache) -> None:
+        self._metadata = metadata
+        self._by_handle: dict[int, tuple[InodeId, int]] = {}
+        self.opened: dict[tuple[InodeId, int], int] = {}
+
+    def open(self, handle: int, ino: InodeId, thread: int) -> None:
+        self._by_handle[handle], self.opened[ino, thread] = (ino, thread), handle
+
+    def close(self, handle: int) -> None:
+        if (key := self._by_handle.pop(handle, None)) is not None and self.opened.get(key) == handle:
+            del self.opened[key]
+
+    async def before_stat(self, ino: InodeId, thread: int) -> None:
+        """Raises ShoalError."""
+        if self.opened.pop((ino, thread), None) is not None and self._metadata.known(ino) is None:
+            await self._metadata.read_in_session(m.GETATTR, m.GetAttr(ino, self._metadata.session, ends_sharing=True))
