@@ -80,6 +80,7 @@ class Connection:
         self._service = service
         self._room = room
         self._dialler = dialler
+        self._says_waits = not hello.reads_only  # the native threads that serve reads take only requests
         self._session = Session(hello, service.methods, extension().Wire, dialler=dialler)
         self._wire = self._session.wire
         self._now = trio.lowlevel.current_clock().current_time
@@ -405,7 +406,7 @@ class Connection:
                 break
             self.progress.frame_ended()
             self._dispatch(event, now)
-        if self.ended or self._driver.unfetched or not self._room.has_room(self._wanted_bytes()):
+        if self.ended or self._driver.unfetched or not self._has_room():
             return False
         if wire.inside_frame:
             self._allocate()
@@ -413,6 +414,10 @@ class Connection:
         else:
             self.progress.frame_ended()  # also one whose payload was skipped
         return True
+
+    def _has_room(self) -> bool:
+        """A frame that has its memory always goes on: only its end frees that."""
+        return bool(self._reserved_bytes) or self._room.has_room(self._wanted_bytes())
 
     def _wanted_bytes(self) -> int:
         """What the frame that is being received needs of the payload budget."""
@@ -430,7 +435,7 @@ class Connection:
         await self._responder.wait_for_room()
         while self._driver.unfetched:
             await self._driver.shrunk.park()
-        if not self._room.has_room(self._wanted_bytes()):
+        if not self._has_room():
             with self.progress.holding():
                 await self._room.wait_for(self._wanted_bytes())
         self._allocate()
@@ -466,5 +471,5 @@ class Connection:
 
     def _say_wait(self) -> None:
         """Bytes that are queued already say as much when they arrive."""
-        if self.peer.takes_waits and not self._driver.queued_bytes:
+        if self._says_waits and self.peer.takes_waits and not self._driver.queued_bytes:
             self._driver.send([self._wire.one_way(Kind.WAIT, 0, b"", 0)])

@@ -211,3 +211,28 @@ async def test_tcp_keeps_a_connection_whose_peer_says_wait(nursery):
             while sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
                 await trio.sleep(0.05)
         calls.cancel_scope.cancel()
+
+
+async def test_a_payload_that_has_its_memory_goes_on_beyond_the_budget(nursery, autojump_clock, monkeypatch):
+    """The small request may be waiting for a server that waits for this memory."""
+    monkeypatch.setattr(server_module, "PAYLOAD_IN_FLIGHT_BYTES_MAX", 512 * KIB)
+    slow = Slow(nursery)
+    slow.server.released.set()
+    await slow.place.start(slow.server)
+
+    async def small():
+        await trio.sleep(2)
+        async with slow.network() as network:
+            await network.call("memory:server", WORK, Number(60), bytes(100))
+
+    nursery.start_soon(small)
+    async with slow.network() as network:
+        await network.call("memory:server", KEEP, Number(0), bytes(512 * KIB))
+    assert trio.current_time() < 30
+
+
+async def test_a_connection_for_reads_carries_no_wait(slow, autojump_clock, monkeypatch):
+    monkeypatch.setattr(session, "Waiting", lambda: pytest.fail("a WAIT came"))
+    async with slow.network() as network:
+        reply = await network.for_reads.call("memory:server", READ, Number(100 * KIB))
+    assert len(reply.payload) == 100 * KIB
