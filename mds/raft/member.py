@@ -50,6 +50,7 @@ from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import incarnations
 from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.elections import NOW_OR_NEVER, Elections
+from shoalfs.mds.raft.freshness import Freshness
 from shoalfs.mds.raft.interfaces import StateMachine
 from shoalfs.mds.raft.journal import Entry, Journal
 from shoalfs.mds.raft.membership import MemberHistory, decode_members, encode_members, is_step
@@ -125,6 +126,7 @@ class RaftMember:
         step_clock.now = now
         self._started_at = now
         self._leader_heard_at = NOW_OR_NEVER
+        self.freshness = Freshness()
         self._leading: Leadership | None = None  # the latest leadership of this node
         self._handing_over: tuple[NodeId, float] | None = None  # transfer of leadership: (node, when it is given up)
         self._dismissed = ""
@@ -654,6 +656,7 @@ class RaftMember:
             return
         assert not (self.is_leader and append.term == self.term), f"node {sender} leads this term too"
         self._leader_heard_at = self._now
+        self.freshness.heard(append.commit_index, self.applied_index, self._now)
         self._everywhere_index = append.everywhere_index
         self._elections.leader_heard()
         fitted = fit(self._journal, self._core.commit_index, append.prev_index, append.prev_term, entries)

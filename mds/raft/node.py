@@ -50,7 +50,7 @@ from shoalfs.transport.rpc.service import Call, Done, Service
 
 log: Final = logging.getLogger("shoal.mds.raft")
 
-CONTACT_SECONDS: Final = 5.0  # a node that hears no leader for so long serves no reads: it would miss revocations
+CONTACT_SECONDS: Final = 5.0  # a node that is cut off or behind for so long serves no reads: it may miss revocations
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
 _RESTING_TICK_SECONDS: Final = 0.05  # of a leader without proposals: it has no timer but that of its heartbeats
@@ -293,8 +293,9 @@ class RaftNode:
 
     def contact_s(self) -> float:
         """What is left of CONTACT_SECONDS."""
-        now = self._clock()
-        return max(0.0, self._guard.led_at(now) + CONTACT_SECONDS - now)
+        guard, now = self._guard, self._clock()
+        current_at = guard.led_at(now) if guard.is_leader else guard.freshness.complete_at(guard.applied_index)
+        return max(0.0, current_at + CONTACT_SECONDS - now)
 
     def group_status(self) -> GroupStatus:
         guard, log_, now = self._guard, self._journal, self._clock()

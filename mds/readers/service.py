@@ -98,7 +98,7 @@ class ReaderService:
             if (name := call.connection.client_name) and grants.restrictions(txn, name) is not None:
                 raise NotAllowed("a restricted client reads from the leader only")
             if not self._contact_s():
-                raise Declined("this node has lost contact with its group")
+                raise Declined("this node is cut off from its group, or far behind")
             if not has_applied(txn, request.index):
                 raise Declined(f"this node has yet to apply entry {request.index}")
             return read(txn, request)

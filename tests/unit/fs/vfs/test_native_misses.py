@@ -12,6 +12,7 @@ from shoalfs.fs.vfs import loaded_files
 from shoalfs.fs.vfs.scan_misses import Directory
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.meta.test_metadata_cache import evict
 from unit.fs.vfs.test_loaded_files import by_a_rename, by_another_mode, by_more_bytes, by_removal, read_natively
 from unit.fs.vfs.test_prefetched_files import asked, content, leased, read_all, written
 
@@ -37,6 +38,10 @@ async def begin(client):
 
 async def miss(client, name=b"f9"):
     return await client.compiled.miss(client.session.readers.call, ROOT_INODE, name)
+
+
+async def look_up(client):
+    await client.vfs.lookup(ROOT, ROOT_INODE, b"f9")
 
 
 async def prefetch(client):
@@ -84,6 +89,33 @@ async def test_a_late_reply_leaves_nothing_stale(cluster, read, late, change, he
         now = await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9")
         assert found in (None, now and wire.attributes(now))
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9") == now
+
+
+@pytest.mark.parametrize("read", [miss, prefetch, look_up])
+async def test_a_reply_for_an_evicted_session_does_not_count_in_the_next(cluster, read):
+    """Readers know no sessions, and the leader recalls nothing from one that has ended."""
+    async with cluster.client() as one, cluster.client() as two:
+        await begin(two)
+        call, session = two.session.readers.call, two.session.session
+
+        async def overtaken(method, request):
+            reply = await call(method, request)
+            if method.name != "reader.list":
+                two.session.readers.call = call
+                await evict(cluster, session)
+                await by_another_mode(one, 9)
+                with trio.fail_after(60):
+                    while two.session.session == session or not two.metadata.readers.lease_of(ROOT_INODE):
+                        await two.metadata.readers.lease((ROOT_INODE,))
+                        await trio.sleep(0.01)
+            return reply
+
+        two.session.readers.call = overtaken
+        await read(two)
+        assert two.session.session != session
+        now = await one.vfs.lookup(ROOT, ROOT_INODE, b"f9")
+        assert two.compiled.lookup(ROOT_INODE, b"f9") in (None, wire.attributes(now))
+        assert await two.vfs.lookup(ROOT, ROOT_INODE, b"f9") == now
 
 
 async def test_a_file_that_is_open_in_python_is_left_to_it_without_a_second_request(cluster):

@@ -16,7 +16,7 @@ from harness.daemons.scraping import own_host
 from harness.in_process.memory_store import MemoryStore
 from harness.in_process.node_options import node_options
 from shoalfs.base.certificate import machine_peer
-from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
+from shoalfs.base.errors import Declined, NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
@@ -28,6 +28,7 @@ from shoalfs.mds.client.machine_upkeep import follow_revocations, with_upkeep
 from shoalfs.mds.client.roster import open_roster, single_error
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.messages import roster as r
+from shoalfs.mds.messages.readers import READER_LOOKUP, ReaderLookup
 from shoalfs.mds.model.access import roster as stored_roster
 from shoalfs.mds.store import keys
 from shoalfs.process.machine_files import MachineFiles
@@ -229,6 +230,28 @@ async def test_a_revoked_node_leaves_requests_to_the_next_one(tmp_path, monkeypa
         files.write_lines(files.nodes, [cluster.node] * 2)
         await enrolment.depart(files, is_trial=False)
         assert (await cluster.roster.read()).revocations
+
+
+async def test_revoked_machine_gets_nothing_more_from_the_readers(tmp_path):
+    async def is_served(network):
+        request = ReaderLookup(0, ROOT_INODE, b"name", False)
+        try:
+            await network.for_reads.call(cluster.node, READER_LOOKUP, request, timeout_ms=60_000)
+        except Declined:  # until the node leads
+            return False
+        return True
+
+    async with Founded(tmp_path).running() as cluster:
+        files, others = await cluster.joined("b", "client"), await cluster.joined("c", "client")
+        async with cluster.network(files) as revoked, cluster.network(others) as other:
+            await until(partial(is_served, revoked))
+            await enrolment.depart(files, is_trial=False)
+            with trio.fail_after(60):
+                await revoked.for_reads.wait_broken(cluster.node)
+            await until(partial(is_served, other))
+        async with cluster.network(files) as again:
+            with pytest.raises(NotAllowed, match="was revoked"):
+                await is_served(again)
 
 
 async def test_revoked_machine_loses_its_connection_and_renews_nothing(tmp_path):

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pysyncobj.pickle
@@ -16,6 +17,7 @@ from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, PeerMessage, TermPassed, Vote
+from shoalfs.mds.raft.node import CONTACT_SECONDS, RaftNode
 from shoalfs.mds.raft.progress import APPEND_IN_FLIGHT_MAX
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 
@@ -565,3 +567,23 @@ def test_a_missing_private_name_is_noticed(tmp_path, monkeypatch):
     monkeypatch.setattr(raft_module, "_PRIVATE_METHODS", (*raft_module._PRIVATE_METHODS, "notThere"))
     with pytest.raises(UserError, match="notThere"):
         Group(tmp_path, 1)
+
+
+def test_follower_that_hears_the_leader_but_stays_behind_serves_no_reads(group):
+    """Its disk hangs, and what it lacks may be a revocation."""
+
+    def reading():
+        shells = {n: SimpleNamespace(_guard=one.guard, _clock=lambda: group.now) for n, one in group.nodes.items()}
+        return {n for n, shell in shells.items() if RaftNode.contact_s(shell)}
+
+    group.elect()
+    assert reading() == {1, 2, 3}
+    group.propose(b"revoke")
+    for _ in range(20 * int(CONTACT_SECONDS + 1)):
+        group.tick(0.05)
+        group.give(group.out(1) + group.out(3))
+        group.pump(1, 2)
+    assert group.nodes[3].guard.led_at(group.now) > group.now - 1
+    assert reading() == {1, 2}
+    group.pump()
+    assert reading() == {1, 2, 3}
