@@ -39,6 +39,20 @@ static bool trust_pem(SSL_CTX *context, const char *pem)
     return is_added && ERR_GET_REASON(ERR_peek_last_error()) == PEM_R_NO_START_LINE;
 }
 
+/* Without a chain, OpenSSL builds and verifies one in each handshake. The peer then decodes its root, although it
+ * trusts only its own copy. So a certificate that a root has signed gets an empty chain. */
+static void omit_root(SSL_CTX *context)
+{
+    STACK_OF(X509) *chain = NULL;
+
+    SSL_CTX_get0_chain_certs(context, &chain);
+    if (chain || SSL_CTX_build_cert_chain(context, SSL_BUILD_CHAIN_FLAG_NO_ROOT) != 1)
+        return;
+    SSL_CTX_get0_chain_certs(context, &chain);
+    if (sk_X509_num(chain) > 0) /* which intermediate authority is valid depends on the time */
+        SSL_CTX_clear_chain_certs(context);
+}
+
 static bool configure(SSL_CTX *context, const struct settings *settings)
 {
     int mode = settings->verifies_peer ? SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT : SSL_VERIFY_NONE;
@@ -56,7 +70,11 @@ static bool configure(SSL_CTX *context, const struct settings *settings)
                                 SSL_CTX_use_PrivateKey_file(context, settings->key_path, SSL_FILETYPE_PEM) != 1 ||
                                 SSL_CTX_check_private_key(context) != 1))
         return false;
-    return !settings->ca_pem || trust_pem(context, settings->ca_pem);
+    if (settings->ca_pem && !trust_pem(context, settings->ca_pem))
+        return false;
+    if (settings->cert_path)
+        omit_root(context);
+    return true;
 }
 
 static void drop(PyObject *capsule)

@@ -124,6 +124,25 @@ def test_name_that_would_match_others_is_refused(kind, name):
         kind(Settings(is_server=False, authority=ROOT.chain)).session(name)
 
 
+def alone(issued, signer):
+    return issued._replace(chain=issued.chain.removesuffix(signer.chain))
+
+
+def test_certificate_without_a_chain_gets_it_from_its_own_authorities(kind, files):
+    between, other = issue(ROOT, IS_CA, subject="CN=between"), issue(None, IS_CA, subject="CN=other")
+    for signer, is_trusted in (ROOT, True), (between, True), (other, False):
+        sides = {"files": files(alone(issue(signer), signer), signer.chain + ROOT.chain)}, {"files": files(GOOD)}
+        assert shake(kind, *sides)[0].is_done == shake(kind, *reversed(sides))[0].is_done == is_trusted
+
+
+def test_root_is_not_added_to_a_certificate(files):
+    def sent_bytes(own):
+        hello = Context(Settings(is_server=False, authority=ROOT.chain)).session("host").handshake(b"").output
+        return len(Context(Settings(is_server=True, files=files(own))).session(None).handshake(hello).output)
+
+    assert sent_bytes(alone(GOOD, ROOT)) < sent_bytes(GOOD) - len(ROOT.chain) // 2
+
+
 def test_only_a_verified_certificate_names_the_peer(kind, files):
     lax, other = {"files": files(GOOD), "verifies_peer": False}, issue(None, IS_CA, subject="CN=other").chain
     assert [side.peer() for side in shake(kind, lax, lax)[1:]] == [None, None]
