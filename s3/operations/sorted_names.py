@@ -51,11 +51,19 @@ class SortedNames(Sequence[bytes]):
         return len(self._text) + 8 * len(self._ends)
 
 
+_Stamp = tuple[int, int, int, int]
+
+
+def _stamp(directory: FileStatus) -> _Stamp:
+    """Files that a mount has yet to commit show in the size and the ctime, but not in the version."""
+    return directory.ino, directory.data_version, directory.size_bytes, directory.ctime_ns
+
+
 class Directories:
     """The sorted names of the directories that were listed last."""
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
-        self._kept: OrderedDict[int, tuple[int, SortedNames]] = OrderedDict()  # by inode, with the data version
+        self._kept: OrderedDict[int, tuple[_Stamp, SortedNames]] = OrderedDict()  # by inode
         self._kept_bytes = 0
         self._bytes_max = bytes_max
         self._reading = Locks()  # several requests for the same directory read it once
@@ -72,13 +80,13 @@ class Directories:
             if kept is None:
                 kept = await _read(files, path)
                 after = await files.stat(path)
-                if (after.ino, after.data_version) == (status.ino, status.data_version):
+                if _stamp(after) == _stamp(status):
                     self._keep(status, kept)
             return status, kept
 
     def _known(self, status: FileStatus) -> SortedNames | None:
-        version, kept = self._kept.get(status.ino, (-1, None))
-        if version != status.data_version:
+        stamp, kept = self._kept.get(status.ino, (None, None))
+        if stamp != _stamp(status):
             return None
         self._kept.move_to_end(status.ino)
         return kept
@@ -89,7 +97,7 @@ class Directories:
             return
         while self._kept_bytes + names.size_bytes > self._bytes_max:
             self._forget(next(iter(self._kept)))
-        self._kept[status.ino] = (status.data_version, names)
+        self._kept[status.ino] = (_stamp(status), names)
         self._kept_bytes += names.size_bytes
 
     def _forget(self, ino: int) -> None:
