@@ -274,7 +274,7 @@ class MetadataCache:
                 self.hits += 1
                 return known
             with self._cache.asking() as asking:
-                request, sent_s = m.GetAttr(ino, self.session, answered=self._cache.shared.stats(ino)), self._clock()
+                request, sent_s = self._cache.shared.request(ino, self.session), self._clock()
                 entry = (await self.read_in_session(m.GETATTR, request)).body
                 if entry.leased:
                     self._learn(asking, entry.inode)

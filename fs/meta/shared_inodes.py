@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import CONTENDED_READS_MAX
-from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, Inode
+from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode
 
 _COUNT_MAX: Final = 4_096
 _CLOCK_S: Final = 60.0  # then the leader is asked for its time again, because clocks drift
@@ -74,6 +74,8 @@ class SharedInodes:
         entry = self._entry(rights.inode.ino)
         if entry.rights is None or not rights.inode.is_dir or entry.rights.leader_ns <= rights.leader_ns:
             entry.rights = rights
+        if rights.inode.is_dir:  # a client without a kernel shows the reply as it is
+            self._note_shown(rights.inode.ino, rights.leader_ns)
         entry.names.pop(WHOLE_FILE, None)
         self.note(rights.inode.ino, is_shared=rights.inode.is_dir)
 
@@ -107,9 +109,10 @@ class SharedInodes:
 
     # --- times -------------------------------------------------------------------------------------------------------
 
-    def stats(self, ino: InodeId) -> tuple[int, int]:
-        """For ``GetAttr.answered``."""
-        return (0, 0) if (rights := self._rights(ino)) is None else (rights.inode.version, rights.stats)
+    def request(self, ino: InodeId, session: SessionId) -> GetAttr:
+        """With what this mount has answered by itself."""
+        answered = (0, 0) if (rights := self._rights(ino)) is None else (rights.inode.version, rights.stats)
+        return GetAttr(ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0))
 
     def stat(self, ino: InodeId, before_s: float, wall_ns: int, after_s: float) -> Inode | None:
         """A directory with running times (`mds/leases/running_times.py`): this machine's time of day, which was read
@@ -121,10 +124,14 @@ class SharedInodes:
             return None
         rights.stats += 1
         now_ns = min(max(wall_ns, rights.leader_time_ns(before_s)[0]), rights.leader_time_ns(after_s)[1])
-        self._shown_ns[ino] = now_ns = max(now_ns, self._shown_ns.pop(ino, 0) + 1)
+        now_ns = max(now_ns, self._shown_ns.get(ino, 0) + 1)
+        self._note_shown(ino, now_ns)
+        return replace(rights.inode, nlink=_UNKNOWN_LINKS, mtime_ns=now_ns, ctime_ns=now_ns)
+
+    def _note_shown(self, ino: InodeId, time_ns: int) -> None:
+        self._shown_ns[ino] = max(time_ns, self._shown_ns.pop(ino, 0))
         if len(self._shown_ns) > SHOWN_REPORTED_MAX:
             self._shown_ns.popitem(last=False)
-        return replace(rights.inode, nlink=_UNKNOWN_LINKS, mtime_ns=now_ns, ctime_ns=now_ns)
 
     def ahead_s(self, inos: Iterable[InodeId], now_s: float) -> float:
         """How long the leader's clock may need to pass all times that were shown of these."""

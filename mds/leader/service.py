@@ -443,6 +443,8 @@ class MdsService:
         session, coherence = request.session, self._coherence
         version, stats = request.answered
         coherence.conflicts.read(inode.ino, session, stats if version == inode.version else 0, is_poll=inode.is_dir)
+        if self._state.sessions.unreported and inode.is_dir and self._writes.leases_partly(txn, session):
+            return m.Stat(self._writes.shown_before_report(txn, request, inode))
         if inode.ino not in coherence.sharing.inodes:
             return m.Stat(inode, coherence.lease(session, inode))
         rights_leased = self._writes.leases_partly(txn, session) and coherence.sharing.lease_for_stat(session, inode)

@@ -25,6 +25,7 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
 from shoalfs.mds.leases.coherence import THROUGH_MS, Coherence
+from shoalfs.mds.leases.running_times import RunningTimes
 from shoalfs.mds.leases.sharing import Shared
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
@@ -239,6 +240,14 @@ class WriteLeases:
     def _stored(self, ino: InodeId) -> m.Inode:
         with self._view() as txn:
             return inodes.load(txn, ino)
+
+    def shown_before_report(self, txn: ReadTxn, request: m.GetAttr, directory: m.Inode) -> m.Inode:
+        """For a stat by the last session to report: times that ran under the previous leader run on."""
+        sharing = self._coherence.sharing
+        if directory.ctime_ns < request.shown_ns:
+            sharing.ahead[directory.ino] = request.session
+        times = RunningTimes(are_ahead=directory.ino in sharing.ahead)
+        return times.shown(sharing.shown(txn, directory), sharing.now_ns())
 
     def restore(self, txn: ReadTxn, report: m.Renew) -> None:
         """A session that an earlier leader knew reports what it has not committed."""

@@ -23,6 +23,8 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 import errno
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from stat import S_ISDIR
 from typing import Final
 
 import msgspec
@@ -30,7 +32,7 @@ import trio
 
 from shoalfs.base.errors import NotLeader
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import LEASES_PER_SESSION_MAX
+from shoalfs.base.limits import LEASES_PER_SESSION_MAX, SLOTS_PER_SESSION
 from shoalfs.base.method import Message
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
@@ -53,6 +55,8 @@ from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
 
 log = logging.getLogger("shoal.mds.coherence")
 
@@ -83,9 +87,24 @@ def _has_file(outcome: m.Outcome) -> bool:
     return not outcome.code and len(outcome.body) > 1
 
 
-def _touched(view: View, commands: Sequence[m.Command]) -> WriteSet:
+def _touched(view: View, session: SessionId, commands: Sequence[m.Command]) -> WriteSet:
     with view() as txn:
-        return touched_by(txn, commands)
+        touched = touched_by(txn, commands)
+        for command in commands:
+            if command.op == m.Op.CREATE and (ino := _created_before(txn, session, command)) is not None:
+                touched.inodes.add(ino)  # it is leased as a new file, but others may have cached it meanwhile
+        return touched
+
+
+def _created_before(txn: ReadTxn, session: SessionId, command: m.Command) -> InodeId | None:
+    """The file that this CREATE has made, if it is a repetition."""
+    if 0 < session <= keys.U64_MAX and 0 <= command.slot < SLOTS_PER_SESSION:
+        recorded = records.RECORDED.load(txn, keys.slot(session, command.slot))
+        if recorded is not None and recorded.seq == command.seq and not recorded.outcome.code:
+            with suppress(msgspec.DecodeError):  # the slot was used for another operation
+                made = _made.decode(recorded.outcome.body)
+                return made.inode.ino if made.created else None
+    return None
 
 
 class Admission:
@@ -188,6 +207,8 @@ class Coherence:
         """Whether the session may cache ``inode`` as the reply has it."""
         if not session or not self._may_last(session, inode):
             return False
+        if self._sessions.unreported and S_ISDIR(inode.mode):
+            return False  # its times may have run ahead of the store
         leased = not self._sessions.in_grace(session) and self._lease(session, inode)
         self.relieve(session)
         return leased
@@ -206,7 +227,7 @@ class Coherence:
         session = request.session
         if not session:
             return listing
-        grace = self._sessions.in_grace(session)
+        grace = bool(self._sessions.unreported)
         self.conflicts.read(request.ino, session)
         inos = [_inode_prefix.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
         if request.is_uncached and not grace:
@@ -427,7 +448,7 @@ class Coherence:
 
     def admit_now(self, session: SessionId, commands: Sequence[m.Command], view: View) -> Admission | None:
         """As :meth:`admit`; None if that would have to wait."""
-        touched = _touched(view, commands)
+        touched = _touched(view, session, commands)
         if not touched:
             return Admission(self, None, commands)
         if self._sessions.in_grace(session) or self.table.blocked(touched) or self.turns.holds_back(session, touched):
@@ -445,7 +466,7 @@ class Coherence:
         Cancelled: nothing is left behind."""
         change = None
         while True:
-            touched = _touched(view, commands)
+            touched = _touched(view, session, commands)
             if not touched:
                 return Admission(self, None, commands)
             if self._sessions.in_grace(session):

@@ -105,6 +105,7 @@ class GetAttr(Message, frozen=True):
     is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
     answered: tuple[int, int] = (0, 0)  # a shared directory's version, and the stats that the mount has answered since
     ends_sharing: bool = False  # of a directory, first; so its times stand still until the next change
+    shown_ns: int = 0  # the last running time of this directory that the mount has shown
 
 
 WHOLE_FILE: Final = b""

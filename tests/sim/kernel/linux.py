@@ -152,7 +152,7 @@ class Kernel:
     @_system_call
     async def listdir(self, ino: int) -> dict[bytes, int]:
         device, directory = self.device, await self._permitted(ino)
-        handle, cookie, found = await self._request("opendir", ino), 0, {}
+        handle, cookie, found = await self._request("opendir", ino, body=struct.pack("=I", os.O_DIRECTORY)), 0, {}
         try:
             while True:
                 async with directory.lock.shared():

@@ -1,14 +1,20 @@
 """No reader gives an old answer, whatever its state; and the checker finds planted mistakes."""
 
 import pytest
+import trio
 
+from shoalfs.base.errors import Overloaded
 from shoalfs.fs.meta.leased_directories import LeasedDirectories
+from shoalfs.mds import messages as m
 from shoalfs.mds.leader import directory_grants
+from shoalfs.mds.leader.service import MdsService
+from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.directory_leases import DirectoryLeases
 from shoalfs.mds.readers import service
 from sim.hunt import hunt
 from sim.leases.reader_world import simulate
 from sim.seeds import seeds
+from sim.shared.ranks import DATA, run_job
 
 SECONDS = 12.0
 FAULTS = ("reset", "cut", "stop", "leader", *["none"] * 8)
@@ -33,6 +39,43 @@ def test_no_mount_gets_an_old_answer_from_a_reader(seed):
     world = simulate(seed, SECONDS, FAULTS)
     assert sum(mount.metadata.readers.answers for mount in world.mounts) > 20, world.counts
     assert world.counts["mutations"] > 5
+
+
+def test_a_repeated_create_recalls_what_readers_have_served_meanwhile(monkeypatch):
+    submit, lease_write, applied, may_repeat = MdsService._submit, Coherence.lease_write, [], []
+
+    def lose_reply(self, request, admission, done):
+        is_first = request.commands[0].op == m.Op.CREATE and not applied
+        submit(self, request, admission, applied.append if is_first else done)
+
+    def delay_repetition(self, call, request):
+        if request.commands[0].op == m.Op.CREATE and applied and not may_repeat:
+            raise Overloaded("later")
+
+    async def no_directories(self, *arguments, directory, **more):
+        return m.WriteLeased(False) if directory else await lease_write(self, *arguments, directory=False, **more)
+
+    async def script(job):
+        filler, writer, reader = job.ranks
+        for number in range(20):
+            await filler.put(f"d/{number}")
+        await trio.sleep(6)
+        await reader.find("d/0")
+        monkeypatch.setattr(Coherence, "lease_write", no_directories)
+        monkeypatch.setattr(MdsService, "_submit", lose_reply)
+        monkeypatch.setattr(MdsService, "_check_owner", delay_repetition)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: writer.put("d/f", syncs=True))
+            await trio.sleep(0.5)
+            await job.replace_leader()
+            await trio.sleep(0.5)
+            await reader.mount.metadata.readers.lease([(await reader.stat("d")).ino])
+            ino = (await reader.stat("d/f")).ino
+            assert reader.mount.metadata.readers.answers
+            may_repeat.append(True)
+        assert (await reader.linux.stat(ino)).size_bytes == len(DATA)
+
+    run_job(3, script)
 
 
 @pytest.mark.long

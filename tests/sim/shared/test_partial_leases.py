@@ -9,11 +9,13 @@ import pytest
 import trio
 
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
+from shoalfs.client.status import FileStatus
 from shoalfs.fs.meta import shared_view
 from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.sharing import PAUSE_MS, Sharing
+from shoalfs.s3.operations.sorted_names import Directories
 from sim.seeds import seeds
 from sim.shared.ranks import DATA, run_job
 
@@ -183,6 +185,54 @@ def test_a_history_passes_and_finds_its_mistake(history, monkeypatch):
     with pytest.raises(ExceptionGroup) as raised:
         run_job(2, history)
     assert raised.group_contains(AssertionError)
+
+
+def test_times_do_not_go_back_before_a_mount_has_reported():
+    async def poll(rank, least_ns):
+        for _ in range(300):
+            assert (await rank.stat("d")).mtime_ns >= least_ns
+            await trio.sleep(0.001)
+
+    async def script(job):
+        await contend(job)
+        await trio.sleep(1.0)
+        least_ns = max(await times(job))
+        await job.replace_leader()
+        await job.together(partial(poll, least_ns=least_ns))
+
+    run_job(3, script)
+
+
+def test_times_that_a_client_without_a_kernel_saw_outlast_the_leader():
+    async def script(job):
+        stat = partial(job.mounts[0].vfs.attributes.getattr, await contend(job))
+        await trio.sleep(2.0)
+        before = await stat()
+        await job.replace_leader()
+        await trio.sleep(2 * STILL_S)
+        assert (await stat()).mtime_ns >= before.mtime_ns
+
+    run_job(2, script)
+
+
+def test_an_s3_listing_has_a_claimed_file():
+    async def script(job):
+        ino, gateway, kept = await contend(job), job.mounts[0], Directories()
+
+        async def stat(*_):
+            return FileStatus.of(await gateway.vfs.attributes.getattr(ino))
+
+        async def scan_names(_):
+            listing = await gateway.metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, 0, 100))
+            yield [(entry.name, entry.inode.mode) for entry in listing.entries]
+
+        files = SimpleNamespace(stat=stat, check_access=stat, scan_names=scan_names)
+        await trio.sleep(0.3)
+        await kept.names(files, b"d")
+        await job.ranks[1].put("d/new")
+        assert b"new" in (await kept.names(files, b"d"))[1]
+
+    run_job(2, script)
 
 
 def test_the_size_shows_the_changes_of_the_same_mount():
