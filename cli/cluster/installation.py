@@ -139,6 +139,11 @@ class Installation:
             self.services.check(self._directories(wanted))
 
     def _check_same(self, kind: str, written: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+        if written.get("reader", False) != wanted.get("reader", False):
+            raise UserError(
+                f"{self.config}: this machine has joined with{'out' * (not written.get('reader'))} --reader: give the "
+                "same options as before, or first run `shoal cluster remove` and `shoal cluster leave --purge`"
+            )
         for key in _FIXED:
             if key in wanted and written.get(key) != wanted[key]:
                 how = "add disks with `shoal target add`" if key == "targets" else "give the same options as before"

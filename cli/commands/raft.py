@@ -48,7 +48,8 @@ def status(
     seen = call(reach, partial(ask, addresses=reach.mds))
     rows = describe(seen)
     print_rows(output, rows, _COLUMNS)
-    if not all(row["state"] in ("leader", "voter") for row in rows) or not any(row["lease_ms"] for row in rows):
+    are_well = all(row["state"] in ("leader", "voter", "reader") for row in rows)
+    if not are_well or not any(row["lease_ms"] for row in rows):
         raise typer.Exit(1)
 
 

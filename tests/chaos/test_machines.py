@@ -129,7 +129,10 @@ def test_interrupted_replace_and_rejoin_can_be_finished(make_machines):
 
 def test_a_reader_joins_with_one_command_is_not_needed_and_is_removed(make_machines):
     a, b = make_machines("a", "b")
-    b.run(a.run("shoal cluster init --disk /srv/disk1 --replicas 1").strip() + " --reader")
+    join = a.run("shoal cluster init --disk /srv/disk1 --replicas 1")
+    b.run(f"{join} --reader")
+    b.refuses(join, "has joined with --reader")
+    eventually(lambda: a.attempt("shoal raft status").returncode == 0, "the group is well")
     assert a.json("shoal status")["readers"] == [2]
     assert [row["state"] for row in a.json("shoal raft status")] == ["leader", "reader"]
     b.refuses("shoal cluster remove a", "has the only metadata node")
