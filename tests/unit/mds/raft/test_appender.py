@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.native.sanitizers import each_sanitizer, run_sanitized
 from shoalfs.mds.raft.journal_files import appender_class
 from shoalfs.transport.native.compile import APPENDER
 
@@ -22,13 +23,6 @@ resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
 appender.write(file, b"record", 0, 1 << 20)
 print(os.pread(file, 100, 0))
 appender.write(file, bytes(100_000), 6, 0)
-"""
-PYTEST_WITH_LIBRARY = """
-import sys, pytest, shoalfs.mds.raft as raft
-raft.__path__.insert(0, sys.argv[1])
-code = pytest.main(sys.argv[2:])
-assert raft._appender.__file__.startswith(sys.argv[1])
-sys.exit(code)
 """
 
 
@@ -74,20 +68,7 @@ def test_zeros_that_do_not_fit_are_left_out_but_records_are_not(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("sanitizers", "runtime"), [("address,undefined", "libasan.so"), ("thread", "libtsan.so")])
-def test_under_sanitizers(tmp_path, sanitizers, runtime):
-    APPENDER.compile(tmp_path, ("-Werror", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all", "-O1"))
-    preload = subprocess.check_output(["gcc", f"-print-file-name={runtime}"], text=True).strip()
-    assert os.path.isabs(preload), f"NOT TESTED: no {runtime} beside this gcc"
-    environment = [
-        f"LD_PRELOAD={preload}",
-        "ASAN_OPTIONS=detect_leaks=0:verify_asan_link_order=0",  # the interpreter does not free everything at its end
-        "TSAN_OPTIONS=halt_on_error=1:ignore_noninstrumented_modules=1",
-        *(["PYTHONMALLOC=malloc"] if runtime == "libasan.so" else []),
-    ]
+@each_sanitizer
+def test_under_sanitizers(tmp_path, sanitizer):
     tests = [__file__, Path(__file__).with_name("test_node.py"), "-k", "not sanitizers and not zeros"]
-    tests += ["-qx", "--capture=sys", f"--basetemp={tmp_path}/t"]
-    # The ThreadSanitizer of gcc 12 needs addresses that newer kernels choose only without randomisation.
-    command = ["setarch", "-R", "env", *environment, sys.executable, "-c", PYTEST_WITH_LIBRARY, tmp_path, *tests]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    run_sanitized(sanitizer, tmp_path, [APPENDER], *tests)

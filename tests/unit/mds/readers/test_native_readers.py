@@ -3,8 +3,6 @@
 import dataclasses
 import os
 import random
-import subprocess
-import sys
 from collections import Counter
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -15,6 +13,7 @@ import pytest
 import trio
 
 from harness.in_process.metadata import ROOT, Metadata, bounded
+from harness.native.sanitizers import each_sanitizer, run_sanitized
 from shoalfs.base.errors import BadMessage, Declined, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import INLINE_BYTES_MAX
@@ -32,13 +31,6 @@ from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.session import Hello
 
 METHODS = {method.request: method for method in native.METHODS}
-PYTEST_WITH_LIBRARY = """
-import sys, pytest, shoalfs.mds.readers as readers
-readers.__path__.insert(0, sys.argv[1])
-code = pytest.main(sys.argv[2:])
-assert readers._store_reads.__file__.startswith(sys.argv[1])
-sys.exit(code)
-"""
 
 
 @pytest.fixture
@@ -265,19 +257,6 @@ async def test_malformed_requests_are_refused_on_a_connection_that_stays(md, mon
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("sanitizers", "runtime"), [("address,undefined", "libasan.so"), ("thread", "libtsan.so")])
-def test_under_sanitizers(tmp_path_factory, sanitizers, runtime):
-    place = tmp_path_factory.mktemp("san")
-    STORE_READS.compile(place, ("-Werror", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all", "-O1"))
-    preload = subprocess.check_output(["gcc", f"-print-file-name={runtime}"], text=True).strip()
-    assert os.path.isabs(preload), f"NOT TESTED: no {runtime} beside this gcc"
-    environment = [
-        f"LD_PRELOAD={preload}",
-        "ASAN_OPTIONS=detect_leaks=0:verify_asan_link_order=0",  # the interpreter does not free everything at its end
-        "TSAN_OPTIONS=halt_on_error=1:ignore_noninstrumented_modules=1",
-    ]
-    tests = [__file__, "-k", "not sanitizers", "-qx", "--capture=sys", f"--basetemp={place}/t"]
-    # The ThreadSanitizer of gcc 12 needs addresses that newer kernels choose only without randomisation.
-    command = ["setarch", "-R", "env", *environment, sys.executable, "-c", PYTEST_WITH_LIBRARY, place, *tests]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+@each_sanitizer
+def test_under_sanitizers(tmp_path_factory, sanitizer):
+    run_sanitized(sanitizer, tmp_path_factory.mktemp("san"), [STORE_READS], __file__, "-k", "not sanitizers")
