@@ -1,6 +1,7 @@
 """Directed histories of name_world.py, each named after the mistake of planted_names.py that it finds. Chance meets
 what these take in one history of a hundred, and in another one after each change of the code."""
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -40,6 +41,17 @@ async def a_new_leader_is_not_told_of_what_the_compiled_part_made(world: NameWor
     await trio.sleep(0.001)  # or the look would count as beside the create
     await world.replace_leader()
     await NameProgram(world.mounts[1], world).see("a")
+
+
+@directed
+async def a_sync_of_the_directory_forgets_the_compiled_part(world: NameWorld) -> None:
+    """The file is still open, because every sync fetches the closed ones by itself."""
+    maker = await _granted(world)
+    await maker.make("a", may_close=False)
+    assert maker.mount.compiled.made
+    await maker.mount.programs.fsyncdir(world.directory)
+    if world.calls[-1].told == math.inf:
+        raise Broken(f"its directory was synced, and nobody was told: {world.calls[-1]}")
 
 
 @directed
