@@ -4,6 +4,7 @@ import ctypes
 import fcntl
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ import trio
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.frozen import require_erofs
 from harness.users import run_as
-from harness.waits import sync
+from harness.waits import sync, until_leased
 from shoalfs.base.limits import MIB
 from shoalfs.cli.profile import job, threads
 from shoalfs.fs.base.profile import ATTRIBUTE, END, JOB, LAST, Profile
@@ -220,31 +221,31 @@ for _ in range(10):
         assert profiled(own.point, python(program % "pass"))["cause"] == "none"
 
 
+def in_turn(command: str, *directories: Path) -> str:
+    """The job uses the other mount too: a writer beside it could stand still, and leave it uncontended."""
+    return f"for n in $(seq 60); do for at in {shlex.join(map(str, directories))}; do {command}; n=x$n; done; done"
+
+
 def test_directory_is_shared_only_with_another_mount(own):
-    create = "for n in $(seq %d); do echo > $me-$n; done"
     (own.point / "jobs/shared").mkdir(parents=True)
     with slow_mount(own) as point:
-        (point / "alone").mkdir()  # not by the job, which would wait for the other mount's lease on the root
-        alone = profiled(point / "alone", f"for me in a b c; do {create % 60} & done; wait")
-        with subprocess.Popen(["sh", "-c", create % 200_000], cwd=own.point / "jobs/shared") as other:
-            try:
-                found = profiled(point, f"cd jobs/shared; me=a; {create % 100}")
-            finally:
-                other.kill()
+        (point / "alone").mkdir()
+        for name in ("", "alone", "jobs/shared"):  # or the jobs would wait for recalls of other directories
+            until_leased(point / name)
+        alone = profiled(point / "alone", "for me in a b c; do for n in $(seq 60); do echo > $me-$n; done & done; wait")
+        found = profiled(point, in_turn('echo > "$at/$n"', point / "jobs/shared", own.point / "jobs/shared"))
     assert found["cause"] == "shared-directory" != alone["cause"]
     assert f"{point}/jobs/shared" in found["finding"]
 
 
 def test_file_that_another_mount_writes_too_is_named_with_its_counts(own):
-    write = "for n in $(seq %d); do echo $n >> */log; done"
     path = Path("both", "a\x1b[31m\nb", "log")
     (own.point / path).parent.mkdir(parents=True)
     (own.point / path).touch()
-    with slow_mount(own) as point, subprocess.Popen(["bash", "-c", write % 200_000], cwd=own.point / "both") as other:
-        try:
-            found = profiled(point, f"cd both; exec bash -c '{write % 40}'")
-        finally:
-            other.kill()
+    with slow_mount(own) as point:
+        for directory in reversed(path.parents):
+            until_leased(point / directory)
+        found = profiled(point, in_turn('echo $n >> "$at/log"', point / path.parent, own.point / path.parent))
     assert (found["cause"], found["files"][0]["path"]) == ("shared-file", str(point / path))
     assert str(point / path) in found["finding"]
     assert found["files"][0]["contended"]["recalls"] > 0 < found["files"][0]["contended"]["waits"]
