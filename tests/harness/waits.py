@@ -4,6 +4,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from shoalfs.base.limits import CONTENDED_READS_MAX
+
 
 def waits_for_a_mount(task: int) -> bool:
     """Whether this thread or process waits in the kernel for an answer, or for a page that comes with one."""
@@ -24,8 +26,12 @@ def sync(path: Path) -> None:
 
 
 def until_leased(directory: Path) -> None:
-    """Read a directory that has just been changed until it is not shared: then its times stand still."""
-    for _ in range(100_000):
-        if directory.stat().st_ctime_ns == directory.stat().st_ctime_ns:
+    """Read a directory that has just been changed until it is not shared: then its times stand still. They also do
+    while sharing begins, until all mounts have answered its recall. So it takes as many reads as end the contention."""
+    last_ns, equal = None, 0
+    for _ in range(200_000):
+        now_ns = directory.stat().st_ctime_ns
+        last_ns, equal = now_ns, equal + 1 if now_ns == last_ns else 0
+        if equal > CONTENDED_READS_MAX:
             return
     raise AssertionError(f"{directory} stays shared")

@@ -161,6 +161,7 @@ def test_attributes_before_the_commit_are_those_after_it(site, kind, uid):
     _, root, user, team = GRANTS[kind]
     stored, here, there = (point / kind / f"attributes of {uid}" for point in (site.whole, site.here, site.there))
     stored.mkdir()
+    until_leased(stored)  # earlier tests have made its parent contended
     os.chown(stored, 7, team)
     stored.chmod(0o775 if uid else 0o1777)
 
