@@ -98,6 +98,8 @@ COMMAND_BYTES_MAX: Final = 256 * KIB  # of one operation; 1024 extents with two 
 PROPOSALS_QUEUED_MAX: Final = 16_384  # operations that wait for an entry; Overloaded beyond
 OUTCOME_BYTES_MAX: Final = 64 * KIB  # the recorded answer of one operation
 CHANGES_TOGETHER_MAX: Final = 64  # of one client, in one batch; far below SLOTS_PER_SESSION
+# No step is tried once the outcomes are larger. The rest is room for one more inode, and for the lists of numbers.
+STEP_OUTCOMES_BYTES_MAX: Final = OUTCOME_BYTES_MAX // 2
 STEP_COMMANDS_MAX: Final = 3  # STEPS of one client in one request; each has a slot of its own
 SLOTS_PER_SESSION: Final = 256  # mutations that one session may have in flight; each slot keeps one recorded answer
 SESSION_TTL_MS: Final = 20_000

@@ -16,6 +16,10 @@ class Fault(PosixError):
     """An unexpected exception ended a commit or the like."""
 
 
+class HeldUp(PosixError):
+    """A commit cannot pass an earlier change, which has this error. Nothing is wrong with its own file."""
+
+
 def is_lack_of_room(error: ShoalError) -> bool:
     return isinstance(error, PosixError) and error.errno in _NO_ROOM
 

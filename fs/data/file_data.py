@@ -34,7 +34,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.appends import APPENDED_BYTES_MAX, Appends
-from shoalfs.fs.data.commit_lock import CommitLock, Fault, concerns_one_file, is_lack_of_room
+from shoalfs.fs.data.commit_lock import CommitLock, Fault, HeldUp, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.committed_reads import CommittedReads
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer, WholeFile
@@ -786,7 +786,7 @@ class FileData:
             self.lose(error)
 
     def _note_failure(self, error: ShoalError) -> None:
-        if concerns_one_file(error):
+        if concerns_one_file(error) and not isinstance(error, HeldUp):
             self._refused = error
         self._services.counters["write_backs_failed"] += 1
         log.warning("inode %d: write-back failed: %s: %s", self.ino, type(error).__name__, error)

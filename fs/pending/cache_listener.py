@@ -7,6 +7,7 @@ from typing import TypeVar, cast
 from shoalfs.base.errors import ShoalError, StaleReceipt
 from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
+from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -61,8 +62,13 @@ class CacheListener:
         with self._names.at_leader(request):
             if isinstance(request, m.CommitInline | m.CommitExtents):
                 request = self._creates.with_kept_time(request)
-            if (committed := await self._commit_earlier(request)) is not None:
-                return cast("M", committed)
+            try:
+                if (committed := await self._commit_earlier(request)) is not None:
+                    return cast("M", committed)
+            except ShoalError as error:
+                if self._commits.is_holding_up(error) and _would_drop_writes(request, error):
+                    raise HeldUp(error.errno, f"an earlier change cannot be committed: {error}") from error
+                raise
             if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
                 self._creates.written(request.ino)
             if isinstance(request, m.CommitInline | m.CommitExtents):
@@ -111,6 +117,13 @@ class CacheListener:
                 for request in requests:
                     if isinstance(request, CHANGES_ATTRIBUTES):
                         self.revoke(request.ino)  # a directory may have been granted with its old ones meanwhile
+
+
+def _would_drop_writes(request: Message, error: ShoalError) -> bool:
+    """If the file took the error for its own, it would count as refused, or its appends as perhaps applied."""
+    if not isinstance(request, m.CommitInline | m.CommitExtents):
+        return False
+    return request.is_promised and (request.append or concerns_one_file(error))
 
 
 def _reshapes(request: m.Allocate | m.CloneRange | m.SetAttr) -> bool:

@@ -31,7 +31,13 @@ import msgspec
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, STEP_COMMANDS_MAX
+from shoalfs.base.limits import (
+    COMMAND_BYTES_MAX,
+    COMMAND_OVERHEAD_BYTES,
+    MIB,
+    STEP_COMMANDS_MAX,
+    STEP_OUTCOMES_BYTES_MAX,
+)
 from shoalfs.base.method import Message
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.step_records import RecordedClose, RecordedFile, RecordedStep, StepRecords
@@ -42,6 +48,7 @@ from shoalfs.mds import messages as m
 STEPS_MAX: Final = 2_048  # of one mount; beyond, removals wait for room, and other calls go to the leader
 FILE_STEPS_MAX: Final = 1_024  # of these may be files; creates wait at half of it, further files become pending
 FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
+CREATED_BYTES_MAX: Final = 256  # the outcome of a CREATE, without the file's access control list
 
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
 _BYTES_SOON: Final = (STEP_COMMANDS_MAX - 1) * COMMAND_BYTES_MAX
@@ -131,7 +138,7 @@ class ChangeQueue:
     def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
         """Append a step, with all inodes that it changes as they are afterwards."""
         assert changed, step
-        self._append(Entry(step.ino, step, tuple([inode.ino for inode in changed])))
+        self._append(Entry(step.ino, step, tuple([inode.ino for inode in changed]), acl_bytes=len(changed[0].acl)))
         self._records.put(self.last, RecordedStep(step, tuple(changed)))
         self.steps += 1
         if step.op == m.Op.COMMIT_INLINE:
@@ -166,11 +173,11 @@ class ChangeQueue:
 
     # --- files -------------------------------------------------------------------------------------------------------
 
-    def add_file(self, request: m.Create, directory_ns: int | None, due_s: float) -> None:
+    def add_file(self, request: m.Create, directory_ns: int | None, due_s: float, acl_bytes: int = 0) -> None:
         """Add a pending file that is open. ``request`` has its inode number. ``directory_ns``: the time that it gives
         its directory; None: it was created under a claim, and the leader dates the directory."""
         self.last += 1
-        file = NewFile(request, due_s, self.last, has_claim=directory_ns is None)
+        file = NewFile(request, due_s, self.last, has_claim=directory_ns is None, acl_bytes=acl_bytes)
         self.files.add(file)
         self._name(file, directory_ns)
         self._records.leasing((request.ino,))
@@ -222,7 +229,7 @@ class ChangeQueue:
         assert self.has(entry), entry
         if isinstance(content, Held):
             entry.step = step_of(_CREATE, self.files[entry.ino].sent_with(content), entry.ino)
-            entry.has_receipts = bool(content.receipts)
+            entry.has_receipts, entry.acl_bytes = bool(content.receipts), self.files[entry.ino].acl_bytes
         else:
             entry.step, entry.has_receipts = step_of(m.Op.COMMIT_EXTENTS, content, entry.ino), True
         entry.has_more = has_more
@@ -257,10 +264,10 @@ class ChangeQueue:
     def next_batch(self, steps_max: int) -> tuple[Batch, bool]:
         """The ready entries at the beginning, as far as they fit into one request; and whether more are ready.
 
-        The leader applies a command even if it has refused steps of the one before. So another command follows only new
-        files without chunks, which it never refuses."""
+        The leader applies a command even if it has left steps of the one before. So another command follows only new
+        files without chunks, which it never refuses, and only if their outcomes fit into its reply."""
         batch: Batch = []
-        room_bytes, count, may_go_on = 0, 0, True
+        room_bytes, outcomes_bytes, count, may_go_on = 0, 0, 0, True
         for entry in self._entries.values():
             if (step := entry.step) is None:
                 break
@@ -270,10 +277,11 @@ class ChangeQueue:
                 return batch, True
             if is_full:
                 batch.append([])
-                room_bytes = COMMAND_BYTES_MAX - 2 * COMMAND_OVERHEAD_BYTES
+                room_bytes, outcomes_bytes = COMMAND_BYTES_MAX - 2 * COMMAND_OVERHEAD_BYTES, 0
             batch[-1].append(entry)
             room_bytes, count = room_bytes - size_bytes, count + 1
-            may_go_on = may_go_on and step.op == _CREATE and not entry.has_receipts
+            outcomes_bytes += CREATED_BYTES_MAX + entry.acl_bytes
+            may_go_on &= step.op == _CREATE and not entry.has_receipts and outcomes_bytes <= STEP_OUTCOMES_BYTES_MAX
             if entry.has_more:
                 break
         return batch, False

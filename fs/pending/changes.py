@@ -57,6 +57,7 @@ from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
 __all__ = ["Counts", "Modes", "PendingChanges"]
 
@@ -325,7 +326,7 @@ class PendingChanges:
             if isinstance(entry, RecordedStep):
                 self._queue.add(*entry)
             elif isinstance(entry, RecordedFile):
-                self._sender.add_file(entry.request, entry.directory_ns, age_s=math.inf)
+                self._sender.add_file(entry.request, entry.directory_ns, age_s=math.inf, acl_bytes=ACL_BYTES_MAX)
                 if entry.is_promised:
                     self._closes.add_inherited(entry.request.ino)
             else:

@@ -39,6 +39,7 @@ class Commits:
     def __init__(self, core: Core, sender: QueueSender, closes: ClosedFiles) -> None:
         self.losses = sender.losses
         self.add_file = sender.add_file
+        self.is_holding_up = sender.is_holding_up
         self.offer_empty = sender.offer_empty
         self._session = core.session
         self._cache = core.cache

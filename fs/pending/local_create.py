@@ -189,7 +189,7 @@ class LocalCreates:
         """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`ChangeQueue.add_file`."""
         ino = request.ino
         inode = empty_file(directory, request, made_ns)
-        self._commits.add_file(request, directory_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
+        self._commits.add_file(request, directory_ns, max(0, time.time_ns() - made_ns) / 1e9, len(inode.acl))
         self._cache.own_name(request.parent, request.name, ino)
         self._cache.born(inode)
         if directory_ns is not None:

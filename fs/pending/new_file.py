@@ -33,6 +33,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     is_promised: bool = True
     has_receipts: bool = False  # which the leader may refuse
     has_more: bool = False
+    acl_bytes: int = 0  # of the file that it creates
 
 
 @dataclass(slots=True, eq=False)
@@ -46,6 +47,7 @@ class NewFile:
     entry: Entry | None = None
     was_sent: bool = False
     has_setattr: bool = False  # a step behind its entry sets attributes
+    acl_bytes: int = 0  # at most
 
     @property
     def is_promised(self) -> bool:

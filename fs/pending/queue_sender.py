@@ -82,9 +82,9 @@ class QueueSender:
 
     # --- open files --------------------------------------------------------------------------------------------------
 
-    def add_file(self, request: m.Create, directory_ns: int | None, age_s: float) -> None:
+    def add_file(self, request: m.Create, directory_ns: int | None, age_s: float, acl_bytes: int) -> None:
         """As :meth:`ChangeQueue.add_file`."""
-        self.queue.add_file(request, directory_ns, trio.current_time() + _OPEN_S - age_s)
+        self.queue.add_file(request, directory_ns, trio.current_time() + _OPEN_S - age_s, acl_bytes)
 
     def offer_empty(self, entry: Entry, *, has_more: bool = False) -> None:
         """Let the entry create its file without content."""
@@ -193,6 +193,10 @@ class QueueSender:
     def failure(self) -> ShoalError | None:
         """The error of the last attempt, while the entry that it concerns is still there."""
         return self._failure[0] if self._failure is not None and self.queue.has_up_to(self._failure[1]) else None
+
+    def is_holding_up(self, error: ShoalError) -> bool:
+        """Whether a wait has raised this error on behalf of the entries before it."""
+        return self._failure is not None and self._failure[0] is error
 
     def remove(self, entry: Entry) -> None:
         """The first entry was committed by a command of its own."""

@@ -17,7 +17,7 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import OUTCOME_BYTES_MAX
+from shoalfs.base.limits import STEP_OUTCOMES_BYTES_MAX
 from shoalfs.base.versions import PROMISES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
@@ -45,8 +45,6 @@ if TYPE_CHECKING:
 EARLIER_NS_MAX: Final = 60_000_000_000  # a mount's clock cannot date a step further back: the trash counts from then
 
 _TEXT_MAX: Final = 100  # characters of a refusal
-# No step is tried once the outcomes are this large. The rest is room for one more inode, and for the lists of numbers.
-_OUTCOMES_BYTES_MAX: Final = OUTCOME_BYTES_MAX // 2
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _CREATE: Final = int(m.Op.CREATE)
 _COMMIT_EXTENTS: Final = int(m.Op.COMMIT_EXTENTS)
@@ -66,7 +64,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     size_bytes, was_refused, files_go_on = 0, False, not PROMISES.is_in(context.cluster_version)
     run = FileRun(txn, context)
     for step in request.steps:
-        if size_bytes > _OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
+        if size_bytes > STEP_OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
             break
         outcome = _try(txn, context, step, run, has_name)
         outcomes.append(outcome)
