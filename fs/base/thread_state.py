@@ -23,8 +23,8 @@ _HARMLESS: Final = sum(
 
 
 class Fate(enum.Enum):
-    RUNS = enum.auto()  # or that is unknown
-    EXITS = enum.auto()
+    RUNS = enum.auto()  # or that is unknown; or it exits with 0, on which its parent will rely
+    EXITS = enum.auto()  # with a failure
     KILLED = enum.auto()  # a signal is ending it, or will as soon as its system call returns
 
 
@@ -48,8 +48,12 @@ def fate_of(thread: int) -> Fate:
         if Path("/proc/self").readlink().name != str(os.getpid()):
             return Fate.RUNS
         status = Path(f"/proc/{thread}/task/{thread}/status").read_bytes()
-        flags = int(Path(f"/proc/{thread}/task/{thread}/stat").read_bytes().rpartition(b") ")[2].split()[6])
+        fields = Path(f"/proc/{thread}/task/{thread}/stat").read_bytes().rpartition(b") ")[2].split()
     except OSError:
+        return Fate.RUNS
+    # An exit ends the other threads by a signal. Without the right to trace, wchan and the exit code are both 0.
+    flags, has_wchan, code = int(fields[6]), int(fields[32]), int(fields[49])
+    if flags & _PF_EXITING and not code and (has_wchan or not flags & _PF_SIGNALED):
         return Fate.RUNS
     masks = {name: int(digits, 16) for name, digits in _MASKS.findall(status)}
     pending = masks.get(b"SigPnd", 0) | masks.get(b"ShdPnd", 0)

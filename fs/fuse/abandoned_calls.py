@@ -94,7 +94,8 @@ def _is_no_second_reply(record: logging.LogRecord) -> bool:
 
 
 class AbandonedCalls:
-    """:meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel."""
+    """:meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel.
+    ``interrupt`` gets the number of a SETLKW, and ends its wait."""
 
     def __init__(
         self,
@@ -102,12 +103,14 @@ class AbandonedCalls:
         outages: Outages,
         limit_s: float,
         drop_caches: Callable[[], object],
+        interrupt: Callable[[int], object],
         fate: Callable[[int], Fate] = fate_of,
     ) -> None:
         self._shim = shim
         self._outages = outages
         self._limit_s = limit_s or inf
         self._drop_caches = drop_caches
+        self._interrupt = interrupt
         self._fate = fate
         self._calls: dict[_Key, str] = {}  # all that are in a handler, with its name
         self._seen: dict[_Key, tuple[float, float]] = {}  # of those that wait: since when, and the last look at /proc
@@ -205,7 +208,7 @@ class AbandonedCalls:
                 continue
             self._seen[key], request = (since_s, now_s), _request(key)
             fate = self._fate(request.pid) if request.pid else Fate.RUNS
-            # A process that exits by itself ignores signals from then on, and the results of its closes.
+            # A process that exits ignores signals from then on, and the results of its closes.
             if fate is Fate.KILLED or (fate is Fate.EXITS and is_outage):
                 self._abandon(name, key, errno.EINTR)
                 is_any_ending = True
@@ -218,6 +221,8 @@ class AbandonedCalls:
         request = _request(key)
         is_change = _is_change(name, request)
         self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_change or name in _LOCKING, trio.Event())
+        if name == "setlkw":
+            self._interrupt(request.unique)  # the unlock that it waits for would wait for it
         try:
             self._shim.reply(request.unique, failure, b"")
         except OSError as error:

@@ -394,7 +394,9 @@ def _handlers(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
     )
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
-    abandoned = AbandonedCalls(loader.shim, core.session.outages, limit_s, core.metadata.drop_everything)
+    abandoned = AbandonedCalls(
+        loader.shim, core.session.outages, limit_s, core.metadata.drop_everything, native.interrupt
+    )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
     if mount.held is not None:

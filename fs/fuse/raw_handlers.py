@@ -153,8 +153,7 @@ class NativeOps:
                 return is_answered
         if opcode == Opcode.INTERRUPT:
             number = wire.interrupted(body)
-            if number in self._waiting:
-                self._waiting[number].cancel()
+            self.interrupt(number)
             return number in self._open
         assert self._nursery is not None
         self._open.add(unique)
@@ -167,6 +166,11 @@ class NativeOps:
         else:
             self._nursery.start_soon(self._carry_out, self._handlers[opcode], request)
         return True
+
+    def interrupt(self, unique: int) -> None:
+        """End this request, if it waits for a lock."""
+        if unique in self._waiting:
+            self._waiting[unique].cancel()
 
     async def _carry_out(self, handler: Handler, request: wire.Request) -> None:
         failure, body = errno.EIO, b""

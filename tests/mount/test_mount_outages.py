@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -86,6 +87,31 @@ def test_programs_that_wait_for_the_leader_can_be_killed_and_cost_others_nothing
     logged = (fresh.state / "log/waiting.log").read_text()
     assert "has been waiting for the metadata service" in logged
     assert "ERROR" not in logged, logged
+
+
+def test_an_exit_with_success_waits_for_the_files_that_it_closes(fresh):
+    """`convert input && rm input` relies on that."""
+    fresh.up()
+    point = fresh.mount("waiting", "close=commit")
+    (point / "log").touch()
+    write = "os.write(os.open(str(os.getpid()), os.O_CREAT | os.O_WRONLY), bytes(200_000)); print(flush=True); input()"
+    threads = "import _thread, time; [_thread.start_new_thread(time.sleep, (99,)) for _ in range(4)]"
+    ends = ("os._exit(0)", f"{threads}; os._exit(0)", "os._exit(3)")
+    *succeeding, failed = programs = [prepared(point, f"{write}; {end}") for end in ends]
+    with fresh.unhung():
+        with frozen(fresh, "chunkserver"):
+            for program in programs:
+                program.stdin.write(b"\n")
+                program.stdout.readline()
+            for program in programs:
+                program.stdin.write(b"\n")
+            assert failed.wait(60) == 3
+            time.sleep(1)
+            assert [program.poll() for program in succeeding] == [None, None]
+        for program in programs:
+            program.communicate(timeout=60)
+    assert [(fresh.point / str(program.pid)).stat().st_size for program in succeeding] == [200_000] * 2
+    fresh.umount("waiting")
 
 
 def test_calls_wait_for_chunkservers_or_end_at_the_limit_and_keep_their_bytes(fresh):

@@ -11,6 +11,7 @@ from shoalfs.fs.base.thread_state import Fate
 from shoalfs.fs.fuse import abandoned_calls
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import pyfuse3
+from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.mds.client.outages import Outages
 
 FILE, OTHER = 5, 6
@@ -24,8 +25,11 @@ class Mount:
     def __init__(self, nursery, limit_s=0):
         self.outages, self.back = Outages(trio.current_time, is_hard=True), trio.Event()
         self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
-        calls = AbandonedCalls(self, self.outages, limit_s, lambda: self.drops.append(1), FATES.get)
-        calls.watch(self, {})
+        self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
+        calls = AbandonedCalls(
+            self, self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, FATES.get
+        )
+        calls.watch(self, self.native)
         nursery.start_soon(calls.run)
 
     def __getattr__(self, name):
@@ -89,6 +93,14 @@ async def test_other_programs_are_answered_early_only_in_an_outage(nursery, auto
     with mount.outages.waiting("a server"):
         await trio.sleep(100)
     assert mount.replies == replies
+
+
+async def test_a_wait_for_a_lock_ends_with_its_call(nursery, autojump_clock):
+    mount = Mount(nursery, 5)
+    nursery.start_soon(mount.native[Opcode.SETLKW], Request(Opcode.SETLKW, 8, FILE, 0, 0, LIVING, b""))
+    with mount.outages.waiting("the leader", is_for_leader=True):
+        await trio.sleep(10)
+    assert (mount.replies, mount.interrupted) == ([errno.EIO], [8])
 
 
 async def test_program_that_retries_after_the_limit_cannot_take_all_workers(nursery, autojump_clock, monkeypatch):
