@@ -5,7 +5,9 @@ heartbeat for TARGET_DOWN_MS. Until then every client waits instead of failing. 
 down, until that is given up (:class:`~shoalfs.mds.client.outages.Outages`).
 """
 
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -21,6 +23,19 @@ _FIRST_S: Final = 0.02
 _LONGEST_S: Final = 1.0
 _OUTAGE_PAUSE_S: Final = 10.0  # each attempt asks the leader for the map, and a hundred mounts may be waiting
 _LOOK_S: Final = 0.25
+
+_is_wanted: Final = ContextVar[Callable[[], Awaitable[bool]] | None]("is_wanted", default=None)
+
+
+@contextmanager
+def while_wanted(is_wanted: Callable[[], Awaitable[bool]]) -> Iterator[None]:
+    """Requests in this block, also of its tasks, wait out an outage only while this holds. A chunk that was replaced
+    and deleted looks like one that only an absent target has."""
+    token = _is_wanted.set(is_wanted)
+    try:
+        yield
+    finally:
+        _is_wanted.reset(token)
 
 
 class Backoff(ExitStack):
@@ -45,13 +60,15 @@ class Backoff(ExitStack):
 
     async def outlast(self, away: str) -> bool:
         """As :meth:`next` without the bound, for a request that can succeed once ``away`` is back. Returns False at
-        once if ``away`` is empty, or if this client does not wait out an outage."""
+        once if ``away`` is empty, or if this client does not wait out an outage; see also :func:`while_wanted`."""
         outages = self._metadata.outages
         if not (away and outages.is_hard):
             return False
         self._wait = self._wait or self.enter_context(outages.waiting(away))
         self._wait.what = away
         if not await self.next():
+            if (is_wanted := _is_wanted.get()) is not None and not await is_wanted():
+                return False
             epoch = self._metadata.map.epoch  # a target that returns changes it
             with trio.move_on_after(_OUTAGE_PAUSE_S):
                 while self._metadata.map.epoch == epoch:  # noqa: ASYNC110 - renewals bring the map

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.fs.base.backoff import while_wanted
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -79,9 +80,17 @@ class CommittedReads:
         if isinstance(located.found, bytes):
             return join(start, end, [(start, located.found)])
         extents = extents_of(located.found)
-        read = await settle_all([partial(self._reader.read, extent) for extent in extents])
+        with while_wanted(partial(self._are_linked, start, end, extents)):
+            read = await settle_all([partial(self._reader.read, extent) for extent in extents])
         failure = next((result for result in read if isinstance(result, ShoalError)), None)
         return join(start, end, list(place(extents, read))) if failure is None else failure
+
+    async def _are_linked(self, start: int, end: int, extents: list[Extent]) -> bool:
+        """Whether this range of the file still has their chunks. A merge replaces chunks without any recall."""
+        self._contents.forget()
+        found = await self._fetcher.current(start, end)
+        linked = set() if isinstance(found, bytes) else {one.chunk for one in extents_of(found)}
+        return all(one.chunk in linked for one in extents)
 
     async def extents(self, start: int, end: int) -> list[Extent]:
         """The extents in this range, cut to it; all are of the version that is known when this returns. Raises
@@ -106,9 +115,9 @@ class CommittedReads:
         if start >= self._contents.inode.size_bytes:
             return
         try:
-            found = await self._fetcher.committed(start, min(end, self._contents.inode.size_bytes))
-            spans = [] if isinstance(found, bytes) else found
-            await all_of([partial(self._reader.fetch, span, is_ahead=True) for span in extents_of(spans)])
+            extents = await self.extents(start, end := min(end, self._contents.inode.size_bytes))
+            with while_wanted(partial(self._are_linked, start, end, extents)):
+                await all_of([partial(self._reader.fetch, extent, is_ahead=True) for extent in extents])
         except ShoalError as error:
             self._counters["prefetches_failed"] += 1
             log.debug("readahead of inode %d failed: %s", self._contents.inode.ino, error)

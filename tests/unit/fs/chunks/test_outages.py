@@ -101,3 +101,29 @@ async def test_write_waits_until_its_targets_are_given_up_or_its_session_ends(is
     with trio.fail_after(OUTAGE_S + 60), pytest.raises(SessionGone if is_session_lost else ShoalError):
         await cluster.write()
     assert trio.current_time() >= OUTAGE_S
+
+
+async def test_a_read_does_not_wait_for_a_chunk_that_was_replaced(autojump_clock):
+    cluster, deleted = Cluster(targets=2), set()
+    writer = await new_file(cluster, cluster.mount())
+    cluster.servers.on_put = lambda target, chunk: deleted.add(chunk)
+    await writer.write(0, DATA * 2)
+    await writer.flush(durable=True)
+    cluster.servers.on_put = lambda target, chunk: None
+    reader = cluster.hard_mount().file(cluster.service.inode(writer.ino))
+    for end in (2 * CHUNK, CHUNK):
+        await reader.read(end - 1, 1)
+    reader._services.reader.cache.clear()
+    await writer.write(0, b"n" * CHUNK)
+    await writer.flush(durable=True)
+    before = cluster.service.map
+    down = replace(before.targets[0], state=TargetState.DOWN)
+    cluster.service.map = replace(before, epoch=before.epoch + 1, targets=(down, *before.targets[1:]))
+
+    def on_get(target, chunk):
+        return PeerUnreachable() if target == down.id else ChunkMissing() if chunk in deleted else None
+
+    cluster.servers.on_get = on_get
+    with trio.fail_after(120):
+        assert bytes(await reader.read(0, 10)) == b"n" * 10
+    assert trio.current_time() > 1, "it has met the deleted chunk"
