@@ -14,7 +14,8 @@ from typing import Any, Final, Generic, TypeVar
 import lmdb
 import msgspec
 
-FORMAT: Final = 2  # of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps
+FORMAT: Final = 3
+"""Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them."""
 
 K = TypeVar("K")
 V = TypeVar("V")
