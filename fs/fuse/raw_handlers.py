@@ -8,7 +8,7 @@ ends. The number of tasks is bounded by the threads that call into this mount, a
 import errno
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -175,11 +175,7 @@ class NativeOps:
     async def _carry_out(self, handler: Handler, request: wire.Request) -> None:
         failure, body = errno.EIO, b""
         try:
-            with self._waiting.get(request.unique) or nullcontext() as scope:
-                body = await handler(request)
-                failure = 0
-            if scope is not None and scope.cancelled_caught:
-                failure = errno.EINTR
+            failure, body = 0, await handler(request)
         except Exception as error:
             failure = errno_of(Opcode(request.opcode).name.lower(), f"inode {request.ino}", error)
         finally:
@@ -312,7 +308,8 @@ class NativeOps:
         assert self._locks is not None
         asked = wire.lock(request.body)
         await self._adopt(request, asked.handle)
-        await self._locks.set(asked.handle, _lock(request, asked), wait=wait)
+        interrupted = self._waiting.get(request.unique)
+        await self._locks.set(asked.handle, _lock(request, asked), wait=wait, interrupted=interrupted)
 
 
 def _lock(request: wire.Request, asked: wire.Lock) -> Lock:

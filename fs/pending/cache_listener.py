@@ -122,8 +122,9 @@ class CacheListener:
 def _would_drop_writes(request: Message, error: ShoalError) -> bool:
     """If the file took the error for its own, it would count as refused, or its appends as perhaps applied."""
     if not isinstance(request, m.CommitInline | m.CommitExtents):
-        return False
-    return request.is_promised and (request.append or concerns_one_file(error))
+        return isinstance(request, m.SetAttr) and request.size_bytes == 0 and concerns_one_file(error)  # for O_TRUNC
+    leaves_inode = isinstance(request, m.CommitExtents) and request.inline_version is not None  # also by an append
+    return request.append or leaves_inode or concerns_one_file(error)
 
 
 def _reshapes(request: m.Allocate | m.CloneRange | m.SetAttr) -> bool:

@@ -75,9 +75,10 @@ class FileLocks:
         await self._closed_before(lock.ino)
         return await self._locks.test(lock)
 
-    async def set(self, handle: int, lock: Lock, *, wait: bool) -> None:
+    async def set(self, handle: int, lock: Lock, *, wait: bool, interrupted: trio.CancelScope | None = None) -> None:
         """F_SETLK, F_SETLKW and flock(2). Raises PosixError: EAGAIN if another owner has the lock, EDEADLK, ENOLCK.
-        Cancelled: there is no lock, or it was granted and this returns."""
+        Cancelled: there is no lock, or it was granted and this returns. ``interrupted`` ends only the wait for other
+        owners, with EINTR: a cancelled commit would lose appends."""
         if lock.kind != LockKind.WRITE and self._locks.holds(lock.ino, lock.owner, flock=lock.flock):
             await self._commit(lock.ino)
         if lock.kind == LockKind.UNLOCK:
@@ -88,7 +89,10 @@ class FileLocks:
         if not lock.flock:
             self.handles[lock.ino, lock.owner].add(handle)
         if wait:
-            await self._locks.wait(lock)
+            with interrupted or trio.CancelScope() as waiting:
+                await self._locks.wait(lock)
+            if waiting.cancelled_caught:
+                raise PosixError(errno.EINTR)
         elif await self._locks.set(lock) is not None:
             raise PosixError(errno.EAGAIN)
         with trio.CancelScope(shield=True):
