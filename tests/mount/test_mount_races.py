@@ -15,6 +15,7 @@ SURROUNDINGS = {
     "PID namespace": ("receivers=8", True, ["starved"]),
     "no cached names": ("receivers=8,entry_timeout_ms=0", False, []),
     "expiring names": ("receivers=8,entry_timeout_ms=250", False, ["starved"]),
+    "no cached attributes": ("receivers=8,close=ordered,attr_timeout_ms=0", False, ["exact", "Log", "Directory"]),
     "no opens": ("ro,nolock", False, []),
 }
 

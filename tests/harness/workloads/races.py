@@ -3,9 +3,10 @@
 The writer takes a directory through numbered states. It announces each state before its calls and confirms it after
 them. A reader must find a state between the one confirmed before its calls and the one announced after them.
 
-    python races.py WRITER_DIRECTORY READER_DIRECTORY SECONDS [starved] [RACE...]
+    python races.py WRITER_DIRECTORY READER_DIRECTORY SECONDS [starved] [exact] [RACE...]
 
-The two are one empty directory on two mounts. Prints what was wrong, and then exits with 1.
+The two are one empty directory on two mounts. `exact`: their kernel caches no attributes, so no stat is torn.
+Prints what was wrong, and then exits with 1.
 """
 
 import mmap
@@ -23,8 +24,11 @@ RECORD_BYTES = 24  # so records cross pages
 CHANGES_MIN = 3
 HANG_S = 60
 # Linux marks attributes as valid before it stores them, and stat(2) takes no lock (docs/internals/leases.md, "Limits").
-# Pollers hit that about once in 25,000 changes. The next stat is right, whereas a reply that was installed late stays.
-TORN_STATS_MAX = 2
+# On some processors a poller hits that once in 1,000 changes. The next stat is right unless an interrupt holds up the
+# store, whereas a reply that was installed late stays.
+TORN_STATS_FREE = 3
+CHANGES_PER_TORN_STAT = 250
+TORN_PAUSES_S = (0, 0.005)
 
 
 def record(state: int) -> bytes:
@@ -256,7 +260,7 @@ RACES = {
 }
 
 
-def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool:
+def run(race, here: Path, there: Path, seconds: float, *, starved: bool, is_exact: bool) -> bool:
     """Returns whether all was right."""
     forks, race.sides = multiprocessing.get_context("fork"), (here, there)
     announced, confirmed, ended = (forks.RawValue("q", -1) for _ in range(3))
@@ -280,14 +284,15 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
         if starved and reader % 2:
             os.nice(19)
         together.wait()
-        low, torn_left = -1, TORN_STATS_MAX if reader in getattr(race, "stat_readers", ()) else 0
+        low, torn, may_tear = -1, 0, reader in getattr(race, "stat_readers", ()) and not is_exact
         while not 0 <= ended.value <= low:
             step()
             low = confirmed.value
             found = race.observe(here if race.is_local else there, low, reader)
-            if found < low and torn_left:
-                torn_left -= 1
-                found = race.observe(here if race.is_local else there, low, reader)
+            for pause_s in TORN_PAUSES_S if may_tear else ():
+                if found < low and torn < TORN_STATS_FREE + low // CHANGES_PER_TORN_STAT:
+                    time.sleep(pause_s)
+                    torn, found = torn + 1, race.observe(here if race.is_local else there, low, reader)
             assert low <= found <= announced.value, f"reader {reader} found state {found} after {low} was confirmed"
             step()
 
@@ -312,11 +317,11 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool) -> bool
 
 
 def main(here: str, there: str, seconds: str, *words: str) -> bool:
-    results = []
+    results, how = [], {"starved": "starved" in words, "is_exact": "exact" in words}
     usual = [name for name in RACES if name not in ("SharedNames", "Ranks", "Stripes")]
-    for name in [word for word in words if word != "starved"] or usual:
+    for name in [word for word in words if word not in ("starved", "exact")] or usual:
         top = Path(tempfile.mkdtemp(dir=here))
-        results.append(run(RACES[name](), top, Path(there, top.name), float(seconds), starved="starved" in words))
+        results.append(run(RACES[name](), top, Path(there, top.name), float(seconds), **how))
     return all(results)
 
 

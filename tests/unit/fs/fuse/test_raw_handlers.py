@@ -77,10 +77,13 @@ class Locks:
         self.asked = []
         self.free = trio.Event()
 
-    async def set(self, handle, lock, *, wait):
+    async def set(self, handle, lock, *, wait, interrupted):
         self.asked.append((handle, lock, wait))
         if wait:
-            await self.free.wait()
+            with interrupted:
+                await self.free.wait()
+            if interrupted.cancelled_caught:
+                raise PosixError(errno.EINTR)
 
     async def test(self, lock):
         return self.found
