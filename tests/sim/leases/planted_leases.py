@@ -130,7 +130,7 @@ def a_lease_that_is_called_back_is_used_on(patch: Patch) -> None:
 def written_back_is_said_before_it_is_done(patch: Patch) -> None:
     async def handle(self: Any, request: Any) -> m.WrittenBack:
         self._cache.drop_write(request.ino)
-        self._nursery.start_soon(self._commit_or_drop, request.ino)
+        self._nursery.start_soon(self._commit_kept, request.ino)
         await trio.lowlevel.checkpoint()
         return m.WrittenBack(done=True)
 
@@ -163,7 +163,7 @@ def a_commit_that_was_called_back_ends_with_the_connection(patch: Patch) -> None
             return m.WrittenBack(done=True)
         self._cache.drop_write(request.ino)
         with trio.move_on_after(self._session.ttl_ms * 0.2 / 1000):
-            await self._commit_or_drop(request.ino)
+            await self._commit_kept(request.ino)
         return m.WrittenBack(done=True)
 
     patch.setattr(WriteRecalls, "handle_write_back", handle)
@@ -259,8 +259,8 @@ def appends_are_kept_without_the_lease(patch: Patch) -> None:
 def appends_during_a_commit_count_as_committed(patch: Patch) -> None:
     real = Appends.commit
 
-    async def commit(self: Any, in_doubt: Any, *, durable: bool) -> None:
-        await real(self, in_doubt, durable=durable)
+    async def commit(self: Any, *arguments: Any) -> None:
+        await real(self, *arguments)
         self.clear()
 
     patch.setattr(Appends, "commit", commit)

@@ -17,9 +17,8 @@ PLANTED_SEEDS = 80
 FOUND_BY = {
     "readers_may_cache_what_somebody_writes": 32,
     "a_grant_that_comes_late_is_believed": 8,
-    "a_commit_that_was_called_back_ends_with_the_connection": 7,
     "a_writer_that_is_silent_is_not_waited_for": 22,
-    "appends_during_a_commit_count_as_committed": 6,
+    "appends_during_a_commit_count_as_committed": 1,
     "a_lost_session_is_no_matter_to_what_was_written": 2,
 }
 

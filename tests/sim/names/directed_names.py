@@ -2,6 +2,7 @@
 what these take in one history of a hundred, and in another one after each change of the code."""
 
 import math
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -10,7 +11,7 @@ import trio
 from shoalfs.base.errors import ShoalError
 from sim.broken import Broken
 from sim.leases.file_world import TTL_S
-from sim.names.name_world import NameProgram, NameWorld
+from sim.names.name_world import LARGE, NameProgram, NameWorld
 
 Script = Callable[[NameWorld], Awaitable[None]]
 DIRECTED: dict[str, Script] = {}
@@ -52,6 +53,26 @@ async def a_sync_of_the_directory_forgets_the_compiled_part(world: NameWorld) ->
     await maker.mount.programs.fsyncdir(world.directory)
     if world.calls[-1].told == math.inf:
         raise Broken(f"its directory was synced, and nobody was told: {world.calls[-1]}")
+
+
+class EarlyCloseWorld(NameWorld):
+    ordered_names = ordered_close = True
+
+
+@directed
+async def a_sync_of_the_directory_leaves_bytes_out(world: EarlyCloseWorld) -> None:
+    """The file was open for so long that it was created without them."""
+    programs = (await _granted(world)).mount.programs
+    ino, number = await programs.create(world.directory, b"slow", os.O_RDWR)
+    await trio.sleep(2.0)
+    await programs.write(number, LARGE)
+    await programs.close(number)
+    await programs.fsyncdir(world.directory)
+    world.filled([ino], len(LARGE))
+
+
+WORLDS = {a_sync_of_the_directory_leaves_bytes_out: EarlyCloseWorld}
+"""The others run in a NameWorld."""
 
 
 @directed

@@ -8,7 +8,7 @@ import pytest
 from sim.broken import Broken
 from sim.hunt import hunt
 from sim.leases.file_world import CAUSES, play
-from sim.names.directed_names import DIRECTED
+from sim.names.directed_names import DIRECTED, WORLDS
 from sim.names.name_histories import NameCall, check_names
 from sim.names.name_world import NameWorld, OrderedNameWorld, simulate_names
 from sim.names.planted_names import MISTAKES
@@ -59,10 +59,11 @@ def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 @pytest.mark.parametrize("name", DIRECTED)
 def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, monkeypatch: pytest.MonkeyPatch):
-    play(NameWorld, DIRECTED[name], seed)
+    world = WORLDS.get(DIRECTED[name], NameWorld)
+    play(world, DIRECTED[name], seed)
     MISTAKES[name](monkeypatch)
     with pytest.raises(Broken):
-        play(NameWorld, DIRECTED[name], seed)
+        play(world, DIRECTED[name], seed)
 
 
 @pytest.mark.long

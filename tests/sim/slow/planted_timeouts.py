@@ -41,6 +41,8 @@ def with_losses(commit, *, is_overwritten):
 
 @mistake(with_losses(session_losses.close_a_chunk, is_overwritten=True), "older one has landed")
 def a_commit_goes_on_under_the_next_session(patch):
+    """The leader would also refuse the chunks of another session."""
+    patch.setattr("shoalfs.mds.ops.data.commit_extents._check_reserved", lambda *_: None)
     change = MdsClient.change
     patch.setattr(MdsClient, "change", lambda self, *arguments: change(self, *arguments[:4]))
 
