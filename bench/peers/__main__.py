@@ -128,12 +128,12 @@ class Run:
         self.failures: report.Failures = {}
 
     def measure_all(self) -> None:
-        """Rows with the same servers share a cluster."""
+        """Rows with the same servers share a cluster. A command is not undone, so its rows get their own."""
         if any(row.table == "programs" for row in self.rows.values()):
             programs.make_inputs(self.directory / "inputs", self.arguments.scale, USER)
-        clusters: dict[int, Rows] = {}
+        clusters: dict[tuple[int, str], Rows] = {}
         for key, row in self.rows.items():
-            clusters.setdefault(row.setup.servers, {})[key] = row
+            clusters.setdefault((row.setup.servers, row.setup.command), {})[key] = row
         for chosen in clusters.values():
             with ExitStack() as stack:
                 self._take_turns(self._set_up(chosen, stack), chosen)

@@ -33,7 +33,7 @@ OPTIONS = {
     "memory": ("`memory=256MiB`", Setup(options="memory=256MiB")),
     "expiry": ("`entry_timeout_ms=250`", Setup(options="entry_timeout_ms=250")),
     "uncached": ("`entry_timeout_ms=0,attr_timeout_ms=0`", Setup(options="entry_timeout_ms=0,attr_timeout_ms=0")),
-    "quota": ("a quota", Setup(command="quota set {path} --size 1TiB --files 100M")),  # last: it is not removed
+    "quota": ("a quota", Setup(command="quota set {path} --size 1TiB --files 100M")),
 }
 
 
