@@ -43,13 +43,17 @@ def with_losses(commit, *, is_overwritten):
 def a_commit_goes_on_under_the_next_session(patch):
     """The leader would also refuse the chunks of another session."""
     patch.setattr("shoalfs.mds.ops.data.commit_extents._check_reserved", lambda *_: None)
+    commands_name_no_session(patch)
+
+
+def commands_name_no_session(patch):
     change = MdsClient.change
     patch.setattr(MdsClient, "change", lambda self, *arguments: change(self, *arguments[:4]))
 
 
 @mistake(with_losses(session_losses.sync_a_chunk, is_overwritten=False), "a write is lost")
 def fsync_confirms_what_was_dropped_meanwhile(patch):
-    a_commit_goes_on_under_the_next_session(patch)
+    commands_name_no_session(patch)
     leave = CommitLock.__aexit__
 
     async def without_check(self, *arguments):
