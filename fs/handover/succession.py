@@ -20,6 +20,7 @@ from functools import partial
 from itertools import count
 from typing import Final, NamedTuple, NoReturn
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import SessionGone, ShoalError
@@ -37,6 +38,7 @@ from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.new_inodes import with_attributes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.meta.step_records import RecordedFile
 from shoalfs.fs.native.interface import MadeCopies, Tables
@@ -227,7 +229,11 @@ class Succession(Handover):
         journal, pending = self.files.journal, self._parts.pending
         pending.inherit(left := self.steps.take(journal.inodes))
         for file in (entry.request for entry in left.entries if isinstance(entry, RecordedFile)):
-            if (given := file.attributes) is None or given.mtime_ns is None:
+            if (given := file.attributes) is not None and (data := self._table.find(file.ino)) is not None:
+                # Its handle was recorded before these were set, and the commit takes the times that it shows.
+                kept = msgspec.structs.replace(given, mtime_ns=None) if data.is_dirty else given
+                data.attributes_set(with_attributes(data.committed_inode, kept, 0), mtime=False)
+            if given is None or given.mtime_ns is None:
                 continue
             if journal.is_written_since(file.ino, given.mtime_ns, given.ctime_ns):
                 pending.written(file.ino)

@@ -193,6 +193,18 @@ def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, open
     assert is_locked(mnt / "locked", fcntl.flock)
 
 
+@pytest.mark.parametrize("data", [b"", b"data"])
+def test_times_that_were_set_on_an_open_new_file_survive(held: Held, mnt: Path, opened, data: bytes):
+    (held.point / "d").mkdir()
+    server, fds = held.status.server, [opened(held.point / f"d/{number}") for number in range(3)]
+    for fd in fds:
+        os.write(fd, data)
+        os.utime(fd, ns=(1, 2))
+    os.kill(server, signal.SIGKILL)
+    held.wait_serving(takeovers=1)
+    assert {(one.st_atime_ns, one.st_mtime_ns) for one in map(os.stat, (mnt / "d").iterdir())} == {(1, 2)}
+
+
 def test_closed_files_with_chunks_survive_and_are_not_written_again_once_committed(held: Held, mnt: Path):
     chance, contents = random.Random(1), {}
     for takeovers in (1, 2):
