@@ -168,6 +168,8 @@ class Operations(pyfuse3.Operations):
     def _entry_timeout(self, parent: int, name: bytes, seen: Inode | None) -> float:
         """How long the kernel may cache that the name leads to this inode (None: that it does not exist)."""
         directory = self._ino(parent)
+        if seen is not None:
+            self._vfs.repeats.single(directory, name, seen)
         if not self._kernel.keeps_names:
             self._vfs.repeats.name(directory, name, seen)
             return 0.0

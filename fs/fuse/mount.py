@@ -425,6 +425,7 @@ async def _answer_kernel(
             native.prompt.make_way = waiter.make_way
         if resumed is None:
             kernel.attach(descriptor, root.node)
+        core.cache.shared.withdraw_all()  # they were offered under the cluster's numbers
         mount.handles.node_of = int if root == Root() else root.node  # the former is several times as fast
         mount.handles.inode_of = root.inode
 

@@ -85,6 +85,7 @@ class LeaseCache:
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
         on_trimmed: Callable[[InodeId], object] = lambda ino: None,
         share: float = 1.0,
+        shared: SharedInodes | None = None,
     ) -> None:
         self.share = share
         self.has_quotas = False  # as the leader has reported with the last write lease
@@ -111,7 +112,7 @@ class LeaseCache:
         # so
         # they have a bound of their own.
         self.filled: set[InodeId] = set()
-        self.shared = SharedInodes()
+        self.shared = shared or SharedInodes()
         self.directories = LeasedDirectories()
 
     # --- using -------------------------------------------------------------------------------------------------------

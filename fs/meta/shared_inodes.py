@@ -1,10 +1,13 @@
 """SharedInodes: what this mount caches of inodes that others keep changing (docs/internals/sharing.md). Pure.
 
-That is their rights, and single names (`mds/leases/partial_leases.py`). Neither the kernel nor the native extension
-gets a copy, so a recall of them disturbs no other program. Callers check the lease clock.
+That is their rights, and single names (`mds/leases/partial_leases.py`). The kernel gets no copy, so a recall of them
+disturbs no other program. Callers check the lease clock.
+
+The native extension answers the stats of a directory while it is **offered**. Its time and its count of stats are then
+there, so the offer is withdrawn before either is used here, and before the rights change.
 """
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -32,8 +35,16 @@ class Rights:
     leader_ns: int = 0
     sent_s: float = 0.0
     received_s: float = 0.0
-    stats: int = 0
+    stats_left: int = CONTENDED_READS_MAX
     is_unsure: bool = False  # whether its size counts a change of this mount twice
+
+    @property
+    def until_s(self) -> float:
+        return self.received_s + _CLOCK_S
+
+    def at(self, time_ns: int) -> Inode:
+        """The directory, as a stat shows it then."""
+        return replace(self.inode, nlink=_UNKNOWN_LINKS, mtime_ns=time_ns, ctime_ns=time_ns)
 
     def leader_time_ns(self, now_s: float) -> tuple[int, int]:
         """The least and the most that it shows now."""
@@ -46,15 +57,32 @@ class _Leased:
     names: dict[bytes, InodeId] = field(default_factory=dict)
 
 
+class NoCopies:
+    """In place of `fs/meta/shared_copies.py`."""
+
+    def offer(self, rights: Rights, shown_ns: int) -> None:
+        """Answer stats of the directory, with later times than this."""
+
+    def withdraw(self, ino: InodeId) -> tuple[int, int] | None:
+        """The last time that was shown, and the stats that are left. None: the offer was not taken."""
+        return None
+
+    def drop_names(self, names: Sequence[tuple[InodeId, bytes | None]]) -> None:
+        """None: all of that directory."""
+
+
 class SharedInodes:
     """That a directory is ``in`` here is only a hint that names may be claimed. ``leased``: the inodes that are
     certainly shared; the kernel may cache no name in them. Beyond the bounds the oldest is forgotten."""
 
-    def __init__(self) -> None:
+    def __init__(self, copies: NoCopies | None = None) -> None:
+        self._copies = copies or NoCopies()
+        self._offered: dict[InodeId, Rights] = {}
+        self._withheld: Counter[InodeId] = Counter()  # no zero entries
         self._hints: dict[InodeId, int] = {}  # each with the leader's time of this mount's last claim
         self._leased: dict[InodeId, _Leased] = {}
         self._changing: Counter[_Name] = Counter()  # no zero entries
-        self._shown_ns = OrderedDict[InodeId, int]()  # outlasts the leases, for a new leader
+        self._shown_ns: dict[InodeId, int] = {}  # outlasts the leases, for a new leader
         self.leased = self._leased.keys()
 
     def __contains__(self, directory: InodeId) -> bool:
@@ -66,11 +94,14 @@ class SharedInodes:
         if not is_shared:
             self._hints.pop(directory, None)
             return
+        if claimed_ns:
+            self._withdraw(directory)
         self._hints[directory] = max(self._hints.get(directory, 0), claimed_ns)
         if len(self._hints) > _COUNT_MAX:
             del self._hints[next(iter(self._hints))]
 
     def learn_rights(self, rights: Rights) -> None:
+        self._withdraw(rights.inode.ino)
         entry = self._entry(rights.inode.ino)
         if entry.rights is None or not rights.inode.is_dir or entry.rights.leader_ns <= rights.leader_ns:
             entry.rights = rights
@@ -78,6 +109,7 @@ class SharedInodes:
             self._note_shown(rights.inode.ino, rights.leader_ns)
         entry.names.pop(WHOLE_FILE, None)
         self.note(rights.inode.ino, is_shared=rights.inode.is_dir)
+        self._offer(rights.inode.ino)
 
     def learn_name(self, directory: InodeId, name: bytes, ino: InodeId) -> None:
         if (directory, name) not in self._changing:
@@ -86,7 +118,8 @@ class SharedInodes:
     def _entry(self, ino: InodeId) -> _Leased:
         if ino not in self._leased:
             if len(self._leased) >= _COUNT_MAX:
-                del self._leased[next(iter(self._leased))]
+                self.recalled((oldest := next(iter(self._leased)),))
+                self._copies.drop_names(((oldest, None),))
             self._leased[ino] = _Leased()
         return self._leased[ino]
 
@@ -104,48 +137,84 @@ class SharedInodes:
     def resized(self, directory: InodeId, entries: int, sent_s: float) -> None:
         """A mutation that this mount sent at that time has added so many. Only the changes of others may lag."""
         if (rights := self._rights(directory)) is not None:
+            self._withdraw(directory)
             rights.is_unsure |= rights.received_s >= sent_s
             rights.inode = replace(rights.inode, size_bytes=max(0, rights.inode.size_bytes + entries))
+            self._offer(directory)
 
     # --- times -------------------------------------------------------------------------------------------------------
 
     def request(self, ino: InodeId, session: SessionId) -> GetAttr:
         """With what this mount has answered by itself."""
-        answered = (0, 0) if (rights := self._rights(ino)) is None else (rights.inode.version, rights.stats)
+        self._withdraw(ino)
+        rights = self._rights(ino)
+        answered = (0, 0) if rights is None else (rights.inode.version, CONTENDED_READS_MAX - rights.stats_left)
         return GetAttr(ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0))
 
     def stat(self, ino: InodeId, before_s: float, wall_ns: int, after_s: float) -> Inode | None:
         """A directory with running times (`mds/leases/running_times.py`): this machine's time of day, which was read
         between those two moments, as far as the leader's can be the same. None: the leader has to be asked."""
-        rights = self._rights(ino)
-        if rights is None or not rights.inode.is_dir or rights.leader_ns < self._hints.get(ino, 0):
+        self._withdraw(ino)
+        if (rights := self._running(ino)) is None or after_s > rights.until_s:
             return None
-        if rights.is_unsure or rights.stats >= CONTENDED_READS_MAX or after_s - rights.received_s > _CLOCK_S:
-            return None
-        rights.stats += 1
+        rights.stats_left -= 1
         now_ns = min(max(wall_ns, rights.leader_time_ns(before_s)[0]), rights.leader_time_ns(after_s)[1])
         now_ns = max(now_ns, self._shown_ns.get(ino, 0) + 1)
         self._note_shown(ino, now_ns)
-        return replace(rights.inode, nlink=_UNKNOWN_LINKS, mtime_ns=now_ns, ctime_ns=now_ns)
+        self._offer(ino)
+        return rights.at(now_ns)
+
+    def _running(self, ino: InodeId) -> Rights | None:
+        """Those from which a stat may be answered."""
+        rights = self._rights(ino)
+        if rights is None or not rights.inode.is_dir or rights.leader_ns < self._hints.get(ino, 0):
+            return None
+        return rights if rights.stats_left and not rights.is_unsure else None
 
     def _note_shown(self, ino: InodeId, time_ns: int) -> None:
-        self._shown_ns[ino] = max(time_ns, self._shown_ns.pop(ino, 0))
+        self._shown_ns[ino] = max(time_ns, self._shown_ns.get(ino, 0))
         if len(self._shown_ns) > SHOWN_REPORTED_MAX:
-            self._shown_ns.popitem(last=False)
+            del self._shown_ns[min(self._shown_ns, key=self._shown_ns.__getitem__)]
 
-    def ahead_s(self, inos: Iterable[InodeId], now_s: float) -> float:
+    def ahead_s(self, inos: Collection[InodeId], now_s: float) -> float:
         """How long the leader's clock may need to pass all times that were shown of these."""
+        self._withdraw(*inos)
         known = ((rights, self._shown_ns[ino]) for ino in self._shown_ns.keys() & inos if (rights := self._rights(ino)))
         return max((shown_ns + 1 - rights.leader_time_ns(now_s)[0] for rights, shown_ns in known), default=0) / 1e9
 
     def shown(self) -> Collection[tuple[InodeId, int]]:
+        self.withdraw_all()
         return self._shown_ns.items()
+
+    # --- offers ------------------------------------------------------------------------------------------------------
+
+    def withhold(self, ino: InodeId, *, begins: bool) -> None:
+        """Python has to see the stats of the directory, until each beginning has had its end."""
+        self._withdraw(ino)
+        if count := self._withheld.pop(ino, 0) + (1 if begins else -1):
+            self._withheld[ino] = count
+
+    def withdraw_all(self) -> None:
+        self._withdraw(*self._offered)
+
+    def _offer(self, ino: InodeId) -> None:
+        if ino not in self._withheld and (rights := self._running(ino)) is not None:
+            self._offered[ino] = rights
+            self._copies.offer(rights, self._shown_ns.get(ino, rights.leader_ns))
+
+    def _withdraw(self, *inos: InodeId) -> None:
+        for ino in inos:
+            if (rights := self._offered.pop(ino, None)) is not None and (state := self._copies.withdraw(ino)):
+                shown_ns, rights.stats_left = state
+                self._note_shown(ino, shown_ns)
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
     @contextmanager
     def changing(self, names: Sequence[_Name]) -> Iterator[None]:
         """Encloses a mutation of this mount, which ends its leases on these names without a recall."""
+        if cached := [name for name in names if name[1] != WHOLE_FILE and self.name(*name)]:
+            self._copies.drop_names(cached)
         self.drop(names)
         self._changing.update(names)
         try:
@@ -165,8 +234,11 @@ class SharedInodes:
     def recalled(self, inos: Iterable[InodeId]) -> None:
         """The leader names these among the directories of a recall, also files."""
         for ino in self.leased & inos:
+            self._withdraw(ino)
             del self._leased[ino]
 
     def clear(self) -> None:
+        self.withdraw_all()
+        self._copies.drop_names([(ino, None) for ino in self._leased])
         self._hints.clear()
         self._leased.clear()

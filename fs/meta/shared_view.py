@@ -23,6 +23,7 @@ class SharedView:
         self._left_s = left_s
         self._is_in_doubt = is_in_doubt
         self.clock = clock
+        self.withhold = inodes.withhold
 
     def learn(self, asking: Asking, inode: Inode, sent_s: float, *, is_whole: bool = False) -> None:
         """The reply to a request of that time has leased the rights."""

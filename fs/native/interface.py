@@ -39,6 +39,9 @@ OUTSIDERS_MAX: Final = 16
 
 _NOTHING_SET = (None,) * 6
 
+LeaderClock = tuple[int, float, float, float]
+"""A time of the leader in nanoseconds; on the clock of leases, the two moments that enclose it, and its expiry."""
+
 
 class Part(IntFlag):
     """What the extension may answer from the record of an inode (`fs/native/cache/records.h`)."""
@@ -130,6 +133,17 @@ class Records(Protocol):
     def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
         """From now on the name refers to the inode with these attributes (a struct fuse_attr), or does not exist if
         they are empty. False if there is no memory."""
+
+    def offer_single(self, parent: int, name: bytes, node: int, /) -> None:
+        """A name in a shared directory, which the kernel may not cache. The inode's attributes are offered apart."""
+
+    def offer_shared(
+        self, node: int, attributes: bytes, is_bare: bool, clock: LeaderClock, shown_ns: int, stats_left: int, /
+    ) -> None:
+        """A shared directory that is not offered yet (`fs/native/cache/shared.h`). No invalidation ends this."""
+
+    def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
+        """Returns what has become of ``shown_ns`` and ``stats_left``; None: it was not there."""
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         """Set the attributes of the inode, a struct fuse_attr."""
@@ -490,6 +504,17 @@ class NothingNative(Tables):
 
     def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
         return False
+
+    def offer_single(self, parent: int, name: bytes, node: int, /) -> None:
+        pass
+
+    def offer_shared(
+        self, node: int, attributes: bytes, is_bare: bool, clock: LeaderClock, shown_ns: int, stats_left: int, /
+    ) -> None:
+        pass
+
+    def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
+        return None
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         pass

@@ -46,6 +46,7 @@ class Attributes:
         self._kernel = core.kernel
         self._changing = core.changing
         self.before_unconditional_reply = core.changing.before_unconditional_reply
+        self.single_name = core.cache.shared.name
         self._pending = pending
         self.access_times = access_times
 

@@ -54,7 +54,7 @@ class CacheCheck:
                 yield f"inode {ino}: {Part(parts).name}: {problem}"
         for parent, name, node, is_loaded in names:
             directory = inode_of(parent)
-            cached = core.cache.name(directory, name)
+            cached = core.cache.shared.name(directory, name) or core.cache.name(directory, name)
             if recalled is None or directory in recalled.directories or (directory, name) in recalled.names:
                 yield f"name {name!r} in {directory} has outlasted its recall"
             elif cached is UNKNOWN and not is_loaded:

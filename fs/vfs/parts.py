@@ -29,6 +29,8 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
+from shoalfs.fs.meta.shared_copies import SharedCopies
+from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.fs.meta.step_records import StepRecords
 from shoalfs.fs.native.interface import Active
 from shoalfs.fs.pending.changes import Modes, PendingChanges
@@ -160,7 +162,12 @@ class Parts:
             session.locks.lease_ended(ino)
 
         cache = LeaseCache(
-            handles.invalidator.invalidate, handles.invalidator.evict_names, revoke, kernel.forget_attributes, share
+            handles.invalidator.invalidate,
+            handles.invalidator.evict_names,
+            revoke,
+            kernel.forget_attributes,
+            share,
+            SharedInodes(SharedCopies(handles)),
         )
         replies = RepliesInFlight(kernel, handles.native, options.clock)
         changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino))

@@ -27,6 +27,12 @@ class RepeatedAnswers:
         if self._attributes.name_left_s(directory, name, ino) and (inode is None or self._is_steady(inode)):
             self._handles.offer_name(directory, name, b"" if inode is None else wire.attributes(inode))
 
+    def single(self, directory: InodeId, name: bytes, inode: Inode) -> None:
+        """As :meth:`name`, if it is leased in a shared directory. No kernel may cache that."""
+        if self._attributes.single_name(directory, name) == inode.ino:
+            self._handles.native.offer_single(self._handles.node_of(directory), name, inode.ino)
+            self.attributes(inode)
+
     def attributes(self, inode: Inode) -> None:
         """The inode has these attributes."""
         if self._is_steady(inode):

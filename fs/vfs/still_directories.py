@@ -20,9 +20,13 @@ class StillDirectories:
 
     def open(self, handle: int, ino: InodeId, thread: int) -> None:
         self._by_handle[handle], self.opened[ino, thread] = (ino, thread), handle
+        self._metadata.shared.withhold(ino, begins=True)
 
     def close(self, handle: int) -> None:
-        if (key := self._by_handle.pop(handle, None)) is not None and self.opened.get(key) == handle:
+        if (key := self._by_handle.pop(handle, None)) is None:
+            return
+        self._metadata.shared.withhold(key[0], begins=False)
+        if self.opened.get(key) == handle:
             del self.opened[key]
 
     async def before_stat(self, ino: InodeId, thread: int) -> None:

@@ -61,6 +61,26 @@ def test_tar_finds_no_change_right_after_ranks_have_saved(mnt, there, tmp_path):
     assert (done.returncode, done.stderr) == (0, b"")
 
 
+@pytest.mark.parametrize("options", ["receivers=4", "entry_timeout_ms=250"])
+def test_paths_through_a_shared_subdir_mount_show_each_change(cluster, mnt, options):
+    top = cluster.mount("shared-root", f"subdir=/{mnt.name},{options}")
+    try:
+        for number in range(8):
+            ((mnt, top)[number % 2] / str(number)).mkdir()
+        for number in range(8):
+            changer, old, new = (mnt, top)[number % 2], str(number), f"new{number}"
+            assert all((top / old).is_dir() for _ in range(3))
+            before = top.stat()
+            (changer / old).rename(changer / new)
+            assert top.stat().st_mtime_ns > before.st_mtime_ns
+            assert ((top / old).exists(), (top / new).exists()) == (False, True)
+            changer.chmod(mode := 0o750 + number)
+            assert (top.stat().st_mode & 0o777, before.st_ino) == (mode, mnt.stat().st_ino)
+            (changer / f"file{number}").write_bytes(b"x")
+    finally:
+        cluster.umount("shared-root")
+
+
 @pytest.mark.parametrize("size", [100, 3000, 300_000])
 def test_sendfile_from_an_open_file_follows_its_size(mnt, there, size):
     """It requests no attributes."""

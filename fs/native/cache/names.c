@@ -1,6 +1,7 @@
 #include "cache/names.h"
 
 #include "cache/expiring.h"
+#include "cache/shared.h"
 #include "core/session.h"
 
 #define SHOWN_MARGIN_S 2 /* for rounding, and because the kernel counts from when the program runs again */
@@ -37,15 +38,17 @@ bool answer_lookup(struct session *session, struct request *request)
 {
     size_t length = strnlen(request->body, request->size);
     struct name_record *name = name_find(&session->records, request->header.nodeid, request->body, length);
+    struct fuse_entry_out *entry = &request->reply.entry;
+    const struct shared_directory *shared = NULL;
     struct inode_record *inode;
 
     if (!name || !name->is_valid || length == request->size || request->left_s <= 0)
         return false;
     inode = show(session, request, name->node);
-    if (name->node && !inode)
+    if (name->node && !inode && !(shared = shared_find(session, request, name->node)))
         return false;
-    if (inode && session->opens.are_refused) {
-        if (!name->is_loaded || inode->opens == UINT_MAX)
+    if (name->node && session->opens.are_refused) {
+        if (!inode || !name->is_loaded || inode->opens == UINT_MAX)
             return false;
         inode->opens++;
     }
@@ -55,10 +58,18 @@ bool answer_lookup(struct session *session, struct request *request)
         session->counts.lookups++;
         name->is_used = true;
     }
-    reply_entry(request, &session->leases, inode ? &inode->attr : NULL);
+    if (shared) {
+        reply_entry(request, &session->leases, &shared->attr);
+        split_seconds(0, &entry->attr_valid, &entry->attr_valid_nsec);
+    } else {
+        reply_entry(request, &session->leases, inode ? &inode->attr : NULL);
+    }
     if (inode)
-        request->reply.entry.attr.uid = (uint32_t)shown_owner(session, request, inode);
-    expiring_grant(session, request, length);
+        entry->attr.uid = (uint32_t)shown_owner(session, request, inode);
+    if (name->is_single)
+        split_seconds(0, &entry->entry_valid, &entry->entry_valid_nsec);
+    else
+        expiring_grant(session, request, length);
     return true;
 }
 
@@ -67,7 +78,7 @@ bool answer_getattr(struct session *session, struct request *request)
     const struct inode_record *inode = show(session, request, request->header.nodeid);
 
     if (!inode)
-        return false;
+        return answer_shared_getattr(session, request);
     reply_attributes(request, &session->leases, &inode->attr);
     request->reply.attr.attr.uid = (uint32_t)shown_owner(session, request, inode);
     return true;
@@ -89,12 +100,18 @@ static bool may_be_absent(const char *name)
     return !begins(name, "trusted.shoal.") && name[strlen(name) - 1] != '.';
 }
 
+static bool is_bare(const struct session *session, const struct request *request)
+{
+    const struct shared_directory *shared = shared_find(session, request, request->header.nodeid);
+
+    return shared ? shared->is_bare : inode_with(&session->records, request->header.nodeid, PART_XATTRS) != NULL;
+}
+
 bool answer_xattr(struct session *session, struct request *request)
 {
     struct fuse_getxattr_in asked;
 
-    if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0 ||
-        !inode_with(&session->records, request->header.nodeid, PART_XATTRS))
+    if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0 || !is_bare(session, request))
         return false;
     if (request->header.opcode == FUSE_GETXATTR) {
         const char *name = request->body + sizeof asked;

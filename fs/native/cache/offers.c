@@ -12,22 +12,37 @@ static void put_attributes(struct session *session, uint64_t node, const struct 
         inode_offer_attributes(&session->records, node, attr, PART_ATTRIBUTES);
 }
 
+static bool is_name(const char *bytes, Py_ssize_t length)
+{
+    return length && length <= NAME_BYTES_MAX && !memchr(bytes, 0, (size_t)length);
+}
+
+static struct name_record *name_for_offer(struct records *records, uint64_t parent, const char *bytes, size_t length)
+{
+    struct name_record *name = name_find(records, parent, bytes, length);
+
+    return name ? name : name_add(records, parent, bytes, length, false);
+}
+
+static void publish_name(struct records *records, struct name_record *name, uint64_t node, bool is_single)
+{
+    mutex_lock(&records->lock);
+    name->node = node;
+    name->is_single = is_single;
+    name->is_valid = true;
+    mutex_unlock(&records->lock);
+}
+
 static bool put_name(struct session *session, uint64_t parent, const char *bytes, size_t length,
                      const struct fuse_attr *attr)
 {
-    struct records *records = &session->records;
-    struct name_record *name = name_find(records, parent, bytes, length);
+    struct name_record *name = name_for_offer(&session->records, parent, bytes, length);
 
-    if (!name)
-        name = name_add(records, parent, bytes, length, false);
     if (!name || name->is_loaded)
         return name != NULL;
     if (attr->ino)
         put_attributes(session, attr->ino, attr);
-    mutex_lock(&records->lock);
-    name->node = attr->ino;
-    name->is_valid = true;
-    mutex_unlock(&records->lock);
+    publish_name(&session->records, name, attr->ino, false);
     return true;
 }
 
@@ -40,10 +55,28 @@ static PyObject *offer_name(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "Ky#y#", &parent, &bytes, &length, &attributes, &size))
         return NULL;
-    if ((size && size != sizeof attr) || !length || length > NAME_BYTES_MAX || memchr(bytes, 0, (size_t)length))
+    if ((size && size != sizeof attr) || !is_name(bytes, length))
         return PyErr_Format(PyExc_ValueError, "a name, and a struct fuse_attr or nothing");
     memcpy(&attr, attributes, (size_t)size);
     return PyBool_FromLong(put_name(session_of(module), parent, bytes, (size_t)length, &attr));
+}
+
+static PyObject *offer_single(PyObject *module, PyObject *args)
+{
+    struct records *records = &session_of(module)->records;
+    unsigned long long parent, node;
+    struct name_record *name;
+    const char *bytes;
+    Py_ssize_t length;
+
+    if (!PyArg_ParseTuple(args, "Ky#K", &parent, &bytes, &length, &node))
+        return NULL;
+    if (!node || !is_name(bytes, length))
+        return PyErr_Format(PyExc_ValueError, "a name, and the inode that it leads to");
+    name = name_for_offer(records, parent, bytes, (size_t)length);
+    if (name && !name->is_loaded)
+        publish_name(records, name, node, true);
+    Py_RETURN_NONE;
 }
 
 static PyObject *offer_attributes(PyObject *module, PyObject *args)
@@ -182,6 +215,7 @@ static PyObject *keep_names(PyObject *module, PyObject *args)
 PyMethodDef offers_methods[] = {
     {"offer", offer, METH_VARARGS, NULL},
     {"offer_name", offer_name, METH_VARARGS, NULL},
+    {"offer_single", offer_single, METH_VARARGS, NULL},
     {"offer_attributes", offer_attributes, METH_VARARGS, NULL},
     {"offer_listed", offer_listed, METH_VARARGS, NULL},
     {"offer_bare", offer_bare, METH_VARARGS, NULL},

@@ -54,6 +54,7 @@ struct name_record {
     bool is_ending; /* the invalidation in progress ends it */
     bool is_loaded, in_cache; /* the latter: Inode.in_cache of the loaded file */
     bool is_marked; /* as in_cache */
+    bool is_single; /* in a shared directory: the kernel may not cache it */
     bool is_prefetched; /* use */
     atomic_bool is_used; /* use: since eviction last passed it */
     char bytes[]; /* not NUL-terminated */

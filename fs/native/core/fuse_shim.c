@@ -35,6 +35,7 @@
 #include "cache/offers.h"
 #include "cache/opens.h"
 #include "cache/reader_links.h"
+#include "cache/shared.h"
 #include "cache/unloaded.h"
 #include "core/askers.h"
 #include "core/current.h"
@@ -370,6 +371,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,      names_methods,
         offers_methods,         opens_methods,         reads_methods,      trace_methods,      unloaded_methods,
         expiring_methods,       gathering_methods,     known_methods,      misses_methods,     reader_links_methods,
+        shared_methods,
     };
     PyObject *module;
 

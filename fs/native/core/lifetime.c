@@ -46,6 +46,7 @@ void session_end(struct session *session)
     gathering_end(&session->gathering);
     opens_end(&session->opens);
     records_clear(&session->records);
+    hash_table_clear(&session->shared, free);
     unloaded_clear(&session->unloaded);
     dirents_end(&session->dirents);
     expiring_end(&session->expiring);

@@ -100,6 +100,7 @@ class CompiledPart:
     opened_lately: set[int] = field(default_factory=set)
     names: dict[tuple[int, bytes], int] = field(default_factory=dict)  # the inodes that they lead to; 0: none
     attributes: dict[int, bytes] = field(default_factory=dict)  # of inodes
+    shared: dict[int, tuple[int, int]] = field(default_factory=dict)  # it answers nothing from these
     bare: set[int] = field(default_factory=set)
     asked: set[int] = field(default_factory=set)  # threads that have
     number: int = OPENED_NATIVELY
@@ -183,6 +184,17 @@ class CompiledPart:
         if attributes:
             self.offer_attributes(node_of(attributes), attributes)
         return True
+
+    def offer_single(self, parent: int, name: bytes, node: int, /) -> None:
+        if self._loaded_as(parent, name) is None:
+            self.names[parent, name] = node
+
+    def offer_shared(self, node, attributes, is_bare, clock, shown_ns, stats_left, /) -> None:
+        assert node not in self.shared
+        self.shared[node] = shown_ns, stats_left
+
+    def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
+        return self.shared.pop(node, None)
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         if node not in self.granted:

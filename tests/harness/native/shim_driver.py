@@ -27,6 +27,7 @@ from harness.native.shim_driver_opens import (
     check_reads,
     check_table,
 )
+from harness.native.shim_driver_shared import check_shared
 from harness.native.shim_driver_writes import check_writes
 from harness.native.shim_session import (
     ALLOW_MMAP,
@@ -323,6 +324,7 @@ def main(path: str) -> None:
     check_reads(shim, session)
     check_names(shim, session)
     check_bare(shim, session)
+    check_shared(shim, session)
     check_askers(shim, session)
     check_table(shim, session)
     check_serving(shim, session)

@@ -15,6 +15,7 @@ import sys
 from collections import Counter
 
 from harness.native import shim_driver_makes as k
+from harness.native import shim_driver_shared
 from harness.native.shim_driver_reads import load_file
 from harness.native.shim_session import (
     FOREVER_S,
@@ -94,6 +95,9 @@ class Fuzzer:
             lambda: shim.invalidate((), [(node, None)], Part.ATTRIBUTES),
             lambda: shim.offer_attributes(node, attributes(node)),
             lambda: shim.offer_bare([node]),
+            lambda: shim.offer_single(node, name, rng.choice(_NODES) or 1),
+            lambda: shim_driver_shared.offer(shim, node),
+            lambda: shim.withdraw_shared(node),
             lambda: shim.invalidate([node], (), Part.XATTRS),
             lambda: shim.make_in(node, [name], -1, -1, b""),
             lambda: shim.make_no_more(node) or shim.make_in(node, [], -1, -1, b""),

@@ -1,0 +1,33 @@
+"""SharedCopies: what the native extension answers of shared directories (`fs/native/cache/shared.h`)."""
+
+from collections.abc import Sequence
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.shared_inodes import NoCopies, Rights
+from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.native.interface import Part
+
+
+class SharedCopies(NoCopies):
+    def __init__(self, handles: OpenHandles) -> None:
+        self._handles = handles
+
+    def offer(self, rights: Rights, shown_ns: int) -> None:
+        if (node := self._node(rights.inode.ino)) is None:
+            return
+        inode, clock = rights.at(shown_ns), (rights.leader_ns, rights.sent_s, rights.received_s, rights.until_s)
+        self._handles.native.offer_shared(
+            node, wire.attributes(inode), inode.is_bare, clock, shown_ns, rights.stats_left
+        )
+
+    def withdraw(self, ino: InodeId) -> tuple[int, int] | None:
+        return None if (node := self._node(ino)) is None else self._handles.native.withdraw_shared(node)
+
+    def _node(self, ino: InodeId) -> int | None:
+        """None: it is the cluster's root, whose number the kernel uses for a mounted subdirectory."""
+        node = self._handles.node_of(ino)
+        return node if self._handles.inode_of(node) == ino else None
+
+    def drop_names(self, names: Sequence[tuple[InodeId, bytes | None]]) -> None:
+        self._handles.invalidator.invalidate((), names, Part.ATTRIBUTES)
