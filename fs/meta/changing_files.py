@@ -15,6 +15,9 @@ sends the WRITE, so programs may see the new bytes, and the pages may then be dr
 bytes of a WRITE that is still waiting, as for a lease. One that the kernel has yet to send cannot be known. But it runs
 one write(2) of a file at a time, so a WRITE drops those of its pages that were read since the previous one.
 
+Lock files and logs are opened only for writing, and get no pages. Of such a **pageless** file nothing is dropped, until
+a READ or WRITE shows otherwise: posix_fadvise(2) reads through any handle.
+
 No notification lowers the size. That is left to replies and to short reads (`fs/fuse/reads_in_progress.py`).
 """
 
@@ -97,7 +100,8 @@ class ChangingFiles:
         self._find = find
         self._files: dict[InodeId, _KernelState] = {}
         self.inodes = self._files.keys()
-        self._unleased: set[InodeId] = set()
+        self.unleased: set[InodeId] = set()  # files of which the kernel has pages that no recall may end
+        self._pageless: set[InodeId] = set()
         self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}  # since the last WRITE, of files with writers
         self._writes: dict[InodeId, Write] = {}
         self._dropping_range: dict[InodeId, trio.Event] = {}
@@ -111,7 +115,7 @@ class ChangingFiles:
         if ino in self._files:
             return
         self._handles.on_watched(ino)
-        self._files[ino] = state = _KernelState()
+        self._files[ino] = state = _KernelState(has_pages=ino not in self._pageless)
         if (file := self._find(ino)) is not None:
             inode, state.foreign_changes = file.inode, (ref(file), file.foreign_changes)
         if inode is not None:
@@ -121,7 +125,19 @@ class ChangingFiles:
     def recalled(self, ino: InodeId, inode: Inode | None) -> None:
         """As :meth:`watch`, and have the pages dropped: mappings and splice(2) use them without any request."""
         self.watch(ino, inode)
-        self._drop_pages(ino)
+        if ino not in self._pageless:
+            self._drop_pages(ino)
+
+    def opening(self, ino: InodeId, *, wants_pages: bool) -> bool:
+        """An open begins, and counts as a handle. Returns whether the file is pageless: then the reply has to make the
+        kernel drop what it has from earlier opens."""
+        if wants_pages:
+            if ino in self._pageless and ino in self._files:
+                self._drop_pages(ino)  # the earlier opener may have yet to
+            self._pageless.discard(ino)
+        elif self._handles.holders(ino) == 1 and ino not in self._files:
+            self._pageless.add(ino)
+        return ino in self._pageless
 
     def opened(self, inode: Inode) -> None:
         """The kernel has just checked the permissions, so it has them even if a recall came before they were known."""
@@ -132,15 +148,16 @@ class ChangingFiles:
         """The newest attributes are leased, so a recall precedes the next change."""
         if (inode := self._observe(ino)) is not None and self._is_up_to_date(inode):
             del self._files[ino]
-        self._unleased.discard(ino)
+        self.unleased.discard(ino)
 
     def closed(self, ino: InodeId) -> bool:
         """Returns whether the kernel may have outdated pages, or too small a size."""
         inode = self._observe(ino)
         is_outdated = self.kernel.is_forgetting(ino) if inode is None else not self._is_up_to_date(inode)
         self._files.pop(ino, None)
+        self._pageless.discard(ino)
         self._read_ranges.pop(ino, None)
-        self._unleased.discard(ino)
+        self.unleased.discard(ino)
         return is_outdated
 
     def has_shrunk(self, ino: InodeId) -> bool:
@@ -151,11 +168,12 @@ class ChangingFiles:
 
     def filling(self, ino: InodeId, *, is_leased: bool = True) -> None:
         """A READ or WRITE leaves pages in the kernel."""
+        self._pageless.discard(ino)
         if self._observe(ino) is None:
             return
         self._files[ino].has_pages = True
         if not is_leased:
-            self._unleased.add(ino)
+            self.unleased.add(ino)
             self._pollers.unpark()
 
     def expect_writes(self, ino: InodeId) -> None:
@@ -170,6 +188,7 @@ class ChangingFiles:
 
     def reading(self, ino: InodeId, start: int, end: int) -> None:
         """A READ takes these bytes."""
+        self._pageless.discard(ino)
         if (ranges := self._read_ranges.get(ino)) is not None:
             self._handles.end_gathering()  # one may have begun while the READ waited
             ranges.append((start, end))
@@ -227,17 +246,13 @@ class ChangingFiles:
         if not is_misplaced:
             await self._wait_for_pages(ino, _PAGES_S)
 
-    def unleased(self) -> list[InodeId]:
-        """The files of which the kernel has pages that no recall may end."""
-        return list(self._unleased)
-
     async def wait_for_unleased(self) -> None:
-        while not self._unleased:
+        while not self.unleased:
             await self._pollers.park()
 
     def _drop_pages(self, ino: InodeId) -> None:
         self._files[ino].has_pages = False
-        self._unleased.discard(ino)
+        self.unleased.discard(ino)
         self.kernel.forget_pages(ino)
 
     def _is_dropping(self, ino: InodeId) -> bool:
@@ -273,6 +288,8 @@ class ChangingFiles:
                 await self.update_kernel(ino, is_for_read=True)
 
     async def _wait_for_replies(self, inode: Inode) -> None:
+        if not self._is_held_back(inode):
+            return
         with trio.move_on_after(_REPLIES_S):
             while self._is_held_back(inode):  # noqa: ASYNC110 - no event says that a thread has run
                 await trio.sleep(_POLL_S)

@@ -98,7 +98,7 @@ class Attributes:
         while True:
             await self._changing.wait_for_unleased()
             await trio.sleep(_POLL_S)
-            for ino in self._changing.unleased():
+            for ino in list(self._changing.unleased):
                 try:
                     if not (await self.stat(ino)).nlink:
                         self._kernel.recalled((ino,))  # without a lease, its removal had no recall

@@ -23,6 +23,7 @@ from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.changing_files import with_writes
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
@@ -102,6 +103,8 @@ class OpenFiles:
             only_appends = flags & (os.O_ACCMODE | os.O_APPEND | os.O_TRUNC) == os.O_WRONLY | os.O_APPEND
             is_contended = ino in self._metadata.contended or ino in self._cache.shared.leased
             needs_bytes = not (only_appends and is_contended)  # else the leader finds the end
+            wants_pages = needs_bytes and flags & (os.O_ACCMODE | os.O_TRUNC) != os.O_WRONLY | os.O_TRUNC
+            is_pageless = self._changing.opening(ino, wants_pages=wants_pages)
             inode, inline = self._open_here(who, ino, flags, needs_bytes=needs_bytes) if may_know else None, None
             is_scanned = inode is None and flags & os.O_ACCMODE != os.O_WRONLY and self._scans.missed(ino)
             if is_scanned and not flags & (os.O_ACCMODE | os.O_TRUNC):
@@ -113,7 +116,7 @@ class OpenFiles:
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
                 raise PosixError(errno.EPERM, "the file is sealed")
             is_open = self._handles.holders(ino) > self._opening[ino]
-            keep = not file.is_mixed and (ino in self.fresh or self._pages.still_good(inode))
+            keep = not (is_pageless or file.is_mixed) and (ino in self.fresh or self._pages.still_good(inode))
             if is_open:
                 self._attributes.seen(inode)
             file.refresh(inode, inline)
@@ -186,7 +189,7 @@ class OpenFiles:
         access = flags & os.O_ACCMODE
         if inode is None or not self._session.ids.may_open(who, inode, access != os.O_WRONLY, access != os.O_RDONLY):
             return None
-        if ino in self._handles.unlinking or (needs_bytes and not self._has_bytes(inode)):
+        if ino in self._handles.unlinking or (needs_bytes and not self._has_bytes(inode, reads=access != os.O_WRONLY)):
             return None
         taken_back = self._releases.take_back(ino)
         if taken_back is None:
@@ -196,13 +199,16 @@ class OpenFiles:
         self.opens_here += 1
         return inode
 
-    def _has_bytes(self, inode: m.Inode) -> bool:
-        """Whether everything else is known that an open would fetch."""
+    def _has_bytes(self, inode: m.Inode, *, reads: bool = True) -> bool:
+        """Whether everything else is known that an open would fetch. A reader misses even an empty file, which may
+        start the prefetch of its directory."""
         fetched = self._scans.take(inode)  # in any case: only a FileData notices that a chunk has moved
         table = self._file_table
         file = table.file(inode) if inode.ino in table.plain.created else table.find(inode.ino)
         if (file is not None and file.is_complete(inode)) or table.written.get(inode) is not None:
             return True
+        if fetched is None and not (reads or inode.size_bytes):
+            fetched = FetchedFile(inode, b"", ())
         if fetched is None or not inode.is_file:
             return False
         table.file(inode).fetched(inode, fetched.data, fetched.extents)

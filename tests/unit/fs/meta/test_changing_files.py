@@ -55,3 +55,20 @@ async def test_a_reader_does_not_rely_on_the_reply_to_an_append_of_its_own_mount
     await two.vfs.files.write(number, 2, b"34")
     await two.vfs.attributes.update_kernel(ino, is_for_read=True)
     assert sizes[-1] == 4
+
+
+@pytest.mark.parametrize("use", ["none", "write", "read ahead", "open before", "open after"])
+async def test_pages_of_a_lock_file_are_dropped_only_if_it_can_have_any(mounts, use):
+    one, two, _ = mounts
+    ino = await one.write_file(b"lock", b"12")
+    number, _ = await two.open(b"lock", os.O_WRONLY | os.O_TRUNC)
+    if use == "write":
+        await two.vfs.files.write(number, 0, b"3")
+    elif use == "read ahead":
+        await two.vfs.files.read(number, 0, 4096, fills_pages=True)
+    elif use == "open before":
+        await two.open(b"lock", os.O_RDONLY)
+    await one.write_file(b"lock", b"45")
+    if use == "open after":
+        await two.open(b"lock", os.O_RDONLY)
+    assert (ino in two.kernel.pages) == (use != "none")
