@@ -62,10 +62,11 @@ class Merger:
             return None
         return tail.inline_extent(part.offset_bytes, part.data) if self._watch_tail() and self.tail.has_room else None
 
-    def linked(self, extents: Sequence[Extent]) -> None:
-        """A commit of this client has linked these extents."""
+    def linked(self, extents: Sequence[Extent], *, append: bool) -> None:
+        """A commit of this client has linked these extents. Appenders all write to the same place, so each counts only
+        what it has added: one of them merges, however many they are."""
         inode, last = self._contents.inode, extents[-1]
-        before, self._pieces = self._pieces, inode.extents
+        before, self._pieces = inode.extents - len(extents) if append else self._pieces, inode.extents
         if last.is_inline:
             self.tail.add(last)
             self._watch_tail()

@@ -328,6 +328,26 @@ async def test_commit_of_chunks_in_falling_order_is_checked_for_merges(nursery, 
     assert "merges" in mount.counters
 
 
+async def test_one_of_many_appenders_merges(nursery, autojump_clock) -> None:
+    world = World()
+    mounts = [world.mount() for _ in range(8)]
+    first = await new_file(world, mounts[0])
+    await first.append(noise(CHUNK))
+    files, asked = [await world.opened(mount, first.ino) for mount in mounts], []
+
+    async def merge(start, end):
+        asked.append(start)
+        return 0
+
+    for mount, file in zip(mounts, files, strict=True):
+        file.merger.merge = merge
+        nursery.start_soon(mount.run)
+    for file in files * 3:
+        await file.append(noise(CHUNK // 2))
+    await trio.sleep(1)
+    assert len(asked) == 1
+
+
 async def test_read_of_a_file_that_changes_during_every_fetch_succeeds() -> None:
     world = World()
     writer, data = await new_file(world, world.mount()), noise(2 * CHUNK)
