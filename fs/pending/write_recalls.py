@@ -37,6 +37,8 @@ log = logging.getLogger("shoal.fs.write_recalls")
 
 _AGAIN_S: Final = 0.1
 
+_Result = tuple[m.WrittenBack, list[InodeId]]  # with the files that may have been committed for it
+
 
 @dataclass(slots=True)
 class _Work:
@@ -70,6 +72,7 @@ class WriteRecalls:
         self._kernel = core.kernel
         self._handles = core.handles
         self._changing = core.changing
+        self._kernel_names = core.changing.replies.names
         self._queue = queue
         self._native = native
         self._commits = commits
@@ -101,14 +104,24 @@ class WriteRecalls:
         write is committed.
 
         The commit continues if this call is cancelled (the connection broke, or the leader is gone), or replies that it
-        needs more time.
+        needs more time. The reply must be sent in the step in which this returns: a lease that it releases unasked
+        could be requested again.
         """
-        session = self._session
-        if request.session != session.session:
+        if request.session != self._session.session:
             return m.WrittenBack(done=True)
-        ino, others = request.ino, request.others
-        if request.look is not None:
-            return await self._look(ino, request.look.name)
+        wanted = None
+        if request.look is None:
+            reply, committed = await self._write_back(request)
+        elif (wanted := self._claimed(request.ino, request.look.name)) is not None:
+            reply, committed = await self._commit_claimed(request.ino, wanted)
+        else:
+            reply, committed = await self._look(request.ino, request.look.name)
+        # The commit may have brought no lease for a directory that a step has made, so no recall of it would come.
+        await self._kernel_names.wait_out((), within_s=1.0)
+        return replace(reply, released=(*reply.released, *self._released(committed, wanted)))
+
+    async def _write_back(self, request: m.WriteBack) -> _Result:
+        session, ino, others = self._session, request.ino, request.others
         if ino != m.ALL_WRITES:
             self._directories.recalled(ino)
             for one in (ino, *others):
@@ -127,15 +140,36 @@ class WriteRecalls:
                 for one in (ino, *work.reply.released):
                     self._owed.discard(one)
                     self._ranges.committed(one)
-                return replace(work.reply, released=(*work.reply.released, *self._released(made)))
-        return m.WrittenBack(done=False, progress=self._progress())
+                return work.reply, made
+        return m.WrittenBack(done=False, progress=self._progress()), []
 
-    def _released(self, files: list[InodeId]) -> list[InodeId]:
-        """Those whose RELEASE may travel with the reply that is sent in this step. Their reader is next."""
+    def _claimed(self, directory: InodeId, name: bytes | None) -> InodeId | None:
+        ino = self._queue.files.named.get((directory, name or b""))
+        return ino if ino is not None and self._queue.files[ino].has_claim else None
+
+    async def _commit_claimed(self, directory: InodeId, ino: InodeId) -> _Result:
+        """Another client reads this file. The other claims stay, so programs go on with the next files meanwhile."""
+        made = self._queue.files.made_in(directory)
+        try:
+            await self._commits.commit_these((ino,))
+        except ShoalError as error:
+            log.debug("inode %d is not committed for its reader, so a recall follows: %s", ino, error)
+            return m.WrittenBack(done=False), []
+        return m.WrittenBack(done=True), made
+
+    def _released(self, files: list[InodeId], wanted: InodeId | None) -> list[InodeId]:
+        """Those whose write leases end with the reply that is sent in this step, because their reader is next: the
+        closed ones, and ``wanted`` even if it is open."""
         session = self._session
         if session.has_doubtful or session.locks.has_unsent:
             return []
         closed = [ino for ino in files if ino in self._releases and not self._handles.is_held(ino)]
+        if wanted is not None and wanted in files and wanted not in closed:
+            self._handles.end_gathering()
+            if self._keeps_nothing(wanted):
+                self._end_leases(wanted)
+                self._owed.discard(wanted)
+                closed.append(wanted)
         return [ino for ino in closed if ino not in self._cache.writes and self._keeps_nothing(ino)]
 
     def _progress(self) -> int:
@@ -224,25 +258,24 @@ class WriteRecalls:
             return {*self._queue.inodes, *self._queue.files.directories}
         return set()
 
-    async def _look(self, ino: InodeId, name: bytes | None) -> m.WrittenBack:
+    async def _look(self, ino: InodeId, name: bytes | None) -> _Result:
         """Another client reads the directory. Without the directory in the reply, a recall follows."""
         self._native.take(ino)
         directory = self._view.under_lease(ino)
         if directory is None or not self._directories.is_busy(ino):
-            return m.WrittenBack(done=False)
+            return m.WrittenBack(done=False), []
         shown, child = self._view.with_own_changes(directory), self._cache.name(ino, name) if name else UNKNOWN
         if isinstance(child, int) and (child in self._queue or child in self._queue.files):
             await self._commits.commit_all_in(ino)  # the leader would ask for that next, and then for the file
             self._entries.release_own()
             await self._session.locks.publish()
             if (file := InodeId(child)) in self._releases and file not in self._cache.writes:
-                is_free = self._keeps_nothing(file) and not self._session.has_doubtful
-                return m.WrittenBack(True, shown, file, released=(file,) if is_free else ())
+                return m.WrittenBack(True, shown, file), [file]
         if name is not None:
-            return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0))
+            return m.WrittenBack(True, shown, None if isinstance(child, Unknown) else child or InodeId(0)), []
         is_done = await self._commits.commit_all_in(ino)
         self._entries.release_own()
-        return m.WrittenBack(is_done, shown)
+        return m.WrittenBack(is_done, shown), []
 
     def _drop_born_below(self, directory: InodeId) -> None:
         """The recall may be for a quota. The leader cannot recall directories that waiting steps make, and in each of

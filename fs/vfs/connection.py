@@ -81,12 +81,7 @@ class Dispatcher:
 
     async def _write_back(self, call: Call, request: m.WriteBack, payload: memoryview) -> m.WrittenBack:
         await self._ledger.wait_restored()
-        if not self.parts:
-            return m.WrittenBack(done=True)
-        written = await self.parts.pending.handle_write_back(request)
-        # The commit may have brought no lease for a directory that a step has made, so no recall of it would come.
-        await self.parts.core.metadata.replies.names.wait_out((), within_s=1.0)
-        return written
+        return await self.parts.pending.handle_write_back(request) if self.parts else m.WrittenBack(done=True)
 
     async def _list_written(self, call: Call, request: m.InodeList, payload: memoryview) -> m.InodeList:
         """Report to the leader which of these files are open for writing here."""

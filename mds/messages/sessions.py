@@ -312,8 +312,10 @@ class Look(Message, frozen=True):
 class WriteBack(Message, frozen=True):
     """The leader recalls a write lease: commit the written bytes of this inode, or the files that were created in it,
     and keep no more of them without a new lease or claim. With ``look`` a busy holder may keep the lease: it then
-    reports what its programs see, and commits only for a listing. For ALL_WRITES, from cluster version 10 on: commit
-    all that was changed under any lease or claim before the first request with this ``serial``, and keep the leases.
+    reports what its programs see, and commits only for a listing; of claims it commits just that name. For ALL_WRITES,
+    from cluster version 10 on: commit all that was changed under any lease or claim before the first request with this
+    ``serial``, and keep the leases.
+
     ``others``: these leases are recalled too, but the reply does not wait for their commits."""
 
     session: SessionId

@@ -179,8 +179,8 @@ def the_holder_reports_only_what_is_committed(patch):
     real = WriteRecalls._look
 
     async def look(self, ino, name):
-        seen = await real(self, ino, name)
-        return m.WrittenBack(seen.done, self._cache.inode(ino), seen.child and 0)
+        seen, committed = await real(self, ino, name)
+        return m.WrittenBack(seen.done, self._cache.inode(ino), seen.child and 0), committed
 
     patch.setattr(WriteRecalls, "_look", look)
 
