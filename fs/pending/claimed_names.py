@@ -8,6 +8,7 @@ The leader counts each claim as a file. So a create that cannot use its claim gi
 another way.
 """
 
+import math
 import time
 
 from msgspec.structs import replace
@@ -62,8 +63,13 @@ class ClaimedNames:
         allowed = self._view.allowed_in(directory, request) if is_valid and has_room else None
         if allowed is not None and can_be_made(directory, request.mode, self._session.map):
             self._native.may_exist(request.parent, request.name)
-            return self._creates.add_asked(directory, replace(allowed, ino=wanted.ino), time.time_ns(), None)
+            made = self._creates.add_asked(directory, replace(allowed, ino=wanted.ino), time.time_ns(), None)
+            self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
+            return made
         await self._metadata.read_in_session(m.CLAIM, replace(claim, unused=wanted.ino))
+        # Cached attributes of the directory count the claim, as may those in replies that are still to be processed.
+        self._metadata.recalls.drop((), (request.parent,), keeps_kernel_names=True)
+        self._cache.shared.resized(request.parent, -1, -math.inf)
         return None
 
     async def rename(self, request: m.Rename) -> InodeId | None:
@@ -71,6 +77,8 @@ class ClaimedNames:
         parent, old, new = request.parent, (request.parent, request.name), (request.parent, request.new_name)
         ino = self.name(*old)
         if isinstance(ino, Unknown) or request.new_parent != parent or request.flags & ~m.RenameFlags.NOREPLACE:
+            return None
+        if self._cache.shared.name(*new) is not None:
             return None
         self._native.take_closed()
         if not self.is_shared(parent) or not self._queue.may_amend(self._queue.files[ino]):
