@@ -31,6 +31,7 @@ ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open 
 
 log = logging.getLogger("shoal.fs.entry_leases")
 
+_WRITTEN_ONCE: Final = 2  # the data version of such a file
 _HELD_S: Final = 2.0
 _LOOK_S: Final = 0.25
 
@@ -70,10 +71,15 @@ class EntryLeases:
 
     def closed(self, ino: InodeId) -> bool:
         """The last handle on the file is closed. Returns whether its write lease is kept. Not under a quota, which the
-        leader has to check at an open, nor in a shared directory, where no step could use it."""
+        leader has to check at an open. In a shared directory only further writes could use it, so there the file must
+        have been written to more than once."""
         cache = self._cache
         inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
-        if inode is not None and inode.parent in cache.shared:
+        if (
+            inode is not None
+            and inode.parent in cache.shared
+            and self._queue.shown(inode).data_version <= _WRITTEN_ONCE
+        ):
             inode = None
         has_name = inode is not None and self._queue.shown(inode).nlink and ino not in self._queue.files
         if has_name and self.has_room and not cache.has_quotas and ino not in self._releases:
