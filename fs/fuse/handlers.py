@@ -325,7 +325,7 @@ class Operations(pyfuse3.Operations):
             if flags & pyfuse3.RENAME_EXCHANGE:
                 await expiring.wait_out([old, new], _MOVED_S)
             else:
-                is_leased = moved is not None and bool(self._vfs.attributes.name_left_s(*new, moved))
+                is_leased = bool(self._vfs.attributes.name_left_s(*new, moved)) or self._vfs.moved.covers(moved, new)
                 await expiring.moved(ctx.pid, old, new, is_leased=is_leased, within_s=_MOVED_S)
         self._vfs.changed(*{old[0], new[0]})
 

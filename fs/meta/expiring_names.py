@@ -60,6 +60,7 @@ class ExpiringNames:
         self._node_of: Callable[[InodeId], int] = int
         self._after: Countdown = after_kernel_timeout
         self._paused: dict[int, _Pause] = {}
+        self._inherited: _Pause | None = None  # any recall may concern one of those (`fs/meta/moved_names.py`)
         self._ticks = 0
         self._moved_tick = -math.inf  # when a cached name last changed its directory
 
@@ -74,6 +75,8 @@ class ExpiringNames:
         """``is_inherited``: the kernel may have any name from the mount's previous process."""
         if not self.timeout_s and self._native.expire_names(timeout_s, is_inherited):
             self.timeout_s, self._node_of, self._after = timeout_s, node_of, after
+            if is_inherited:
+                self._inherited = _Pause(0, [], after(timeout_s))
 
     def grant(self, thread: int, directory: InodeId, names: list[bytes], left_s: float) -> float:
         """How long the kernel may cache these names, which are leased for ``left_s`` and sent in this step."""
@@ -103,8 +106,7 @@ class ExpiringNames:
             return
         asked = [(_ALL, None)] if names is None else [(self._node_of(directory), name) for directory, name in names]
         pauses = {self._pause(node) for node, name in asked if self._native.name_age(node, name) <= RECENT_TICKS}
-        if _ALL in self._paused:
-            pauses.add(self._paused[_ALL])
+        pauses.update(filter(None, (self._paused.get(_ALL), self._inherited)))
         limit_s = trio.current_time() + within_s
         while pauses:
             if (left_s := max([self._left_s(pause, limit_s) for pause in pauses])) <= 0:

@@ -30,6 +30,7 @@ from shoalfs.fs.meta.contended_files import ContendedFiles
 from shoalfs.fs.meta.invalidation import Names, Recalls
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
+from shoalfs.fs.meta.moved_names import MovedNames
 from shoalfs.fs.meta.op_effects import Effects, added_entries, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.reader_leases import ReaderLeases
@@ -129,6 +130,7 @@ class MetadataCache:
         self._used: set[InodeId] = set()
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self.readers = ReaderLeases(session, cache, self.left_s)
+        self.moved = MovedNames(self.known, self.left_s, clock)
         self.contended = ContendedFiles(clock)
         self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
         self._asking_to_write: dict[InodeId, trio.Event] = {}
@@ -322,6 +324,8 @@ class MetadataCache:
 
     async def _listed(self, asking: Asking, request: m.ReadDir) -> m.Listing:
         listing = (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
+        if listing.leased:
+            self._cache.shared.note(request.ino, is_shared=False)
         self._entries.learn(asking, request.ino, listing, is_first=not request.cookie)
         return listing
 
@@ -525,10 +529,15 @@ class MetadataCache:
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._listener.revoke(directory)
         ahead_s = self._cache.shared.ahead_s(request.directories, self._clock())
+        moved = self.moved.of(request.inodes)
         overtaken = await self.recalls.recall(request)
+        if moved:
+            self._kernel.forget_names()
         if ahead_s > 0:
             await trio.sleep(min(ahead_s, _AHEAD_S_MAX))  # or the leader's next time could be an earlier one
-        await self._wait_for_replies(overtaken, [*request.names, *((ino, None) for ino in request.directories)])
+        names: Names = [*request.names, *moved.values(), *((ino, None) for ino in request.directories)]
+        await self._wait_for_replies(overtaken, names)
+        self.moved.ended(moved)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         self._handles.registered.update(opens)

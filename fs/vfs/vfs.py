@@ -57,6 +57,7 @@ class Vfs:
         self.begin_unlinks = pending.begin_unlinks
         self.fetch_named = scans.fetch_named
         self.replies = core.metadata.replies
+        self.moved = core.metadata.moved
         self.kernel = core.kernel
         self._cache = core.cache
         self._metadata = core.metadata
@@ -163,8 +164,10 @@ class Vfs:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
         is_uncached = was_uncached and self._cache.shared.leased >= {parent, new_parent}
-        if not is_uncached and not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
-            self.kernel.forget_names()  # the kernel has moved the entry with its timeout
+        has_timeout = not is_uncached or renamed.moved.ino in self.moved  # with which the kernel moves the entry
+        is_unleased = has_timeout and not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino)
+        if is_unleased and not self.moved.add(request, renamed.moved):
+            self.kernel.forget_names()
         await self._replaced(renamed)
         self.changed(*(inode.ino for inode in (renamed.moved, renamed.other) if inode is not None))
         return renamed.moved.ino

@@ -9,10 +9,11 @@ as if it were applied.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from shoalfs.base.errors import BadMessage
+from shoalfs.base.errors import BadMessage, DamagedRecord
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND, NAME_BYTES_MAX
 from shoalfs.base.method import Message
@@ -110,7 +111,9 @@ def restore(txn: ReadTxn, request: m.RestoreTrash, found: WriteSet) -> None:
 def apply_repair(txn: ReadTxn, request: m.ApplyRepair, found: WriteSet) -> None:
     for key in (*(key for key, _ in request.put), *request.delete):
         if key[:1] == b"D" and len(key) > 9:
-            found.names.add((InodeId(keys.first_field(key)), keys.name_of(key)))
+            found.names.add(name := (InodeId(keys.first_field(key)), keys.name_of(key)))
+            with suppress(DamagedRecord):  # such a row may be what is repaired
+                _add(found, child_of(txn, *name))
         if key[:1] in b"DEILXCAO" and len(key) >= 9:
             found.inodes.add(InodeId(keys.first_field(key)))
     if request.nameless:

@@ -11,7 +11,7 @@ import random
 import struct
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -217,17 +217,18 @@ class Kernel:
             self._unlinked(name, inode)
 
     @_system_call
-    async def rename(self, directory: int, old: bytes, new: bytes) -> None:
-        async with self._changing(directory):
+    async def rename(self, directory: int, old: bytes, new: bytes, target: int = 0) -> None:
+        async with self._changing(directory), self._changing(target) if target else nullcontext():
+            target = target or directory
             if (moved := await self._lookup((directory, old))).inode is None:
                 raise PosixError(errno.ENOENT)
-            replaced = (await self._lookup((directory, new), is_forced=self.machine.is_recent)).inode
-            await self._request("rename", directory, old, directory, new, 0)
+            replaced = (await self._lookup((target, new), is_forced=self.machine.is_recent)).inode
+            await self._request("rename", directory, old, target, new, 0)
             moved.inode.invalidate()
             if replaced is not None:
-                self._unlinked((directory, new), replaced)
+                self._unlinked((target, new), replaced)
             self._dentries.pop((directory, old), None)
-            self._dentries[directory, new] = moved
+            self._dentries[target, new] = moved
 
     def _unlinked(self, name: Name, inode: Inode) -> None:
         inode.discard_replies()

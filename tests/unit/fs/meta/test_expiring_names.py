@@ -113,6 +113,7 @@ async def test_names_that_lose_their_lease_delay_any_wait(autojump_clock):
 
 async def test_successor_waits_for_names_of_its_predecessor(autojump_clock):
     assert await Mount(is_inherited=True).waited([(HERE, b"any")]) == TIMEOUT_S
+    assert await Mount(is_inherited=True).waited([]) == TIMEOUT_S, "one may have been moved under the lease of an inode"
 
 
 def test_kernel_timeout_never_ends_early():
