@@ -111,6 +111,11 @@ class SharedInodes:
         self.note(rights.inode.ino, is_shared=rights.inode.is_dir)
         self._offer(rights.inode.ino)
 
+    def learn_leased(self, inode: Inode) -> None:
+        """Its rights are leased, but a change has overtaken them. Their recall need not disturb the kernel's names."""
+        if inode.is_dir:
+            self._entry(inode.ino)
+
     def learn_name(self, directory: InodeId, name: bytes, ino: InodeId) -> None:
         if (directory, name) not in self._changing:
             self._entry(directory).names[name] = ino
@@ -133,6 +138,13 @@ class SharedInodes:
     def rights_of(self, ino: InodeId) -> Inode | None:
         """Its size, times and link count may be outdated."""
         return None if (rights := self._rights(ino)) is None else rights.inode
+
+    def whole_file(self, ino: InodeId) -> Inode | None:
+        """The present attributes. Each use counts as a stat, so that the leader learns when leases would pay."""
+        if not self.name(ino, WHOLE_FILE) or (rights := self._rights(ino)) is None or not rights.stats_left:
+            return None
+        rights.stats_left -= 1
+        return rights.inode
 
     def resized(self, directory: InodeId, entries: int, sent_s: float) -> None:
         """A mutation that this mount sent at that time has added so many. Only the changes of others may lag."""

@@ -27,7 +27,11 @@ class SharedView:
 
     def learn(self, asking: Asking, inode: Inode, sent_s: float, *, is_whole: bool = False) -> None:
         """The reply to a request of that time has leased the rights."""
-        if asking.may_learn_inode(inode.ino) and inode.ino not in asking.directories:
+        if asking.everything or inode.ino in asking.directories:
+            return
+        if not asking.may_learn_inode(inode.ino):
+            self._inodes.learn_leased(inode)
+        else:
             self._inodes.learn_rights(Rights(inode, inode.ctime_ns, sent_s, self.clock()))
             if is_whole:
                 self.learn_name(asking, inode.ino, WHOLE_FILE, inode.ino)
@@ -37,8 +41,7 @@ class SharedView:
             self._inodes.learn_name(directory, name, ino)
 
     def whole_file(self, ino: InodeId) -> Inode | None:
-        """The present attributes."""
-        return self.rights_of(ino) if self._inodes.name(ino, WHOLE_FILE) else None
+        return self._inodes.whole_file(ino) if ino in self._inodes.leased and self._left_s() else None
 
     def rights_of(self, ino: InodeId) -> Inode | None:
         return self._inodes.rights_of(ino) if ino in self._inodes.leased and self._left_s() else None
@@ -49,6 +52,6 @@ class SharedView:
         return inode if inode is not None and inode.is_dir else None
 
     def stat(self, ino: InodeId) -> Inode | None:
-        if ino not in self._inodes.leased or not self._left_s():
+        if self.directory(ino) is None:
             return None
         return self._inodes.stat(ino, self.clock(), time.time_ns(), self.clock())

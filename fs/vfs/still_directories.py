@@ -19,6 +19,8 @@ class StillDirectories:
         self.opened: dict[tuple[InodeId, int], int] = {}
 
     def open(self, handle: int, ino: InodeId, thread: int) -> None:
+        if self._metadata.known(ino) is not None:
+            return  # the kernel may answer the fstat, and a later request would be taken for it
         self._by_handle[handle], self.opened[ino, thread] = (ino, thread), handle
         self._metadata.shared.withhold(ino, begins=True)
 

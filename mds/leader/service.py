@@ -89,13 +89,6 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
 
-def _recalls_first(request: Any) -> bool:
-    """See :meth:`WriteLeases.recall_first`."""
-    if type(request) is m.GetAttr:
-        return request.is_by_handle or request.ends_sharing
-    return type(request) is m.LeaseFree and request.recalls
-
-
 def _settled_before(
     store: Readable, coherence: Coherence, request: Any
 ) -> tuple[SessionId, Iterable[tuple[InodeId, bytes | None]]]:
@@ -103,7 +96,7 @@ def _settled_before(
     :meth:`Coherence.settle`. A listing need not show files that were created after its first page."""
     if type(request) is m.Lookup:
         if request.parent in coherence.sharing.inodes:
-            return request.session, _name_and_file(store, request)
+            return request.session, _name_and_file(store, coherence, request)
         return request.session, ((request.parent, request.name),)
     if type(request) is m.LookupMany and request.session:
         return request.session, request.items
@@ -114,13 +107,13 @@ def _settled_before(
     return request.session, ((request.ino, None if type(request) is m.ReadDir and not request.cookie else ATTRIBUTES),)
 
 
-def _name_and_file(store: Readable, request: m.Lookup) -> Iterator[tuple[InodeId, bytes]]:
+def _name_and_file(store: Readable, coherence: Coherence, request: m.Lookup) -> Iterator[tuple[InodeId, bytes]]:
     """In a shared directory, a small file that is about to be opened comes with its name, even if it is new."""
     yield request.parent, request.name
     if request.with_content:
         with store.read() as txn:
             ino = child_of(txn, request.parent, request.name)
-        file = None if ino is None else _find(store, ino)
+        file = _find(store, ino) if ino is not None and coherence.must_settle(request.session, ino) else None
         if file is not None and file.is_file and file.size_bytes <= CLOSED_BYTES_MAX:
             yield file.ino, ATTRIBUTES
 
@@ -276,7 +269,7 @@ class MdsService:
         before."""
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
-            if _recalls_first(request):
+            if self._writes.needs_recall(request):
                 await self._writes.recall_first(call, request)
             await self._lead_with_room(request)
             if (reply := await self._look(function, call, request)) is not None:
@@ -318,7 +311,7 @@ class MdsService:
                 if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
                     raise NotLeader(self._log.leader_address())
                 return False
-            if self._must_make_room(request) or _recalls_first(request):
+            if self._must_make_room(request) or self._writes.needs_recall(request):
                 return False
             session, concerned = _settled_before(self._shown, self._coherence, request)
             for ino, name in concerned:
@@ -480,6 +473,8 @@ class MdsService:
             raise PosixError(errno.ESTALE, "the file is being removed")
         if not self._state.sessions.hold(request.session, ino):
             raise PosixError(errno.ENFILE, "the session has too many files open")
+        if request.check and not request.write and (shared := self._coherence.sharing.inodes.get(ino)) is not None:
+            shared.leases.note_reader(request.session)
         leased = self._coherence.lease(request.session, opened.inode)
         wants_write = leased and request.write and not self._quotas.is_full(txn, opened.inode)
         write_leased = wants_write and self._coherence.may_write_at_once(request.session, ino)

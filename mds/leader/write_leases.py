@@ -114,12 +114,25 @@ class WriteLeases:
             return False
         return dentry.find(txn, directory, name) is None
 
+    def needs_recall(self, request: Any) -> bool:
+        """Whether :meth:`recall_first` has to precede the answer to this read request."""
+        if type(request) is m.GetAttr:
+            return request.is_by_handle or request.ends_sharing
+        if type(request) is m.Claim and not request.unused and (coherence := self._state.coherence) is not None:
+            shared = coherence.sharing.inodes.get(parent := request.claimed.parent)
+            return coherence.conflicts.is_contended(parent) if shared is None else not shared.ready.is_set()
+        return type(request) is m.LeaseFree and request.recalls
+
     async def recall_first(self, call: Call, request: Any) -> None:
-        """Before a LEASE_FREE with ``recalls``, and a GETATTR that ``is_by_handle`` or ``ends_sharing``."""
         await self._lead()
         self._hear(call, request.session)
         if isinstance(request, m.LeaseFree):
             await self._recall_small(request)
+        elif isinstance(request, m.Claim):
+            with self._view() as txn:
+                directory = _to_create_in(txn, request.who, request.claimed.parent)
+            if directory is not None:
+                await self._coherence.share_directory(request.session, directory.ino)
         elif request.is_by_handle:
             await self._recall_new(request)
         else:
@@ -166,7 +179,9 @@ class WriteLeases:
                 return m.WriteLeased(granted=True, has_quotas=has_quotas(txn))
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
-            answer = await coherence.lease_write(session, ino, directory=inode.is_dir, replaces=request.replaces)
+            answer = await coherence.lease_write(
+                session, ino, directory=inode.is_dir, replaces=request.replaces, appends=request.appends
+            )
             if request.appends and (shared := coherence.sharing.inodes.get(ino)) is not None:
                 await shared.ready.wait()
         else:

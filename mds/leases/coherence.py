@@ -179,15 +179,21 @@ class Coherence:
     # --- replies under leases ----------------------------------------------------------------------------------------
 
     def looked_up(self, request: m.Lookup, inode: m.Inode | None) -> m.LookedUp:
-        session = request.session
-        # In a grace period, a session may have created files there that it has not reported yet.
-        name_leased = not self._sessions.in_grace(session) and self.table.lease_names(
-            session, request.parent, request.name
+        """A name that is missing in a contended directory is likely to be made next. That would recall a lease on its
+        names, and with it all names in the session's kernel."""
+        session, parent = request.session, request.parent
+        is_claimable = (
+            inode is None
+            and self.conflicts.expects_change(parent, session)
+            and not self.table.has_names(session, parent)
         )
+        # In a grace period, a session may have created files there that it has not reported yet.
+        may_lease = not (is_claimable or self._sessions.in_grace(session))
+        name_leased = may_lease and self.table.lease_names(session, parent, request.name)
         leased = inode is not None and self.lease(session, inode)
         self.relieve(session)
-        self.conflicts.read(request.parent, session, is_poll=inode is None)
-        return m.LookedUp(inode, leased, name_leased, request.parent in self.sharing.inodes)
+        self.conflicts.read(parent, session, is_poll=inode is None)
+        return m.LookedUp(inode, leased, name_leased, is_claimable or parent in self.sharing.inodes)
 
     def found_many(self, request: m.LookupMany, answer: StoredFoundMany) -> StoredFoundMany:
         session, items = request.session, []
@@ -346,6 +352,8 @@ class Coherence:
         if writer is not None and writer != session:
             with self.holdups.waiting(session, writer, "write", ino), self.needs.waiting(session, lambda: (writer,)):
                 await self.recall_write(writer, ino).wait()
+        if name and (holders := self.sharing.others(session, ino, name)):
+            await self.looks.for_claim(session, holders[0], ino, name)
         if holders := self.sharing.others(session, ino, name):
             await self.sharing.wait_for(session, self.sharing.inodes[ino], holders)
 
@@ -382,7 +390,7 @@ class Coherence:
         return m.FreeLeased((*needed, *(grant(request.wanted) if len(needed) == len(request.needed) else ())))
 
     async def lease_write(
-        self, session: SessionId, ino: InodeId, *, directory: bool, replaces: bool = False
+        self, session: SessionId, ino: InodeId, *, directory: bool, replaces: bool = False, appends: bool = False
     ) -> m.WriteLeased:
         """Grant the write lease, once no other session holds any lease on the inode or, for a directory, on its names;
         then the session gets one on these, too. Raises NotLeader. Cancelled: nothing is left behind."""
@@ -391,13 +399,11 @@ class Coherence:
             conflicts.recalled_caches(ino, session, for_lease=True)
         is_contended = conflicts.is_contended(ino) and not is_in_grace and not is_shown(ino)
         has_writers = bool(conflicts.turns(ino, session))
-        if is_contended and (directory or (has_writers and not replaces)):
-            self.sharing.share(ino, Claims if directory else ByteRanges, session)
-        if (shared := self.sharing.inodes.get(ino)) is not None and directory:
-            with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
-                await shared.ready.wait()  # or the claim that follows is refused
+        if directory and await self.share_directory(session, ino):
             return m.WriteLeased(granted=False, is_shared=True)
-        if shared is not None or (is_contended and not directory and (has_writers or not replaces)):
+        if is_contended and not directory and has_writers and appends:
+            self.sharing.share(ino, ByteRanges, session)
+        if ino in self.sharing.inodes or (is_contended and not directory and (has_writers or not replaces)):
             return m.WriteLeased(granted=False, through_ms=THROUGH_MS)
         if is_in_grace:
             return m.WriteLeased(granted=False)
@@ -417,6 +423,15 @@ class Coherence:
             self.table.drop_write(session, ino)
             granted = False
         return m.WriteLeased(granted)
+
+    async def share_directory(self, session: SessionId, ino: InodeId) -> bool:
+        """Share it if it is contended, and wait until claims are granted. False, without a wait: it is not shared."""
+        if self.conflicts.is_contended(ino) and not self._sessions.in_grace(session) and not is_shown(ino):
+            self.sharing.share(ino, Claims, session)
+        if (shared := self.sharing.inodes.get(ino)) is not None:
+            with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
+                await shared.ready.wait()
+        return shared is not None
 
     def restore_writes(self, session: SessionId, inodes: Iterable[InodeId]) -> None:
         """A session that an earlier leader knew keeps written bytes of these inodes. The grace period lasts, so no

@@ -23,6 +23,8 @@ _POLL_WEIGHT: Final = 1 / 8  # of a read that the holder of a directory could an
 _IDLE_WEIGHT: Final = 1 / 16  # of a recall from sessions that have asked for nothing since the last
 _ENTRIES_PER_CONFLICT: Final = 64
 _WEIGHT_MIN: Final = 1 / 64
+_READS_BEFORE_CHANGE_MAX: Final = 8
+_UNVISITED_MAX: Final = 4_096
 _LOOKS_FREE: Final = 4
 _LOOKS_SAVED_MAX: Final = 256
 
@@ -40,6 +42,8 @@ class _History:
     is_handed_over: bool = False  # its write lease was recalled, and no session has recalled caches since
     looks_left: int = _LOOKS_FREE
     entries: int = 0  # of a directory, at the last look
+    # The last subdirectory that each session has made, until any session enters another than its own.
+    unvisited: dict[SessionId, InodeId] = field(default_factory=dict)
 
 
 class Conflicts:
@@ -52,6 +56,10 @@ class Conflicts:
 
     def is_contended(self, ino: InodeId) -> bool:
         return ino in self._histories and self._histories[ino].conflicts >= CONFLICTS_MIN
+
+    def expects_change(self, ino: InodeId, session: SessionId) -> bool:
+        """Whether the session's reads may be those that precede a change. One that polls has soon made more."""
+        return self.is_contended(ino) and self.reads(ino, session) < _READS_BEFORE_CHANGE_MAX
 
     def turns(self, ino: InodeId, session: SessionId) -> int:
         """How often sessions have taken turns at changing it, if this one is next."""
@@ -87,6 +95,20 @@ class Conflicts:
         history = self._turn(directory, holder)
         history.looks_left = min(history.looks_left + abs(entries - history.entries), _LOOKS_SAVED_MAX) - 1
         history.entries = entries
+
+    def made_subdirectory(self, parent: InodeId, session: SessionId, made: InodeId) -> bool:
+        """Returns whether all sessions have kept to their own subdirectories since this one made its last."""
+        if (history := self._histories.get(parent)) is None:
+            return True
+        if len(history.unvisited) >= _UNVISITED_MAX:
+            history.unvisited.clear()
+        is_alone = session in history.unvisited
+        history.unvisited[session] = made
+        return is_alone
+
+    def entered(self, parent: InodeId, session: SessionId, subdirectory: InodeId) -> None:
+        if (history := self._histories.get(parent)) is not None and history.unvisited.get(session) != subdirectory:
+            history.unvisited.clear()
 
     def reads(self, ino: InodeId, session: SessionId) -> int:
         """Since the last change."""

@@ -224,6 +224,9 @@ class LeaseTable:
             return holders.union(compact, self._names_holders.get(ino, ()))
         return holders.union(compact) if compact else holders
 
+    def has_names(self, session: SessionId, directory: InodeId) -> bool:
+        return session in self._names_holders.get(directory, _UNHELD)
+
     def writer(self, ino: InodeId) -> SessionId | None:
         return self._writers.get(ino)
 

@@ -3,6 +3,8 @@
 The leader asks the holder what its programs see. If the store has the same, or differs only in the directory's size and
 times, the reader gets its reply without any commit. Otherwise, and for a listing, the holder commits and keeps the
 lease. The lease is recalled instead if the holder has paused, or if the directory is contended.
+
+A look for a claimed name makes its holder commit that file, and keep its other claims. They are recalled if that fails.
 """
 
 from collections.abc import Callable
@@ -13,6 +15,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases
+from shoalfs.mds.leases.signals import Signal
 
 
 def _rights(inode: m.Inode) -> tuple[object, ...]:
@@ -22,6 +25,20 @@ def _rights(inode: m.Inode) -> tuple[object, ...]:
 class Looks:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
+        self._for_claims: dict[tuple[InodeId, bytes], Signal] = {}  # in progress
+
+    async def for_claim(self, session: SessionId, holder: SessionId, directory: InodeId, name: bytes) -> None:
+        """One attempt, which all readers of the name share. The claim may outlast it."""
+        with self._leases.holdups.waiting(session, holder, "write", directory):
+            if (ended := self._for_claims.get((directory, name))) is not None:
+                await ended.wait()
+                return
+            self._for_claims[directory, name] = Signal()
+            self._leases.contention.recalled(directory)
+            try:
+                await self._leases.recalls.look(holder, directory, m.Look(name))
+            finally:
+                self._for_claims.pop((directory, name)).set()
 
     async def answer(
         self,

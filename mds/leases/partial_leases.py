@@ -10,6 +10,7 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.leases.lease_table import Change
+from shoalfs.mds.messages import WHOLE_FILE
 from shoalfs.mds.ops.write_set import WriteSet
 
 NAMES_PER_SESSION_MAX: Final = 1_024  # half of them are kept for subdirectories, through which paths lead
@@ -25,7 +26,23 @@ class PartialLeases:
         self._names: dict[bytes, set[SessionId]] = {}  # no set is empty
         self._counts: dict[SessionId, int] = {}  # Invariant: in how many of those sets each is
         self.sessions = self._counts.keys()
-        self.commits_to_skip = 0  # before WHOLE_FILE is leased again
+        self._commits_to_skip = 0  # before WHOLE_FILE is leased to appenders again
+        self._readers: set[SessionId] = set()
+
+    def note_reader(self, session: SessionId) -> None:
+        """It has opened the file only for reading. That counts only if there are appenders."""
+        if self.sessions:
+            self._readers.add(session)
+
+    def committed(self, session: SessionId) -> None:
+        """A mutation of the session has recalled WHOLE_FILE, and is applied."""
+        self.end_names((WHOLE_FILE,))
+        self._commits_to_skip = max(0, self._commits_to_skip - 1)
+        self._readers.discard(session)
+
+    def is_worth_whole(self, session: SessionId) -> bool:
+        """Whether a lease on WHOLE_FILE is likely to save more requests than its recall costs."""
+        return session in self._readers or (session in self.sessions and not self._commits_to_skip)
 
     def lease_rights(self, session: SessionId) -> None:
         self._counts.setdefault(session, 0)
@@ -52,7 +69,8 @@ class PartialLeases:
         for session in self._names.get(name, ()):
             if session != change.session:
                 change.recall_of(session).names.add((self._ino, name))
-                self.commits_to_skip = _OVERLAPPING_COMMITS
+                if session not in self._readers:
+                    self._commits_to_skip = _OVERLAPPING_COMMITS
 
     def end_names(self, names: Iterable[bytes], only: Collection[SessionId] | None = None) -> None:
         for name in self._names.keys() & names:
@@ -64,6 +82,7 @@ class PartialLeases:
                 del self._names[name]
 
     def drop(self, session: SessionId) -> None:
+        self._readers.discard(session)
         if session in self._counts:
             self.end_names(tuple(self._names), (session,))
             del self._counts[session]

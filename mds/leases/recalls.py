@@ -294,7 +294,7 @@ class Recalls:
             self._on_released(session, ino)
 
     async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
-        """Query the holder of a directory's write lease, without retries and without revoking the lease.
+        """Query the holder of a directory's write lease, or of claims in it, without retries and without revoking.
         Returns None if it is not connected or the request fails: the caller must then recall the lease."""
         link, answered, seen = self._links.get(session), Signal(), None
 

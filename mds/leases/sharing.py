@@ -63,6 +63,7 @@ _COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
 _REPAIRING: Final = frozenset({m.Op.MEND, m.Op.MARK_REALM})  # may change a directory together with its names
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode
 _set_attr: Final = msgspec.msgpack.Decoder(m.SetAttr).decode
+_inline: Final = msgspec.msgpack.Decoder(m.CommitInline).decode
 _commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
 
 
@@ -192,6 +193,8 @@ class Sharing:
             shared.is_closing = shared.is_ending = True
             shared.ready.set()
             del self.inodes[shared.ino]
+            if shared.is_inherited:
+                self._leases.conflicts.forget(shared.ino)  # it has had none of its own
             self._leases.end(change)
             shared.ended.set()
 
@@ -258,16 +261,12 @@ class Sharing:
         return True
 
     def lease_for_stat(self, session: SessionId, inode: m.Inode) -> bool:
-        """See :class:`Stat`. A file only for an appender, whose open, fstat and lseek each ask for the size."""
+        """See :class:`Stat`. A file only if it is a log: each open, fstat, lseek and read asks for its size."""
         if inode.is_dir or (shared := self.inodes.get(inode.ino)) is None:
             return self.lease_rights(session, inode)
         if not isinstance(ranges := shared.parts, ByteRanges) or shared.altering or ranges.committing or ranges.members:
             return False
-        if (
-            shared.leases.commits_to_skip
-            or session not in shared.leases.sessions
-            or not self.lease_rights(session, inode)
-        ):
+        if not shared.leases.is_worth_whole(session) or not self.lease_rights(session, inode):
             return False
         return shared.leases.lease_name(session, m.WHOLE_FILE, is_dir=False)
 
@@ -278,6 +277,8 @@ class Sharing:
         shared = self.inodes.get(directory)
         if shared is None or shared.is_closing or not shared.ready.is_set() or name == SNAPSHOTS_NAME:
             return False
+        if found.is_dir:
+            self._leases.conflicts.entered(directory, session, found.ino)
         is_changing = shared.altering or name in shared.removing
         return not is_changing and shared.leases.lease_name(session, name, is_dir=found.is_dir)
 
@@ -398,7 +399,7 @@ class Sharing:
             if not (are_steps and ino in self.inodes):  # those were counted as claims
                 conflicts.changed(ino, session, count)
             if is_done and not are_steps and ino in change.touched.inodes and self._leases.table.writer(ino) is None:
-                self._go_on(ino, session, admitted)
+                self._go_on(ino, session, admitted, commands)
         for command, outcome in zip(commands, outcomes, strict=True):
             if outcome.code:
                 continue
@@ -418,31 +419,33 @@ class Sharing:
                 shared.times.stored()
                 self._leases.conflicts.forget(shared.ino)
         for ino in self.inodes.keys() & change.touched.inodes:
-            leases = self.inodes[ino].leases
-            leases.end_names((m.WHOLE_FILE,))
-            leases.commits_to_skip = max(0, leases.commits_to_skip - 1)
+            self.inodes[ino].leases.committed(change.session)
         if self.inodes and not _are_all(commands, _ADDING):
             for parent, name in change.touched.names:
                 if parent in self.inodes:
                     self.inodes[parent].leases.end_names((name,))
 
-    def _go_on(self, ino: InodeId, session: SessionId, admitted: _Admitted) -> None:
-        """The leader has changed the bytes of a file, or a name in a directory."""
+    def _go_on(self, ino: InodeId, session: SessionId, admitted: _Admitted, commands: Sequence[m.Command]) -> None:
+        """The leader has changed the bytes of a file, or a name in a directory. A small file that is written in place
+        is not shared: its writers read it too, which takes ten requests without a lease."""
         conflicts = self._leases.conflicts
-        is_due = conflicts.is_contended(ino) and (not admitted.only_commits or conflicts.turns(ino, session))
-        if is_due and ino not in self.inodes and (inode := _stored(admitted.view, ino)) is not None:
+        is_due = conflicts.is_contended(ino) and ino not in self.inodes
+        if is_due and admitted.only_commits:
+            is_due = bool(conflicts.turns(ino, session)) and not all(map(_overwrites_inline, commands))
+        if is_due and (inode := _stored(admitted.view, ino)) is not None:
             self.share(ino, Claims if inode.is_dir else ByteRanges, session)
         if (shared := self.inodes.get(ino)) is not None:
             self._note_change(shared, session)
 
     def _inherit(self, change: Change, outcome: m.Outcome) -> None:
-        """Ranks that meet in a directory go on to meet in the next one, and have left it before its second conflict."""
+        """Ranks that meet in a directory go on to meet in the next one, and have left it before its second conflict.
+        Ranks that each fill directories of their own do not."""
         with suppress(msgspec.DecodeError):
             made, session = _entry(outcome.body).inode, change.session
             if (parent := self.inodes.get(made.parent)) is None:
                 return
-            is_watched = not parent.is_inherited and not parent.leases.sessions <= {session}
-            if not is_watched and self._leases.conflicts.turns(made.parent, session) < 2:
+            is_alone = self._leases.conflicts.made_subdirectory(made.parent, session, made.ino)
+            if is_alone or (parent.is_inherited and self._leases.conflicts.turns(made.parent, session) < 2):
                 return
             is_new = made.is_dir and _stored(self._admitted[change].view, made.ino) == made  # or this is a repetition
             if is_new and (shared := self.share(made.ino, Claims, session)) is not None:
@@ -499,6 +502,12 @@ def _may_shrink(file: Shared, commands: Sequence[m.Command], view: View) -> bool
         return False
     inode = _stored(view, file.ino)
     return bool(file.parts.members) or (inode is not None and least < inode.size_bytes)
+
+
+def _overwrites_inline(command: m.Command) -> bool:
+    with suppress(msgspec.DecodeError):  # a repetition gets the first outcome, whatever its request is
+        return command.op == m.Op.COMMIT_INLINE and not _inline(command.body).append
+    return False
 
 
 def _are_all(commands: Sequence[m.Command], ops: Collection[int]) -> bool:

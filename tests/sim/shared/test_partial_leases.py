@@ -1,6 +1,7 @@
 """What mounts cache of contended inodes is never outdated, and the times of a directory hide no change."""
 
 import os
+import sys
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ import trio
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
 from shoalfs.client.status import FileStatus
 from shoalfs.fs.meta import shared_view
+from shoalfs.fs.meta.moved_names import MovedNames
 from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.partial_leases import PartialLeases
@@ -131,6 +133,25 @@ async def removed_name(job):
         assert await rank.find("d/old") is None
 
 
+async def moved_in(job, number=0):
+    ino, mover, other = await contend(job), job.ranks[number], job.ranks[1 - number]
+    await mover.makedirs("own")
+    await trio.sleep(12.0)  # until no directory is paused
+    await contend(job)
+    await mover.put("own/a")
+    epoch = mover.linux.inodes.epoch
+    with trio.fail_after(0.2):
+        await mover.linux.rename(await mover.find("own"), b"a", b"b", ino)
+        await mover.linux.rename(ino, b"b", b"c")
+    assert mover.linux.inodes.epoch == epoch
+    await other.linux.rename(ino, b"c", b"d")
+    assert await mover.find("d/c") is None
+
+
+async def moved_in_where_names_expire(job):
+    await moved_in(job, 1)
+
+
 async def appended(job):
     await contend_for_log(job)
     one, two = job.ranks
@@ -166,6 +187,10 @@ async def _nothing(*_):
     """In place of a method that waits."""
 
 
+def _except_in_a_recall(real):
+    return lambda *arguments: {} if sys._getframe(1).f_code.co_name == "handle_invalidate" else real(*arguments)
+
+
 MISTAKES = {
     end_of_the_changes: (Sharing, "_stop_times", _nothing),
     archived: (Sharing, "end_directory", _nothing),
@@ -174,6 +199,7 @@ MISTAKES = {
     chmod: (PartialLeases, "recall_all", lambda *_: None),
     removed_while_open: (PartialLeases, "recall_all", lambda *_: None),
     removed_name: (PartialLeases, "recall_name", lambda *_: None),
+    **dict.fromkeys((moved_in, moved_in_where_names_expire), (MovedNames, "of", _except_in_a_recall(MovedNames.of))),
     appended: (PartialLeases, "recall_name", lambda *_: None),
 }
 
@@ -251,6 +277,23 @@ def test_the_size_shows_the_changes_of_the_same_mount():
     run_job(2, script)
 
 
+def test_the_size_counts_a_file_once_whose_claim_was_recalled_on_its_way():
+    async def script(job):
+        ino, rank = await contend(job), job.ranks[0]
+        await trio.sleep(0.2)
+        read = rank.mount.metadata.read_in_session
+
+        async def overtaken(method, request):
+            rank.mount.cache.drop_write(ino)
+            return await read(method, request)
+
+        rank.mount.metadata.read_in_session = overtaken
+        await rank.put("d/new")
+        assert (await rank.stat("d")).size_bytes == 9
+
+    run_job(2, script)
+
+
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_the_size_shows_a_create_that_overlaps_other_calls(seed):
     async def script(job):
@@ -315,3 +358,68 @@ def test_a_data_set_that_was_read_while_it_grew_ends_up_cached():
         assert job.messages() == messages
 
     run_job(3, script)
+
+
+def test_a_log_is_read_with_few_requests_and_cached_in_the_end():
+    async def script(job):
+        ino, reader = await contend_for_log(job), job.ranks[0]
+        await reader.stat("log")
+        await job.ranks[1].append("log")  # has to recall the size, as if appenders overlapped
+        number = await reader.linux.open(ino, os.O_RDONLY)
+        await trio.sleep(0.2)
+        messages = job.messages()
+        for _ in range(10):
+            assert await reader.linux.read(number) == DATA + b"x" * 9
+        assert job.messages() <= messages + 1
+        await job.ranks[1].append("log")
+        for _ in range(3 * CONTENDED_READS_MAX):
+            assert await reader.linux.read(number) == DATA + b"x" * 10
+        assert reader.mount.metadata.known(ino) is not None
+
+    run_job(2, script)
+
+
+def test_a_reader_of_one_claimed_file_leaves_the_next_one_pending():
+    async def script(job):
+        ino, (writer, reader) = await contend(job), job.ranks
+        await writer.put("d/done")
+        number = await writer.linux.create((ino, b"next"), os.O_WRONLY)
+        assert await reader.get("d/done") == DATA
+        assert writer.mount.queue.files[writer.linux.inode_of(number)].is_claimed
+        for size_bytes in range(3):  # the first stat takes the write lease of the open file along
+            assert (await reader.stat("d/next")).size_bytes == size_bytes
+            await writer.linux.write(number, size_bytes, b"x")
+
+    run_job(2, script)
+
+
+def test_a_reply_releases_no_lease_that_was_granted_while_it_waited():
+    async def script(job):
+        ino, (writer, reader) = await contend(job), job.ranks
+        await writer.put("d/f")
+        numbers = []
+
+        async def write_again(names, within_s):
+            del writer.mount.vfs.replies.names.wait_out
+            numbers.append(await writer.linux.open((ino, b"f"), os.O_WRONLY))
+            await writer.linux.write(numbers[0], 0, b"y")
+
+        writer.mount.vfs.replies.names.wait_out = write_again
+        await reader.linux.listdir(ino)
+        assert numbers
+        assert await reader.get("d/f") == b"y" + DATA[1:]
+
+    run_job(2, script)
+
+
+def test_a_contended_directory_that_is_only_polled_or_listed_is_cached():
+    async def script(job):
+        ino, (poller, lister) = await contend(job), job.ranks
+        await trio.sleep(STILL_S)
+        for rank in (lister, *[poller] * 10):
+            assert await rank.find("d/stop") is None
+        assert poller.mount.cache.name(ino, b"stop") is None
+        await lister.mount.metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, 0, 100))
+        assert ino not in lister.mount.cache.shared  # which would turn its prefetch off
+
+    run_job(2, script)

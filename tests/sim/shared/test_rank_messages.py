@@ -1,5 +1,7 @@
 """What ranks that work together cost the leader: the same for each rank however many they are, and at any pace."""
 
+import os
+
 import pytest
 import trio
 
@@ -57,20 +59,55 @@ async def hand_over(job, step):
     await job.together(read)
 
 
+async def own_logs(job, step):
+    async def write(rank):
+        await rank.put(f"d/{step}-{rank.number}")
+        for _ in range(5):
+            await rank.append(f"d/0-{rank.number}")
+
+    await job.together(write)
+
+
+async def own_directories(job, step):
+    async def fill(rank):
+        await rank.makedirs(folder := f"d/{step}-{rank.number}")
+        for number in range(8):
+            await rank.put(f"{folder}/{number}")
+
+    await job.together(fill)
+
+
+async def counter(job, step):
+    if not step:
+        await job.ranks[0].put("d/count")
+    for rank in job.ranks:
+        assert await rank.get("d/count") == DATA
+        number = await rank.linux.open(await rank.name("d/count"), os.O_WRONLY | os.O_TRUNC)
+        await rank.linux.write(number, 0, DATA)
+        await rank.linux.close(number)
+
+
 # For each rank and step, by the seconds between the steps. A lone file adds its commit and its release. After 8 s the
 # directory's times have stood still, so it was leased.
 MESSAGES_MAX = {
-    checkpoints: {0: 17, 2: 18, 8: 30},
-    compile_cache: {0: 15, 2: 18, 8: 26},
-    outputs: {0: 2.7, 2: 4, 8: 10},
+    checkpoints: {0: 16, 2: 17, 8: 23},
+    compile_cache: {0: 14, 2: 16, 8: 21},
+    outputs: {0: 2.7, 2: 4, 8: 8},
     log: {0: 3.2, 2: 3, 8: 3},
-    hand_over: {0: 3, 2: 3, 8: 7},
+    hand_over: {0: 3, 2: 3, 8: 6},
+    own_logs: {0: 4, 2: 6, 8: 12},
+    own_directories: {0: 8, 2: 9, 8: 15},
+    counter: {0: 7.5, 2: 7.5, 8: 7.5},
 }
-SIZES = [(2, 0), (2, 2), (2, 8), *(pytest.param(*one, marks=pytest.mark.long) for one in [(12, 0), (12, 2), (128, 0)])]
+CASES = [
+    pytest.param(row, ranks, pause_s, marks=[pytest.mark.long] if ranks > 2 else [])
+    for row in MESSAGES_MAX
+    for ranks, pause_s in [(2, 0), (2, 2), (2, 8), (12, 0), (12, 2), (128, 0)]
+    if ranks <= 12 or row not in (own_logs, own_directories, counter)
+]
 
 
-@pytest.mark.parametrize(("ranks", "pause_s"), SIZES)
-@pytest.mark.parametrize("row", MESSAGES_MAX)
+@pytest.mark.parametrize(("row", "ranks", "pause_s"), CASES)
 def test_messages_for_each_rank(row, ranks, pause_s):
     first, steps = (3, 1) if ranks > 12 else (4, 3)
 
@@ -86,7 +123,8 @@ def test_messages_for_each_rank(row, ranks, pause_s):
 
 
 @pytest.mark.parametrize("row", [checkpoints, compile_cache, outputs, log])
-def test_ranks_leave_the_other_names_of_their_kernels_alone(row):
+@pytest.mark.parametrize("pause_s", [0, 4])
+def test_ranks_leave_the_other_names_of_their_kernels_alone(row, pause_s):
     async def script(job):
         recent, old = job.ranks
         for step in range(4):
@@ -95,6 +133,7 @@ def test_ranks_leave_the_other_names_of_their_kernels_alone(row):
         epoch, expiring = recent.linux.inodes.epoch, old.mount.vfs.replies.names
         paused = dict(expiring._paused)
         for step in range(4, 8):
+            await trio.sleep(pause_s)
             await row(job, step)
         assert recent.linux.inodes.epoch == epoch
         assert expiring._paused.items() <= paused.items()
