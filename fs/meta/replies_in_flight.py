@@ -31,7 +31,7 @@ THREADS_MAX: Final = 16_384
 TRACKED_S: Final = 30.0
 SENT_ENTRY: Final = struct.Struct("=QdQ")  # of the native extension: thread, age in seconds, inode
 UNCONDITIONAL: Final = 1 << 63  # in its thread field
-_INSTALL_TICKS: Final = 3  # of 10 ms, in two rounded counters: far more processor time than any installation takes
+_INSTALL_TICKS: Final = 3  # of 10 ms, rounded: far more processor time than any installation takes
 _POLL_S: Final = 0.002
 
 

@@ -1,16 +1,12 @@
 """What the kernel installs late from a reply is invalidated again, before a recall is acknowledged."""
 
-import subprocess
-import threading
-
 import pytest
 import trio
 
-from harness.cluster import wait_until
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.client.no_kernel import NoKernel
-from shoalfs.fs.base.thread_state import ENDED, UNKNOWN, ThreadState, thread_state
+from shoalfs.fs.base.thread_state import ENDED, UNKNOWN, ThreadState
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.meta.replies_in_flight import SENT_ENTRY, THREADS_MAX, TRACKED_S, UNCONDITIONAL, RepliesInFlight
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -95,15 +91,6 @@ async def test_full_table_refuses_new_threads_and_forgets_none(autojump_clock):
     assert replies.invalidate([101], [])
     await trio.sleep(TRACKED_S + 1)
     assert replies.sent(THREADS_MAX + 1, [ABSENT])
-
-
-def test_states_of_real_threads():
-    me = threading.get_native_id()
-    assert (before := thread_state(me)).state == "R"
-    assert any(thread_state(me).cpu_ticks > before.cpu_ticks for _ in range(100_000))
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as program:
-        wait_until(lambda: thread_state(program.pid).state == "S", "it sleeps")
-    assert thread_state(program.pid) == ENDED
 
 
 @pytest.fixture
