@@ -198,10 +198,16 @@ class Attributes:
         if inode.ino in self._plain.dirty:
             return self._metadata.shown(self._plain.shown(inode.ino))
         file = self._file_table.find(inode.ino)
-        seen = inode if file is None else file.shown()
+        seen = inode if file is None else self.of_file(file, inode)
         if not seen.used_bytes and seen.size_bytes and self._handles.mappings.may_fill_holes(seen.ino):
             seen = replace(seen, used_bytes=1)  # `tar --sparse` does not read a file without blocks
         return seen if self.access_times is None else self.access_times.shown(seen)
+
+    def of_file(self, file: FileData, inode: m.Inode) -> m.Inode:
+        """As :meth:`FileData.shown`. ``inode`` may be newer: a prefetch leases inodes without telling their files."""
+        if file.committed_inode.version < inode.version:
+            self.seen(inode)
+        return file.shown()
 
     def changed_here(self, inos: Sequence[InodeId]) -> set[InodeId]:
         """Those for which :meth:`view` may make a difference."""

@@ -266,7 +266,8 @@ class Vfs:
             if known is not None and keeps:
                 inode = view(known) if ino in stepped or S_ISDIR(known.mode) else known
             if ino in kept and (file := find(ino)) is not None:
-                inode, keeps = file.shown(), keeps and not file.is_dirty and not is_forgetting(ino)
+                inode = self.attributes.of_file(file, inode)
+                keeps = keeps and not file.is_dirty and not is_forgetting(ino)
                 keeps = keeps and not self._handles.mappings.may_fill_holes(ino)  # `view` corrects st_blocks
             shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps and ino not in changing))
         return shown

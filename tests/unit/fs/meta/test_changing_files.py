@@ -5,6 +5,7 @@ import os
 import pytest
 
 from harness.in_process.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
 
@@ -72,3 +73,14 @@ async def test_pages_of_a_lock_file_are_dropped_only_if_it_can_have_any(mounts, 
     if use == "open after":
         await two.open(b"lock", os.O_RDONLY)
     assert (ino in two.kernel.pages) == (use != "none")
+
+
+async def test_what_is_kept_of_a_closed_file_does_not_hide_newer_attributes(mounts):
+    one, two, _ = mounts
+    ino = await one.write_file(b"f", b"12")
+    await two.close((await two.open(b"f", os.O_RDONLY))[0])
+    entries = await two.vfs.readdir(two.vfs.opendir(ROOT, ROOT_INODE), 0)
+    await one.write_file(b"f", b"1234")
+    leased = await two.metadata.getattr(ino)  # as a prefetch does, while the listing is open
+    ((_, listed, _, _, is_cacheable),) = two.vfs.shown(ROOT_INODE, entries)
+    assert (listed.size_bytes, is_cacheable, two.vfs.attributes.view(leased).size_bytes) == (4, True, 4)
