@@ -62,7 +62,7 @@ def _file_info(number: int, caching: Caching) -> pyfuse3.FileInfo:
     return pyfuse3.FileInfo(fh=number, keep_cache=caching.keep, direct_io=caching.direct)
 
 
-def _current() -> tuple[int, int, int, bytes]:
+def _current() -> tuple[int, int, int, bytes, int]:
     """The current request, with fields that pyfuse3 does not provide. Must be called before the first await: afterwards
     the current request is another one."""
     current = loader.shim.current()
@@ -362,11 +362,13 @@ class Operations(pyfuse3.Operations):
     async def read(self, fh: int, off: int, size: int) -> Any:
         current = _current()
         ino = self._ino(current[2])
-        with self._reading(ino, off) as reading:
+        with self._reading(ino, off, size) as reading:
             await self._adopt(fh)
             self._mapped.note_cached(fh)
             before_bytes = min(size, self._vfs.files.size_bytes(fh) - off)
             fills_pages = wire.fills_pages(current[3])
+            is_last_page = fills_pages and before_bytes < size <= mmap.PAGESIZE and self._vfs.attributes.may_grow(ino)
+            reader = await self._kernel.last_pages.reader(current[4], ino) if is_last_page else None
             data = await self._vfs.files.read(fh, off, size, fills_pages=fills_pages)
             expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
             is_readahead = size > mmap.PAGESIZE
@@ -377,6 +379,8 @@ class Operations(pyfuse3.Operations):
                 raise PosixError(errno.ESTALE, "the file was shortened")  # see fs/fuse/reads_in_progress.py
             if not data:
                 await reading.wait_turn()
+            if reader is not None and len(data) < size:
+                self._kernel.last_pages.sent(reader)
             return data
 
     @_handler

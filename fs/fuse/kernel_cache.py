@@ -34,8 +34,9 @@ import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
-from shoalfs.fs.base.thread_state import thread_state
+from shoalfs.fs.base.thread_state import reads_of, thread_state
 from shoalfs.fs.fuse import reads_in_progress
+from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
 
 log = logging.getLogger("shoal.fs.kernel_cache")
@@ -45,7 +46,7 @@ _INVAL_INODE: Final = 2  # FUSE_NOTIFY_INVAL_INODE, with struct fuse_notify_inva
 _RANGE: Final = struct.Struct("=Qqq")  # inode, offset, length; offset -1: the attributes alone, length 0: to the end
 _STORE: Final = 4  # FUSE_NOTIFY_STORE, with struct fuse_notify_store_out and the bytes:
 _STORED: Final = struct.Struct("=QQI4x")  # inode, offset, length
-_UNREADABLE_BYTE: Final = mmap.mmap(-1, 1, prot=0)
+_UNREADABLE: Final = memoryview(mmap.mmap(-1, mmap.PAGESIZE, prot=0))
 _RESEND: Final = 7  # FUSE_NOTIFY_RESEND
 _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
 _PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and the inodes:
@@ -70,6 +71,7 @@ class KernelCache:
     kernel reports when files are opened and closed."""
 
     thread_state = staticmethod(thread_state)
+    reads_of = staticmethod(reads_of)
 
     def __init__(
         self,
@@ -81,6 +83,7 @@ class KernelCache:
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
+        self.last_pages = LastPages(self.thread_state, self.reads_of)
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
         self._threads = trio.CapacityLimiter(math.inf)  # counts them; their callers are bounded
@@ -176,15 +179,17 @@ class KernelCache:
         return self._fd < 0 or self._forget(self._node_of(ino), -1)
 
     async def extend(self, ino: InodeId, size_bytes: int) -> None:
-        """Raise the kernel's size of the file to this, if it is smaller. The kernel then locks the last page, which the
+        """Raise the kernel's size of the file to this, if it is smaller. The kernel then locks a page, which the
         caller's own request may hold. So this returns as soon as the thread waits for that."""
         await self._until_blocked(self.extend_closed, ino, size_bytes)
 
     async def drop_range(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> bool:
-        """Drop these pages in ascending order, after the READs in progress. False: the thread waits for one, which the
+        """Drop these pages in ascending order, after the READs of them. False: the thread waits for one, which the
         caller's own request may hold."""
-        await self._wait_for_reads(ino)
-        return await self._until_blocked(self._forget, self._node_of(ino), offset_bytes, length_bytes)
+        await self._wait_for_reads(ino, offset_bytes, offset_bytes + length_bytes)
+        has_ended = await self._until_blocked(self._forget, self._node_of(ino), offset_bytes, length_bytes)
+        await self.last_pages.wait(ino)
+        return has_ended
 
     async def _until_blocked(self, function: Callable[..., object], *arguments: object) -> bool:
         """Call the function in a thread. Returns whether it has ended."""
@@ -210,14 +215,16 @@ class KernelCache:
         return has_ended
 
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
-        """As :meth:`extend`, but waits for the last page.
+        """As :meth:`extend`, but waits for that page.
 
         FUSE_NOTIFY_STORE is the only notification that changes a size, and it takes at least one byte. A real byte
-        could overwrite a newer one in the page cache. The kernel sets the size first, so an unreadable byte does."""
+        could overwrite a newer one in the page cache. The kernel sets the size first, so unreadable bytes do.
+        It then adds an empty page for the first of them. If possible that is a full one (`fs/fuse/last_pages.py`)."""
         if self._fd < 0 or not size_bytes:
             return
+        count = min(size_bytes, size_bytes % mmap.PAGESIZE + 1)
         try:
-            self._notify(_STORE, _STORED.pack(self._node_of(ino), size_bytes - 1, 1), _UNREADABLE_BYTE)
+            self._notify(_STORE, _STORED.pack(self._node_of(ino), size_bytes - count, count), _UNREADABLE[:count])
         except OSError as error:
             if error.errno != errno.EFAULT:
                 log.debug("inode %d: the kernel did not extend it: %s", ino, error)
@@ -253,11 +260,11 @@ class KernelCache:
             for _ in range(_THREADS):
                 nursery.start_soon(self._drop_stale)
 
-    def reading(self, ino: InodeId, offset_bytes: int = 0) -> Reading:
+    def reading(self, ino: InodeId, offset_bytes: int = 0, size_bytes: int = 1) -> Reading:
         """Encloses the answer to a READ: the kernel has pages of ``ino`` locked until the answer is sent."""
         if ino in self._late:
             self._late[ino].note_read(offset_bytes)
-        return Reading(self._reads, ino, offset_bytes)
+        return Reading(self._reads, ino, range(offset_bytes, offset_bytes + size_bytes))
 
     def may_ignore_short_reads(self, ino: InodeId) -> bool:
         """Whether pages are being dropped. That lasts until all READs are answered that the kernel had made before,
@@ -283,6 +290,8 @@ class KernelCache:
                     await self._wait_for_reads(ino)
                 self._notified.add(ino)
                 await self._in_thread(self._forget, self._node_of(ino), 0)
+                self._notified.discard(ino)
+                await self.last_pages.wait(ino)
             finally:
                 del self._dropping[ino]
                 self._notified.discard(ino)
@@ -290,12 +299,13 @@ class KernelCache:
                     self._late.pop(ino, None)
                 dropped.set()
 
-    async def _wait_for_reads(self, ino: InodeId) -> None:
-        """For those that are in progress now."""
+    async def _wait_for_reads(self, ino: InodeId, start: int = 0, end: float = math.inf) -> None:
+        """For those of these bytes that are in progress now."""
         while self._is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
             await trio.sleep(_POLL_S)
         for read in tuple(self._reads.get(ino, ())):
-            await read.wait_end()
+            if start < read.span.stop and read.span.start < end:
+                await read.wait_end()
 
     async def _prune_unneeded(self) -> None:
         while self._can_prune:
@@ -331,7 +341,7 @@ class KernelCache:
             return False
         return True
 
-    def _notify(self, code: int, *body: bytes | mmap.mmap) -> None:
+    def _notify(self, code: int, *body: bytes | memoryview) -> None:
         """Raises OSError."""
         os.writev(self._fd, [_NOTIFY.pack(_NOTIFY.size + sum(map(len, body)), code, 0), *body])
 

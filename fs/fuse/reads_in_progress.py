@@ -51,11 +51,11 @@ class Pause:
 class Reading:
     """Encloses the answer to one READ. Costs little if no task waits for its end."""
 
-    __slots__ = ("_all", "_ended", "_ino", "_offset_bytes", "is_late")
+    __slots__ = ("_all", "_ended", "_ino", "is_late", "span")
 
-    def __init__(self, all_reads: "dict[InodeId, dict[Reading, None]]", ino: InodeId, offset_bytes: int) -> None:
+    def __init__(self, all_reads: "dict[InodeId, dict[Reading, None]]", ino: InodeId, span: range) -> None:
         self._all = all_reads
-        self._offset_bytes = offset_bytes
+        self.span = span
         self._ino = ino
         self._ended: trio.Event | None = None  # set if a task waits
         self.is_late = False  # a recall of the file could not wait for it
@@ -80,5 +80,5 @@ class Reading:
 
     async def wait_turn(self) -> None:
         """This READ begins behind the end of the file: wait for those that begin before it."""
-        for other in [other for other in self._all[self._ino] if other._offset_bytes < self._offset_bytes]:
+        for other in [other for other in self._all[self._ino] if other.span.start < self.span.start]:
             await other.wait_end()

@@ -101,8 +101,10 @@ class ChangingFiles:
         self._files: dict[InodeId, _KernelState] = {}
         self.inodes = self._files.keys()
         self.unleased: set[InodeId] = set()  # files of which the kernel has pages that no recall may end
+        self.extended: set[InodeId] = set()  # open files whose size a notification has raised
         self._pageless: set[InodeId] = set()
         self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}  # since the last WRITE, of files with writers
+        self.with_writers = self._read_ranges.keys()
         self._writes: dict[InodeId, Write] = {}
         self._dropping_range: dict[InodeId, trio.Event] = {}
         self._pollers = trio.lowlevel.ParkingLot()
@@ -157,6 +159,7 @@ class ChangingFiles:
         self._files.pop(ino, None)
         self._pageless.discard(ino)
         self._read_ranges.pop(ino, None)
+        self.extended.discard(ino)
         self.unleased.discard(ino)
         return is_outdated
 
@@ -243,8 +246,8 @@ class ChangingFiles:
         state.size_bytes_min = min(state.size_bytes_min, before_bytes)
         if state.has_pages or is_misplaced:
             self._drop_pages(ino)
-        if not is_misplaced:
-            await self._wait_for_pages(ino, _PAGES_S)
+        if not is_misplaced and not await self._wait_for_pages(ino, _PAGES_S):
+            await self.kernel.drop_range(ino, before_bytes, 1)  # a read in progress would find zeros there
 
     async def wait_for_unleased(self) -> None:
         while not self.unleased:
@@ -324,6 +327,7 @@ class ChangingFiles:
         state = self._files.get(inode.ino)
         if state is None or inode.size_bytes <= state.size_bytes_min or not (is_needed or state.rights):
             return
+        self.extended.add(inode.ino)
         async with state.extending:
             size_bytes = min(inode.size_bytes, (self._observe(inode.ino) or inode).size_bytes)
             if size_bytes <= state.size_bytes_min:

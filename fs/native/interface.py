@@ -392,9 +392,9 @@ class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Protocol):
     def claim_traced(self, unique: int, /) -> tuple[int, int, int] | None:
         """Python times this request itself. Returns its user, its thread and the offset of a READ, if it is traced."""
 
-    def current(self) -> tuple[int, int, int, bytes] | None:
-        """The request that libfuse is processing, with at most 64 bytes of its body. Valid in a handler until its first
-        await."""
+    def current(self) -> tuple[int, int, int, bytes, int] | None:
+        """The request that libfuse is processing: opcode, number, node, at most 64 bytes of its body, and thread. Valid
+        in a handler until its first await."""
 
     def save(self) -> bytes:
         """The same request as it came: its header, and that part of its body."""

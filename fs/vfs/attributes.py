@@ -93,6 +93,10 @@ class Attributes:
         """As :meth:`ChangingFiles.has_shrunk`."""
         return self._changing.has_shrunk(ino)
 
+    def may_grow(self, ino: InodeId) -> bool:
+        """Whether the open file has had a writer here, or has grown elsewhere."""
+        return ino in self._changing.with_writers or ino in self._changing.extended
+
     async def poll_unleased(self) -> Never:
         """No recall ends pages that were read without a lease, and a mapping uses them without any request."""
         while True:

@@ -15,9 +15,9 @@ PyObject *current_fields(const struct current *current)
 
     if (!header->len)
         Py_RETURN_NONE;
-    return Py_BuildValue("IKKy#", (unsigned int)header->opcode, (unsigned long long)header->unique,
+    return Py_BuildValue("IKKy#I", (unsigned int)header->opcode, (unsigned long long)header->unique,
                          (unsigned long long)header->nodeid, (const char *)current->body,
-                         (Py_ssize_t)current->body_size);
+                         (Py_ssize_t)current->body_size, (unsigned int)header->pid);
 }
 
 PyObject *current_save(const struct current *current)

@@ -299,7 +299,7 @@ def main(path: str) -> None:
     for opcode, text in ((LSEEK, b"not mine" + bytes(0)), (GETATTR, bytes(16))):
         session.ask(opcode, 6, text.ljust(8, b"\0") if opcode == GETATTR else text)
         assert session.answer() == (6, errno.ENOSYS, b"")
-    assert shim.current() == (GETATTR, 6, 7, bytes(16))
+    assert shim.current() == (GETATTR, 6, 7, bytes(16), 42)
 
     # A handler that raises: EIO, and the exception is reported, not lost.
     seen = []

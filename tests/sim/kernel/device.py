@@ -36,7 +36,7 @@ _INVAL_INODE, _STORE, _INC_EPOCH = 2, 4, 8  # of linux/fuse.h
 _TIMEOUTS = Timeouts(300.0, 300.0)
 _NO_FLAGS = bytes(40)
 
-_request: ContextVar[tuple[int, int, int, bytes]] = ContextVar("request")
+_request: ContextVar[tuple[int, int, int, bytes, int]] = ContextVar("request")
 _worker: ContextVar[Thread | None] = ContextVar("worker", default=None)
 
 
@@ -108,9 +108,11 @@ class Device:
         *arguments: object,
         node: int = 0,
         body: bytes = _NO_FLAGS,
+        pid: int = 0,
         on_written: Callable[[Any], None] = lambda reply: None,
     ) -> Any:
-        """Returns when the reply is to be installed. Raises what the handler has turned into an errno."""
+        """Returns when the reply is to be installed. Raises what the handler has turned into an errno. ``pid``: of
+        the thread that has begun a request in the background."""
         thread, written = self.scheduler.current(), trio.Event()
         thread.state = "S"
         await self.scheduler.preempt()
@@ -118,7 +120,7 @@ class Device:
         self.flush()
         thread.last_request = self.requests = self.requests + 1
         self.native.named_in.pop(thread.number, None)
-        _request.set((0, self.requests, node, body))
+        _request.set((0, self.requests, node, body, pid or self.caller().pid))
         try:
             reply = await handler(*arguments)
         except pyfuse3.FUSEError as error:
@@ -169,6 +171,10 @@ class _KernelCache(kernel_cache.KernelCache):
         state = self._device.scheduler.threads[thread].state
         return UNKNOWN if self._device.stops and state == "S" else ThreadState(state, 0)
 
+    async def reads_of(self, thread: int) -> int:
+        await self._device.scheduler.preempt()
+        return self._device.scheduler.threads[thread].reads
+
     async def _in_thread(self, function: Callable[..., object], *arguments: object) -> None:
         device, ended = self._device, trio.Event()
 
@@ -178,8 +184,9 @@ class _KernelCache(kernel_cache.KernelCache):
             await device.scheduler.preempt()
             await device.running()
             function(*arguments)
-            if self._blocking:
-                await self._blocking.pop()()
+            rests, self._blocking = self._blocking, []
+            for rest in rests:
+                await rest()
             thread.inodes.clear()
             await device.scheduler.preempt()
             ended.set()
@@ -224,12 +231,16 @@ class _KernelCache(kernel_cache.KernelCache):
             self._blocking.append(partial(self._inodes.hold(inode).drop_pages, offset_bytes // size, last))
 
     def _store(self, node: int, offset_bytes: int, length_bytes: int) -> None:
-        """fuse_notify_store() of bytes that cannot be read."""
+        """fuse_notify_store() of bytes that cannot be read. It leaves an empty page if there was none."""
         end_bytes = offset_bytes + length_bytes
         inode = self._send(node, lambda inode: end_bytes > inode.size_bytes and inode.written(end_bytes))
-        page = inode.pages.get(offset_bytes // self._inodes.machine.page_bytes)
-        if page is not None and page.is_locked:
-            if _worker.get() is None:
-                raise Broken(f"deadlock: the event loop waits for a page of inode {node}, which a request has locked")
-            self._blocking.append(page.wait)
+        index = offset_bytes // self._inodes.machine.page_bytes
+
+        async def leave_page() -> None:
+            (await inode.locked_page(index)).unlock()
+
+        if _worker.get() is not None:
+            self._blocking.append(leave_page)
+        elif index in inode.pages and inode.pages[index].is_locked:
+            raise Broken(f"deadlock: the event loop waits for a page of inode {node}, which a request has locked")
         raise OSError(errno.EFAULT, "bad address")

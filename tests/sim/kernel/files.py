@@ -1,6 +1,7 @@
 """Reads and writes of the simulated kernel, after Linux's fs/fuse/file.c and mm/filemap.c, without write-back caching.
 
-Finding a page, checking the size and copying are one step here: see "Limits" in docs/internals/leases.md.
+Finding a page, checking the size and copying are one step here, unless a thread that the mount can see has filled the
+page itself: see "Limits" in docs/internals/leases.md.
 """
 
 import os
@@ -27,12 +28,12 @@ class File:
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
         """filemap_read()"""
-        inode, found = self.inode, b""
+        inode, found, thread = self.inode, b"", self._device.caller().pid
         while (at := offset_bytes + len(found)) < (end := min(inode.size_bytes, offset_bytes + length_bytes)):
             index, within = divmod(at, self._page_bytes)
             page = inode.pages.get(index)
             if page is None:
-                await self._device.nursery.start(self._read_ahead, index)
+                await self._device.nursery.start(self._read_ahead, index, thread)
             elif page.data is not None:
                 found += page.data[within : within + end - at]
                 await self._device.scheduler.preempt()
@@ -40,9 +41,14 @@ class File:
                 await page.wait()
             else:
                 await self._read_page(index, page)
+                if self._machine.shows_threads:
+                    data = page.data
+                    await self._device.scheduler.preempt()
+                    await page.wait()
+                    found += data[within:][: max(0, min(inode.size_bytes, offset_bytes + length_bytes) - at)]
         return found
 
-    async def _read_ahead(self, first: int, *, task_status) -> None:
+    async def _read_ahead(self, first: int, thread: int, *, task_status) -> None:
         """fuse_readahead(): the thread that writes the reply also installs it, and errors are ignored."""
         inode, stamp = self.inode, self._device.inodes.stamp()
         wanted = range(first, min(first + _READAHEAD_PAGES, -(-inode.size_bytes // self._page_bytes)))
@@ -61,7 +67,7 @@ class File:
             task_status.started()
             if pages:
                 with suppress(ShoalError):
-                    await self._request_pages(first, len(pages), on_written=end)
+                    await self._request_pages(first, len(pages), on_written=end, pid=thread)
                 unlock()
 
     async def _read_page(self, index: int, page: Page) -> None:

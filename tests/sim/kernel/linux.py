@@ -285,7 +285,9 @@ class Kernel:
         assert not file.is_direct, "not modelled"
         await self._attributes(file.inode, "size", has_handle=True)
         await self.scheduler.preempt()
-        return await file.read(offset_bytes, length_bytes)
+        data = await file.read(offset_bytes, length_bytes)
+        self.scheduler.current().reads += 1
+        return data
 
     @_system_call
     async def write(self, number: int, offset_bytes: int | None, data: bytes) -> None:

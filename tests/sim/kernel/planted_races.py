@@ -7,6 +7,7 @@ import pytest
 
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.expiring_names import ExpiringNames
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
@@ -52,13 +53,18 @@ def a_larger_size_overtakes_a_short_read(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_is_dropping", lambda self, ino: False)
 
 
+@mistake("follow_on_one_mount", r"record .* read b'\\x00", 18)
+def the_file_grows_while_a_reader_has_the_dropped_last_page(patch: Patch) -> None:
+    patch.setattr(LastPages, "wait", _nothing)
+
+
 @mistake("follow", r"record .* read None", 7)
 def the_size_is_left_to_a_reply_that_may_be_discarded(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_extend", _nothing)
     patch.setattr(ChangingFiles, "_is_up_to_date", lambda self, inode: not self._is_dropping(inode.ino))
 
 
-@mistake("names", "entries", 26)
+@mistake("names", "entries", 10)
 def attributes_of_a_directory_are_installed_after_a_create(patch: Patch) -> None:
     patch.setattr(Vfs, "changed", lambda self, *inos: None)
 
@@ -73,7 +79,7 @@ def a_recall_misses_an_inode_that_is_built_late(patch: Patch) -> None:
     patch.setattr(RepliesInFlight, "_replies", replies)
 
 
-@mistake("open_names", "^b'.'", 28)
+@mistake("open_names", "^b'.'", 16)
 def listings_in_flight_are_noted_after_the_wait_for_pages(patch: Patch) -> None:
     async def wait(self: Any, overtaken: Any, within_s: float, real: Any = RepliesInFlight.wait) -> None:
         for one in overtaken:
@@ -93,7 +99,7 @@ def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "moved", _nothing)
 
 
-@mistake("poll", "mode", 36)
+@mistake("poll", "mode", 88)
 def overtaken_attributes_are_cached_under_the_newer_lease(patch: Patch) -> None:
     real = Attributes.attributes_left_s
     patch.setattr(Attributes, "attributes_left_s", lambda self, ino, version=None: real(self, ino))
@@ -114,7 +120,7 @@ def a_reply_to_setattr_is_taken_for_discarded(patch: Patch) -> None:
     patch.setattr(RepliesInFlight, "sent", sent)
 
 
-@mistake("follow_and_chmod", "record", 12)
+@mistake("follow_and_chmod", "record", 7)
 def the_size_is_raised_before_a_reply_lowers_it_again(patch: Patch) -> None:
     patch.setattr(RepliesInFlight, "may_set_size", lambda self, ino: False)
 
@@ -124,7 +130,7 @@ def an_invalidation_is_evicted_with_its_inode(patch: Patch) -> None:
     patch.setattr(KernelCache, "detects_evictions", lambda self: True)
 
 
-@mistake("one_mount", "record", 52)
+@mistake("one_mount", "record", 137)
 def a_page_that_is_read_again_during_a_write_stays(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "reading", lambda self, ino, start, end: None)
     patch.setattr(ChangingFiles, "writes", lambda self, ino: [])

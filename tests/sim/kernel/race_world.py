@@ -197,6 +197,20 @@ class RaceWorld(FileWorld):
     async def follow(self) -> None:
         await self._race(self._append, self._read, self._read, self._stat)
 
+    async def follow_on_one_mount(self) -> None:
+        """Writes wait for no recall, so several fit into one delay of a reader."""
+        del self.kernels[1:]
+
+        async def append_many(kernel: Kernel) -> None:
+            flags = self.chance.choice((0, 0, os.O_APPEND, os.O_APPEND | os.O_DSYNC))
+            number = await kernel.open(self._path, os.O_WRONLY | flags)
+            for _ in range(_ROUNDS):
+                await self._write(kernel, number, None if flags else self._records)
+                await trio.sleep(0.001)
+            await kernel.close(number)
+
+        await self._race(append_many, self._read, self._read, self._read, self._stat, rounds=6)
+
     async def attributes(self) -> None:
         await self._race(self._chmod, self._stat, self._stat, self._list, self._reclaim)
 
@@ -427,6 +441,7 @@ RACES = (
     "overwrite",
     "one_mount",
     "follow",
+    "follow_on_one_mount",
     "attributes",
     "names",
     "open_names",

@@ -42,6 +42,11 @@ def test_a_planted_race_is_found(name: str):
     simulate_race(race, tried[-1], is_ordered=False)  # it passes without the mistake
 
 
+def test_a_follower_needs_and_gets_the_wait_for_its_last_page():
+    """Too few histories have this race for the seeds above."""
+    test_a_planted_race_is_found("the_file_grows_while_a_reader_has_the_dropped_last_page")
+
+
 def test_only_the_writing_mount_may_lag_and_only_during_the_call():
     seen = [Call(0, 1, 6, True, "new"), Call(1, 2, 3, False, "new")]
     check_register("r", [*seen, Call(0, 4, 5, False, None)])

@@ -15,6 +15,7 @@ class Thread:
     number: int
     state: str = "S"  # as in /proc
     last_request: int = 0  # of those that it has waited for
+    reads: int = 0  # calls that have returned
     inodes: set[int] = field(default_factory=set)  # to which its system call has references
 
 

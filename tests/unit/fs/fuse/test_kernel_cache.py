@@ -216,3 +216,11 @@ def test_a_recall_of_names_after_the_unmount_is_no_fault(full_pipe):
     with select.epoll() as refusing:  # every write to it is EINVAL, as to a connection that has ended
         os.dup2(refusing.fileno(), writing)
     kernel.forget_names()
+
+
+@pytest.mark.parametrize(("offset_bytes", "waits"), [(4095, False), (4096, True), (8191, True), (8192, False)])
+async def test_a_range_waits_only_for_its_own_reads(autojump_clock, offset_bytes, waits):
+    kernel = KernelCache()
+    with kernel.reading(5, 4096, 4096), trio.move_on_after(SOON_S) as limit:
+        await kernel.drop_range(5, offset_bytes, 1)
+    assert limit.cancelled_caught == waits

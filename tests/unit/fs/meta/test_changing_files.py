@@ -3,9 +3,11 @@
 import os
 
 import pytest
+import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.meta import changing_files
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
 
@@ -73,6 +75,38 @@ async def test_pages_of_a_lock_file_are_dropped_only_if_it_can_have_any(mounts, 
     if use == "open after":
         await two.open(b"lock", os.O_RDONLY)
     assert (ino in two.kernel.pages) == (use != "none")
+
+
+async def test_a_file_that_has_grown_may_grow_again_under_its_new_lease(mounts):
+    one, two, _ = mounts
+    ino = await one.write_file(b"f", b"12")
+    number, _ = await two.open(b"f", os.O_RDONLY)
+    assert not two.vfs.attributes.may_grow(ino)
+    await one.write_file(b"f", b"1234")
+    await two.vfs.attributes.stat(ino, is_for_read=True)
+    two.parts.core.changing.leased(ino)
+    assert two.vfs.attributes.may_grow(ino)
+    await two.close(number)
+    assert not two.vfs.attributes.may_grow(ino)
+
+
+async def test_an_append_that_gives_up_on_locked_pages_still_drops_the_last_one(mounts, monkeypatch):
+    """A read that waits for an earlier page would go on to find zeros there."""
+    one, two, _ = mounts
+    ino, dropped = await one.write_file(b"f", b"12"), []
+    await two.open(b"f", os.O_RDONLY)
+    number, _ = await two.open(b"f", os.O_WRONLY | os.O_APPEND)
+
+    async def drop_range(*which):
+        dropped.append(which)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(changing_files, "_PAGES_S", 0.01)
+        patch.setattr(two.kernel, "is_forgetting", lambda ino: True)
+        patch.setattr(two.kernel, "wait_for_pages", lambda ino: trio.Event().wait())
+        patch.setattr(two.kernel, "drop_range", drop_range)
+        await two.vfs.files.write(number, 2, b"34")
+    assert dropped == [(ino, 2, 1)]
 
 
 async def test_what_is_kept_of_a_closed_file_does_not_hide_newer_attributes(mounts):

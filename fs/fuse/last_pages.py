@@ -1,0 +1,82 @@
+"""LastPages: the threads that may still copy from the last page of a file, although that page was dropped.
+
+read(2) first takes a page, then checks the size, and then copies (filemap_read() in Linux's mm/filemap.c). If the page
+is dropped and the file grows in between, the program gets the zeros behind the former end.
+
+Readahead fills nearly all pages, and a thread that has waited for it looks for the page again. But a write(2) to a part
+of an uncached page leaves an empty one, as does a notification of a larger size. The next reader fills that itself,
+keeps it, and sleeps once more if another thread locks it at once (filemap_read_folio()).
+
+The rule: a last page counts as dropped only when the call that has filled it has returned. That call needs no other
+page, so a WRITE may wait for it. It sleeps interruptibly during its READ, unlike one that waits for readahead.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+import trio
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.interfaces import ThreadState
+
+THREADS_MAX: Final = 1_024  # beyond them, the one with the oldest READ is forgotten
+WAIT_S: Final = 1.0  # for a thread that has no processor
+
+_COPY_TICKS: Final = 2  # of 10 ms, rounded: for calls that Linux does not count, such as splice(2)
+_POLL_S: Final = 0.001
+
+
+class Reader(NamedTuple):
+    """A thread, as it was during its READ."""
+
+    thread: int
+    ino: InodeId
+    seen: ThreadState
+    reads: int
+
+
+class LastPages:
+    """``reads_of``: as :func:`~shoalfs.fs.base.thread_state.reads_of`."""
+
+    def __init__(
+        self, state_of: Callable[[int], ThreadState], reads_of: Callable[[int], Awaitable[int | None]]
+    ) -> None:
+        self._state_of = state_of
+        self._reads_of = reads_of
+        self._readers: dict[int, Reader] = {}
+
+    async def reader(self, thread: int, ino: InodeId) -> Reader | None:
+        """Call this before the bytes are read. None: the thread waits for readahead, or is hidden from this process."""
+        if not thread or self._state_of(thread).state not in "RS":
+            return None
+        with trio.move_on_after(WAIT_S):  # it may have begun a readahead, and be in execve(2) by now
+            reads, seen = await self._reads_of(thread), self._state_of(thread)
+            if reads is not None and seen.state in "RS":
+                return Reader(thread, ino, seen, reads)
+        return None
+
+    def sent(self, reader: Reader) -> None:
+        """It gets a page that is not full in this step."""
+        self._readers.pop(reader.thread, None)
+        self._readers[reader.thread] = reader
+        if len(self._readers) > THREADS_MAX:
+            del self._readers[next(iter(self._readers))]
+
+    async def wait(self, ino: InodeId) -> None:
+        """Until those who have got the last page so far have copied from it."""
+        deadline_s = trio.current_time() + WAIT_S
+        for reader in [one for one in self._readers.values() if one.ino == ino]:
+            with trio.move_on_at(deadline_s):
+                while await self._may_copy(reader):  # noqa: ASYNC110 - no event says that a thread has run
+                    await trio.sleep(_POLL_S)
+            if self._readers.get(reader.thread) is reader:
+                del self._readers[reader.thread]
+
+    async def _may_copy(self, reader: Reader) -> bool:
+        """The reply has made the thread runnable. One that was not seen to sleep for it may wait for any page now."""
+        now = self._state_of(reader.thread)
+        if now.state not in ("RD" if reader.seen.state == "S" else "R"):
+            return False
+        if now.cpu_ticks >= reader.seen.cpu_ticks + _COPY_TICKS:
+            return False
+        return await self._reads_of(reader.thread) == reader.reads
