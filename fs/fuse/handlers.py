@@ -153,7 +153,7 @@ class Operations(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         """The attributes, with the name that leads to the inode."""
         seen, left_s = self._vfs.attributes.for_kernel(inode)
-        if not self._vfs.replies.sent(ctx.pid, (inode.ino,), is_unconditional=is_new):
+        if not self._vfs.replies.sent(ctx.pid, (inode.ino,), is_unconditional=is_new, size_bytes=seen.size_bytes):
             self._vfs.repeats.attributes(seen)  # for the GETATTR that follows
             left_s = 0.0
         is_created = is_new and (seen.is_dir or seen.nlink == 1)  # not linked
@@ -263,7 +263,7 @@ class Operations(pyfuse3.Operations):
         if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
             await self._vfs.attributes.before_unconditional_reply(changed.ino)
         seen, left_s = self._vfs.attributes.for_kernel(changed)
-        is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True)
+        is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True, size_bytes=seen.size_bytes)
         return self._packed(ctx, seen, 0.0, left_s if is_tracked else 0.0)
 
     @_handler

@@ -163,6 +163,15 @@ class ChangingFiles:
         self.unleased.discard(ino)
         return is_outdated
 
+    def extend_at_open(self, ino: InodeId, size_bytes: int) -> None:
+        """No program has the file open yet, and the kernel may have discarded the replies so far. If one in flight
+        could lower the size again, this is left to :meth:`update_kernel`."""
+        if self.replies.may_set_size(ino, size_bytes):
+            self.watch(ino)
+            self._files[ino].size_bytes_min = 0
+        else:
+            self.kernel.extend_closed(ino, size_bytes)
+
     def has_shrunk(self, ino: InodeId) -> bool:
         """Whether the kernel may have a larger size than the file."""
         return ino in self._files and self._files[ino].has_shrunk
@@ -281,7 +290,9 @@ class ChangingFiles:
         inode = self._observe(ino)
         within_s = math.inf if is_for_read else 0.0 if self._handles.has_waiting_write(ino) else _PAGES_S
         if await self._wait_for_pages(ino, within_s) and inode is not None:
-            await self._wait_for_replies(inode)
+            deadline_s = trio.current_time() + _REPLIES_S
+            while self._is_held_back(inode) and trio.current_time() < deadline_s:  # noqa: ASYNC110 - there is no event
+                await trio.sleep(_POLL_S)
             await self._extend(inode, is_needed=is_for_read)
 
     async def before_unconditional_reply(self, ino: InodeId) -> None:
@@ -289,13 +300,6 @@ class ChangingFiles:
         with trio.move_on_after(_PAGES_S):
             while (inode := self._observe(ino)) is not None and not self._is_up_to_date(inode):
                 await self.update_kernel(ino, is_for_read=True)
-
-    async def _wait_for_replies(self, inode: Inode) -> None:
-        if not self._is_held_back(inode):
-            return
-        with trio.move_on_after(_REPLIES_S):
-            while self._is_held_back(inode):  # noqa: ASYNC110 - no event says that a thread has run
-                await trio.sleep(_POLL_S)
 
     def _is_held_back(self, inode: Inode) -> bool:
         state = self._files.get(inode.ino)

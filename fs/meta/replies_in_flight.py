@@ -12,6 +12,7 @@ The rule: such a reply is *in flight* until its thread is known to have run. An 
 repeated, and a recall waits for that. A reply that cannot be tracked must not be cacheable.
 """
 
+import math
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
@@ -42,6 +43,7 @@ class _Reply:
     requests: int  # the extension's counter of requests
     inodes: Collection[InodeId]
     is_unconditional: bool = False
+    size_bytes: int = 0  # that it sets, if known
     directory: InodeId | None = None  # of which it has cacheable names
     cpu_ticks: int | None = None  # of the thread, at some time after the reply
     is_installed: bool = False
@@ -66,6 +68,7 @@ class RepliesInFlight:
         self._threads = threads
         self._clock = clock
         self._last: OrderedDict[int, _Reply] = OrderedDict()
+        self._unconditional: dict[InodeId, list[_Reply]] = {}  # those among them, by inode
         self._listings: dict[int, _Reply] = {}  # by the handle of an open directory
         self._overtaken: list[Overtaken] = []
         self.on_overtaken: Callable[[], None] = lambda: None
@@ -75,17 +78,29 @@ class RepliesInFlight:
         """Threads outside the mount's PID namespace all have the number 0."""
         last = self._last
         while last and self._clock() - next(iter(last.values())).sent_s > TRACKED_S:
-            last.popitem(last=False)
+            self._forget(last.popitem(last=False)[1])
         return thread != 0 and (len(last) < THREADS_MAX or thread in last)
 
-    def sent(self, thread: int, inodes: Collection[InodeId], *, is_unconditional: bool = False) -> bool:
+    def sent(
+        self, thread: int, inodes: Collection[InodeId], *, is_unconditional: bool = False, size_bytes: int = 0
+    ) -> bool:
         """A reply with attributes of these inodes is written in this step. False: the kernel must not cache them."""
         if not self.can_track(thread):
             return False
         if (previous := self._last.pop(thread, None)) is not None:
-            previous.is_installed = True
-        self._last[thread] = _Reply(thread, self._clock(), self._threads.listen_to(thread), inodes, is_unconditional)
+            self._forget(previous)
+        requests = self._threads.listen_to(thread)
+        self._last[thread] = reply = _Reply(thread, self._clock(), requests, inodes, is_unconditional, size_bytes)
+        for ino in inodes if is_unconditional else ():
+            self._unconditional.setdefault(ino, []).append(reply)
         return True
+
+    def _forget(self, reply: _Reply) -> None:
+        reply.is_installed = True
+        for ino in reply.inodes if reply.is_unconditional else ():
+            self._unconditional[ino].remove(reply)
+            if not self._unconditional[ino]:
+                del self._unconditional[ino]
 
     def sent_listing(self, thread: int, handle: int, inodes: Collection[InodeId], directory: InodeId | None) -> None:
         """As :meth:`sent`, after :meth:`can_track`. ``directory`` None: the kernel may cache no name."""
@@ -131,9 +146,9 @@ class RepliesInFlight:
             while overtaken := self._repeat(overtaken):  # noqa: ASYNC110 - no event says that a thread has run
                 await trio.sleep(_POLL_S)
 
-    def may_set_size(self, ino: InodeId) -> bool:
-        """Whether an unconditional reply about the inode is in flight."""
-        return any(one.is_unconditional and ino in one.inodes and not self._has_run(one) for one in self._last.values())
+    def may_set_size(self, ino: InodeId, below_bytes: float = math.inf) -> bool:
+        """Whether an unconditional reply about the inode is in flight, with a size below this."""
+        return any(one.size_bytes < below_bytes and not self._has_run(one) for one in self._unconditional.get(ino, ()))
 
     def repeat_invalidations(self) -> bool:
         """Returns whether some are left."""

@@ -60,7 +60,6 @@ class OpenFiles:
         self._metadata = core.metadata
         self._file_table = core.files
         self._handles = core.handles
-        self._kernel = core.kernel
         self._releases = core.releases
         self._pages = core.pages
         self._changing = core.changing
@@ -151,7 +150,7 @@ class OpenFiles:
                 await file.committed.extents(0, file.size_bytes)
             keep = keep and file.foreign_changes == before
         if not keep and not is_open:
-            self._kernel.extend_closed(ino, file.size_bytes)  # it may have discarded the replies so far
+            self._changing.extend_at_open(ino, file.size_bytes)
         if is_open or ino in self._changing:
             await self._attributes.update_kernel(ino, is_for_read=True)
         return keep

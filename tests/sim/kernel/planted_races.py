@@ -113,7 +113,13 @@ def a_file_that_is_sent_without_content_is_dated_by_the_leader(patch: Patch) -> 
 @mistake("chmods", "mode", 11)
 def a_reply_to_setattr_is_taken_for_discarded(patch: Patch) -> None:
     def sent(
-        self: Any, thread: int, inodes: Any, real: Any = RepliesInFlight.sent, *, is_unconditional: bool = False
+        self: Any,
+        thread: int,
+        inodes: Any,
+        real: Any = RepliesInFlight.sent,
+        *,
+        is_unconditional: bool = False,
+        **_: int,
     ) -> bool:
         return real(self, thread, () if is_unconditional else inodes)
 
@@ -122,7 +128,7 @@ def a_reply_to_setattr_is_taken_for_discarded(patch: Patch) -> None:
 
 @mistake("follow_and_chmod", "record", 7)
 def the_size_is_raised_before_a_reply_lowers_it_again(patch: Patch) -> None:
-    patch.setattr(RepliesInFlight, "may_set_size", lambda self, ino: False)
+    patch.setattr(RepliesInFlight, "may_set_size", lambda *_: False)
 
 
 @mistake("evict", "mode", 17)

@@ -7,6 +7,7 @@ import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.base.interfaces import ThreadState
 from shoalfs.fs.meta import changing_files
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
@@ -118,3 +119,21 @@ async def test_what_is_kept_of_a_closed_file_does_not_hide_newer_attributes(moun
     leased = await two.metadata.getattr(ino)  # as a prefetch does, while the listing is open
     ((_, listed, _, _, is_cacheable),) = two.vfs.shown(ROOT_INODE, entries)
     assert (listed.size_bytes, is_cacheable, two.vfs.attributes.view(leased).size_bytes) == (4, True, 4)
+
+
+@pytest.mark.parametrize(("replied_bytes", "looks"), [(2, 4), (4, 0)])
+async def test_the_first_open_waits_for_a_chmod_only_if_that_sets_an_old_size(mounts, replied_bytes, looks):
+    """After a chmod and a vfork(2), the parent waits for this open."""
+    one, two, sizes = mounts
+    ino = await one.write_file(b"f", b"12")
+    two.vfs.replies.sent(77, (ino,), is_unconditional=True, size_bytes=replied_bytes)
+    await one.write_file(b"f", b"1234")
+    states, seen = list("RRRS"), []
+
+    def thread_state(thread):
+        seen.append(sizes[-1])
+        return ThreadState(states.pop(0), 0)
+
+    two.kernel.thread_state = thread_state
+    await two.open(b"f", os.O_RDONLY)
+    assert (seen, sizes[-1]) == ([0] * looks, 4)
