@@ -14,7 +14,7 @@ class NoKernel:
 
     stale_tables: tuple[Container[InodeId], ...] = ()
 
-    def detects_evictions(self) -> bool:
+    def is_recent(self) -> bool:
         return True
 
     def forget_names(self) -> None:

@@ -185,8 +185,9 @@ class Kernel(Protocol):
 
     stale_tables: tuple[Container[InodeId], ...]  # built-in ones, with all for which :meth:`is_forgetting` holds
 
-    def detects_evictions(self) -> bool:
-        """Whether an invalidation holds even if the inode is evicted, and built again from an earlier reply."""
+    def is_recent(self) -> bool:
+        """Whether an invalidation holds even if the inode is evicted, and built again from an earlier reply; and
+        whether a direct write drops the pages that it outdates."""
 
     def forget_names(self) -> None:
         """Make the kernel look up every name again before its next use."""

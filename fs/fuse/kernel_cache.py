@@ -131,8 +131,8 @@ class KernelCache:
         if timeout.cancelled_caught:
             log.warning("the kernel still waits for pages that are locked by reads")
 
-    def detects_evictions(self) -> bool:
-        """No flag shows whether the kernel has evict_ctr (fs/fuse/inode.c), but all that have epochs do."""
+    def is_recent(self) -> bool:
+        """No flag shows evict_ctr (fs/fuse/inode.c) or what a direct write drops, but epochs came after both."""
         return self.keeps_names
 
     def forget_names(self) -> None:

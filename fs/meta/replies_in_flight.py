@@ -130,7 +130,7 @@ class RepliesInFlight:
             self.names.expire_all()
         absent = {ino for ino in inodes if not self._kernel.forget_attributes(ino)}
         for one in concerned:
-            if not one.reply.is_unconditional and self._kernel.detects_evictions():
+            if not one.reply.is_unconditional and self._kernel.is_recent():
                 one.inodes = [ino for ino in one.inodes if ino in absent]
         overtaken = [one for one in concerned if one.inodes or one.has_names]
         self._overtaken += overtaken

@@ -33,6 +33,18 @@ class FileWrites:
         self._attributes = attributes
         self._fresh = fresh
         self._stores = PageStores(core, pending, attributes)
+        # Open files that were written past the page cache while no other handle could read from it, with their size
+        # before the last such write. Linux drops the outdated pages itself only since 6.6.
+        self._bypassed_alone: dict[InodeId, int] = {}
+
+    async def before_reader(self, ino: InodeId) -> None:
+        """The file is being opened for reading, and that handle counts already."""
+        if (before_bytes := self._bypassed_alone.pop(ino, None)) is not None:
+            await self._changing.bypassed(ino, before_bytes)
+
+    def closed(self, ino: InodeId) -> bool:
+        """Its last handle is gone. Returns whether the kernel may have pages that lack a write."""
+        return bool(self._bypassed_alone.pop(ino, 0)) and not self._kernel.is_recent()
 
     async def write(self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None) -> int:
         """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
@@ -82,6 +94,7 @@ class FileWrites:
             given.outdate(min(landed, before_bytes), landed + length_bytes)
         open_handles = self._handles.holders(ino) - self._pending.closing.released_handles(handle.file)
         if landed == offset_bytes and open_handles <= 1:
+            self._bypassed_alone[ino] = before_bytes
             return False
         await self._changing.bypassed(ino, before_bytes)
         return True

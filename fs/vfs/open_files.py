@@ -104,6 +104,8 @@ class OpenFiles:
             needs_bytes = not (only_appends and is_contended)  # else the leader finds the end
             wants_pages = needs_bytes and flags & (os.O_ACCMODE | os.O_TRUNC) != os.O_WRONLY | os.O_TRUNC
             is_pageless = self._changing.opening(ino, wants_pages=wants_pages)
+            if flags & os.O_ACCMODE != os.O_WRONLY:
+                await self.writes.before_reader(ino)
             inode, inline = self._open_here(who, ino, flags, needs_bytes=needs_bytes) if may_know else None, None
             is_scanned = inode is None and flags & os.O_ACCMODE != os.O_WRONLY and self._scans.missed(ino)
             if is_scanned and not flags & (os.O_ACCMODE | os.O_TRUNC):
@@ -346,7 +348,7 @@ class OpenFiles:
         if not self._handles.unhold(ino):
             return
         self.fresh.discard(ino)
-        is_outdated = self._changing.closed(ino)
+        is_outdated = self._changing.closed(ino) | self.writes.closed(ino)
         if not (is_kept := self._pending.forget(ino)):
             self._metadata.closed(ino)
         is_removed = file is not None and not file.committed_inode.nlink

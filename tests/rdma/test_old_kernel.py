@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,22 @@ def test_job_is_read_on_another_mount_and_as_a_data_set(guest_cluster, tmp_path:
         assert wrong_files(frozen, tmp_path) == []
     finally:
         subprocess.run(["umount", "-i", frozen], check=True)
+
+
+@pytest.mark.parametrize("stays_open", [False, True])
+def test_an_append_outdates_the_cached_last_page(guest_cluster, stays_open):
+    """This kernel does not drop it, and after the chmod it does not notice the new mtime."""
+    path = guest_cluster[1] / f"appended-{stays_open}"
+    path.write_bytes(b"old")
+    for _ in range(2):
+        assert path.read_bytes() == b"old"
+        time.sleep(0.3)  # close(2) does not wait for the RELEASE
+    with path.open("ab", buffering=0) as log:
+        log.write(b"new")
+        os.fchmod(log.fileno(), 0o600)
+        assert not stays_open or path.read_bytes() == b"oldnew"
+    time.sleep(0.3)
+    assert path.read_bytes() == b"oldnew"
 
 
 def test_races(guest_cluster):

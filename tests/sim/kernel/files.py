@@ -1,6 +1,6 @@
 """Reads and writes of the simulated kernel, after Linux's fs/fuse/file.c and mm/filemap.c, without write-back caching.
 
-Finding a page, checking the size and copying are one step here, unless a thread that the mount can see has filled the
+Finding a page, checking the size and copying are one step here, unless a thread that the mount tracks has filled the
 page itself: see "Limits" in docs/internals/leases.md.
 """
 
@@ -40,8 +40,9 @@ class File:
             elif page.is_locked:
                 await page.wait()
             else:
+                is_tracked = self._machine.shows_threads and inode.has_had_writer
                 await self._read_page(index, page)
-                if self._machine.shows_threads:
+                if is_tracked:
                     data = page.data
                     await self._device.scheduler.preempt()
                     await page.wait()
@@ -108,6 +109,7 @@ class File:
     async def write_cached(self, offset_bytes: int, data: bytes) -> None:
         """fuse_perform_write()"""
         inode, done = self.inode, 0
+        inode.has_had_writer = True
         inode.is_size_unstable = inode.size_bytes < offset_bytes + len(data)
         try:
             while done < len(data):

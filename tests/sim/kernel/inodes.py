@@ -50,6 +50,7 @@ class Inode:
         self.lock = Lock(self._scheduler)
         self.pages: dict[int, Page] = {}
         self.opens = 0
+        self.has_had_writer = False  # since it was last closed
 
     def has_valid(self, fields: tuple[str, ...]) -> bool:
         return self.invalid.isdisjoint(fields) and trio.current_time() < self.valid_until

@@ -313,3 +313,4 @@ class Kernel:
             async with file.in_use.exclusive():
                 await device.request(device.operations.release, number, node=file.inode.ino)
             file.inode.opens -= 1
+            file.inode.has_had_writer &= file.inode.opens > 0

@@ -133,7 +133,7 @@ def the_size_is_raised_before_a_reply_lowers_it_again(patch: Patch) -> None:
 
 @mistake("evict", "mode", 17)
 def an_invalidation_is_evicted_with_its_inode(patch: Patch) -> None:
-    patch.setattr(KernelCache, "detects_evictions", lambda self: True)
+    patch.setattr(KernelCache, "is_recent", lambda self: True)
 
 
 @mistake("one_mount", "record", 137)

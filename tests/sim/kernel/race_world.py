@@ -211,6 +211,23 @@ class RaceWorld(FileWorld):
 
         await self._race(append_many, self._read, self._read, self._read, self._stat, rounds=6)
 
+    async def append_alone(self) -> None:
+        """Old kernels keep the last page at an append, and after a chmod they do not notice the new mtime."""
+
+        async def append_and_read(kernel: Kernel) -> None:
+            await self._read(kernel, times=1)
+            number, stays_open = await kernel.open(self._path, os.O_WRONLY | os.O_APPEND), self.chance.random() < 0.5
+            await self._write(kernel, number, None)
+            if stays_open:
+                await self._chmod(kernel, self._ino)
+                await self._read(kernel, times=1)
+            await kernel.close(number)
+            await self._chmod(kernel, self._ino)
+            await self._read(kernel, times=1)
+
+        del self.kernels[1:]
+        await self._race(append_and_read)
+
     async def attributes(self) -> None:
         await self._race(self._chmod, self._stat, self._stat, self._list, self._reclaim)
 
@@ -383,10 +400,10 @@ class RaceWorld(FileWorld):
             found = await kernel.stat(ino or self.chance.choice((self._path, self._ino)))
             values |= {"mode": stat.S_IMODE(found.mode), "size": found.size_bytes}
 
-    async def _chmod(self, kernel: Kernel) -> None:
+    async def _chmod(self, kernel: Kernel, ino: int = 0) -> None:
         with self._call(kernel, is_write=True) as values:
             values["mode"] = self.chance.randrange(0o1000)
-            await kernel.chmod(self._path, values["mode"])
+            await kernel.chmod(ino or self._path, values["mode"])
 
     async def _chmod_growing(self, kernel: Kernel) -> None:
         """Not by threads that the mount cannot track: see "Limits" in docs/internals/leases.md."""
@@ -442,6 +459,7 @@ RACES = (
     "one_mount",
     "follow",
     "follow_on_one_mount",
+    "append_alone",
     "attributes",
     "names",
     "open_names",
