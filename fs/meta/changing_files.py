@@ -303,7 +303,8 @@ class ChangingFiles:
 
     def _is_held_back(self, inode: Inode) -> bool:
         state = self._files.get(inode.ino)
-        return state is not None and inode.size_bytes > state.size_bytes_min and self.replies.may_set_size(inode.ino)
+        grows = state is not None and inode.size_bytes > state.size_bytes_min
+        return grows and self.replies.may_set_size(inode.ino, inode.size_bytes)
 
     async def before_read_reply(self, ino: InodeId) -> None:
         """splice(2) and page faults request no attributes, so a READ may be the first to find a larger size."""

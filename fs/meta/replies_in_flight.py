@@ -12,7 +12,6 @@ The rule: such a reply is *in flight* until its thread is known to have run. An 
 repeated, and a recall waits for that. A reply that cannot be tracked must not be cacheable.
 """
 
-import math
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
@@ -146,7 +145,7 @@ class RepliesInFlight:
             while overtaken := self._repeat(overtaken):  # noqa: ASYNC110 - no event says that a thread has run
                 await trio.sleep(_POLL_S)
 
-    def may_set_size(self, ino: InodeId, below_bytes: float = math.inf) -> bool:
+    def may_set_size(self, ino: InodeId, below_bytes: int) -> bool:
         """Whether an unconditional reply about the inode is in flight, with a size below this."""
         return any(one.size_bytes < below_bytes and not self._has_run(one) for one in self._unconditional.get(ino, ()))
 

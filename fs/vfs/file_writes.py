@@ -44,7 +44,7 @@ class FileWrites:
 
     def closed(self, ino: InodeId) -> bool:
         """Its last handle is gone. Returns whether the kernel may have pages that lack a write."""
-        return bool(self._bypassed_alone.pop(ino, 0)) and not self._kernel.is_recent()
+        return self._bypassed_alone.pop(ino, None) is not None
 
     async def write(self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None) -> int:
         """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
@@ -94,8 +94,11 @@ class FileWrites:
             given.outdate(min(landed, before_bytes), landed + length_bytes)
         open_handles = self._handles.holders(ino) - self._pending.closing.released_handles(handle.file)
         if landed == offset_bytes and open_handles <= 1:
-            self._bypassed_alone[ino] = before_bytes
-            return False
+            if self._kernel.is_recent():
+                return False
+            if not (handle.append and handle.read):  # else it may be mapped
+                self._bypassed_alone[ino] = before_bytes
+                return False
         await self._changing.bypassed(ino, before_bytes)
         return True
 
