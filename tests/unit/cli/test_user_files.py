@@ -113,7 +113,7 @@ def test_key_in_another_form_is_refused_with_the_cause(saved, encoding, protecti
 
 @pytest.mark.parametrize(
     ("line", "cause"),
-    [(gzip.compress(b"{}"), "compressed"), (b"{}\r\n", "line ends"), ("{}".encode("utf-16"), "encoding")],
+    [(gzip.compress(b"{}", mtime=0), "compressed"), (b"{}\r\n", "line ends"), ("{}".encode("utf-16"), "encoding")],
 )
 def test_dump_that_was_converted_is_refused_with_the_cause(line, cause):
     with pytest.raises(UserError, match=f"line 1 .*{cause}"):
