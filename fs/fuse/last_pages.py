@@ -11,6 +11,7 @@ The rule: a last page counts as dropped only when the call that has filled it ha
 page, so a WRITE may wait for it. It sleeps interruptibly during its READ, unlike one that waits for readahead.
 """
 
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -18,6 +19,8 @@ import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import ThreadState
+
+log = logging.getLogger("shoal.fs.last_pages")
 
 THREADS_MAX: Final = 1_024  # beyond them, the one with the oldest READ is forgotten
 WAIT_S: Final = 1.0  # for a thread that has no processor
@@ -63,12 +66,19 @@ class LastPages:
             del self._readers[next(iter(self._readers))]
 
     async def wait(self, ino: InodeId) -> None:
-        """Until those who have got the last page so far have copied from it."""
+        """Until those who have got the last page so far have copied from it. One that is late is only reported:
+        no read can be failed after its reply, and it must not stop the writers."""
         deadline_s = trio.current_time() + WAIT_S
         for reader in [one for one in self._readers.values() if one.ino == ino]:
-            with trio.move_on_at(deadline_s):
+            with trio.move_on_at(deadline_s) as limit:
                 while await self._may_copy(reader):  # noqa: ASYNC110 - no event says that a thread has run
                     await trio.sleep(_POLL_S)
+            if limit.cancelled_caught:
+                log.warning(
+                    "inode %d: thread %d is stalled in a read, and may get zeros at the end: check its CPU limit",
+                    ino,
+                    reader.thread,
+                )
             if self._readers.get(reader.thread) is reader:
                 del self._readers[reader.thread]
 

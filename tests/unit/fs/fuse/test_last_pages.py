@@ -31,7 +31,7 @@ SLEEPS, RUNNABLE, BLOCKED = (ThreadState(state, 0) for state in "SRD")
         (UNKNOWN, RUNNABLE, 0, False),
     ],
 )
-async def test_who_is_waited_for(autojump_clock, during_read, afterwards, reads, is_waited_for):
+async def test_who_is_waited_for(autojump_clock, caplog, during_read, afterwards, reads, is_waited_for):
     program = SimpleNamespace(state=during_read, reads=0)
 
     async def reads_of(thread):
@@ -46,6 +46,7 @@ async def test_who_is_waited_for(autojump_clock, during_read, afterwards, reads,
     for _ in range(2):
         await pages.wait(FILE)
         assert trio.current_time() == WAIT_S * is_waited_for
+    assert caplog.text.count(f"inode {FILE}: thread {THREAD} is stalled") == is_waited_for
 
 
 @pytest.mark.parametrize(("pages", "rest_bytes", "emptied"), [(0, 9, 0), (1, 0, 0), (1, 1, 0), (4, -1, 2)])
