@@ -125,7 +125,7 @@ class AsyncFile:
         with os_errors(self.path):
             await self._shared.watch.confirm()
             request = SetAttr(self._who, self.ino, size_bytes=size_bytes, by_handle=True)
-            await self._shared.vfs.attributes.setattr(request)
+            await self._shared.vfs.attributes.setattr(request, self._number)
 
     async def sync(self) -> None:
         """As fsync(2): what was written is on the disks of enough servers when this returns."""
@@ -157,25 +157,39 @@ class AsyncFile:
             if place.inode is not None:
                 raise PosixError(errno.EEXIST)
             await self._shared.vfs.files.commit(self.ino)
+            self._check_locks()
             await self._shared.vfs.link(self._who, self.ino, place.parent.ino, place.name)
 
     @asynccontextmanager
     async def locked(self, first_byte: int = 0, last_byte: int = LOCK_END) -> AsyncIterator[None]:
         """Hold an exclusive lock on these bytes, as fcntl(2) with F_OFD_SETLKW. Other clients, mounts and tasks that
-        want one wait; reading and writing need none."""
+        want one wait; reading and writing need none. The end of the block raises EIO if the lock was lost."""
         self._check_open()
         lock = Lock(self.ino, False, next(_lock_owners), first_byte, last_byte, LockKind.WRITE, os.getpid())
-        with os_errors(self.path):
-            await self._shared.watch.confirm()
-            await self._shared.locks.wait(lock)
         try:
+            with os_errors(self.path):
+                await self._shared.watch.confirm()
+                self._check_locks()
+                await self._shared.locks.wait(lock)
+                self._check_locks()
             yield
+            with os_errors(self.path):
+                self._check_locks()
         finally:
-            unlock = msgspec.structs.replace(lock, kind=LockKind.UNLOCK)
-            with trio.move_on_after(_UNLOCK_S, shield=True) as waiting, os_errors(self.path):
-                await self._shared.locks.set(unlock)
-            if waiting.cancelled_caught:
-                self._shared.background.start_soon(_release, self._shared, unlock)
+            if self._shared.locks.holds(lock.ino, lock.owner, flock=False):
+                await self._unlock(lock)
+
+    async def _unlock(self, lock: Lock) -> None:
+        unlock = msgspec.structs.replace(lock, kind=LockKind.UNLOCK)
+        with trio.move_on_after(_UNLOCK_S, shield=True) as waiting, os_errors(self.path):
+            await self._shared.locks.set(unlock)
+        if waiting.cancelled_caught:
+            self._shared.background.start_soon(_release, self._shared, unlock)
+
+    def _check_locks(self) -> None:
+        """Raises PosixError(EIO) if a lost lock has fenced this open file."""
+        if self._is_open:
+            self._shared.vfs.files.check_locks(self._number)
 
     async def copy_range(
         self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, length_bytes: int

@@ -69,6 +69,8 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
             "client": s.client,
             "opens": s.opens,
             "lost_changes": s.lost,
+            "lost_locks": s.locks_lost,
+            "last_lost_locks": list(s.last_locks_lost),
             "renewed_ms_ago": s.renewed_ms_ago,
             "leases": s.leases,
             "silent": s.is_silent,

@@ -13,6 +13,7 @@ from shoalfs.mds.messages import BEING_OPENED, OBJECT_STORE, Absence, ClusterMap
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
 _STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
 _SATURATED_NAMED_MAX: Final = 5
+_LOSERS_NAMED_MAX: Final = 5
 # Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
 _REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
 
@@ -92,6 +93,21 @@ def lost_changes(found: MdsStatus) -> list[str]:
     return [f"client {losers[0].client} has lost {losers[0].lost} changes that it had accepted{more}: {remedy}"]
 
 
+def lost_locks(found: MdsStatus) -> list[str]:
+    """Clients whose programs have lost locks, with the last of these."""
+    losers = [session for session in found.sessions if session.locks_lost]
+    remedy = "files that were open for writing there give EIO: restart their programs, and remount to end this message"
+    lines = []
+    for session in losers[:_LOSERS_NAMED_MAX]:
+        named = ", ".join(f"the {lock}" for lock in session.last_locks_lost)
+        if (unnamed := session.locks_lost - len(session.last_locks_lost)) > 0:
+            named += f", and {unnamed} more that its log names"
+        lines.append(f"client {session.client} has lost {named}: {remedy}")
+    if others := losers[_LOSERS_NAMED_MAX:]:
+        lines.append(f"further clients have lost locks ({len(others)}): see `shoal session list -o json`")
+    return lines
+
+
 def full_targets(found: MdsStatus) -> list[str]:
     """Targets that have no free space for copies that they have to make."""
     nodes = {target.id: target.node for target in found.map.targets}
@@ -119,7 +135,7 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
-    lines += lost_changes(found) + waiting_clients(found) + silent_clients(found)
+    lines += lost_changes(found) + lost_locks(found) + waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
 
 
@@ -142,7 +158,7 @@ def silent_clients(found: MdsStatus) -> list[str]:
     if not silent:
         return []
     more = f", and {len(silent) - 1} more" if silent[1:] else ""
-    remedy = "if its client is gone for good, `shoal session evict` frees the removed files that it had open"
+    remedy = "if its client is gone for good, `shoal session evict` frees the removed files that it had open or cached"
     return [f"session {silent[0].session} of {silent[0].client} is silent{more}: {remedy}"]
 
 

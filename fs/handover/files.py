@@ -13,7 +13,7 @@ import stat
 import msgspec
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
@@ -145,9 +145,16 @@ class KeptFile(FileData):
             self._doubt_durability()
             self._recharge()
             return -1
-        await self.flush(durable=False)
+        await self._flush_first()
         requests.current().is_appending = lambda: self._committer.is_landing
         return await super().append(data)
+
+    async def _flush_first(self) -> None:
+        """For a change that must not continue under a later session: its handle may be fenced by then."""
+        session = self._core.metadata.session
+        await self.flush(durable=False)
+        if session != self._core.metadata.session:
+            raise SessionGone
 
     async def flush(self, *, durable: bool) -> None:
         before = self._kept.journal.mark()
@@ -160,7 +167,7 @@ class KeptFile(FileData):
         if request.size_bytes is not None and self.is_dirty and not self.is_refused:
             may_wait = False  # the lease may be recalled meanwhile
             try:
-                await self.flush(durable=False)
+                await self._flush_first()
             except ShoalError:
                 if not self.is_refused:
                     raise  # otherwise there is no free space for them, and the truncation may be what helps

@@ -87,6 +87,7 @@ class KeptHandles(OpenHandles):
         super().__init__(native=native, on_watched=self._record_watched, _next=first_number(takeovers))
         self.files = Table[int, OpenFile](records, "file", int, OpenFile)
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
+        self.fenced = Table[int, None](records, "fenced", int, None)  # those of ``files`` that a lost lock has fenced
         self.natively = NativeOpens(opens_fd)
         self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None
         self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)
@@ -117,6 +118,7 @@ class KeptHandles(OpenHandles):
             self.natively.remove(number)
         else:
             self.files.remove(number)
+            self.fenced.remove(number)
         self.files.commit()
 
     def record_loss(self, ino: InodeId, loss: Loss) -> None:
@@ -129,9 +131,13 @@ class KeptHandles(OpenHandles):
         if self.losses.pop(ino, None) is not None:
             self._loss_table.remove(ino)
 
-    def lose(self, inos: Iterable[InodeId]) -> None:
+    def lose(self, inos: Iterable[InodeId], *, fences_writers: bool = True) -> None:
         gone = set(inos)
-        super().lose(gone)
+        super().lose(gone, fences_writers=fences_writers)
+        for number, handle in self._files.items():
+            if handle.lost and handle.write:
+                self.fenced.put(number, None)
+        self.fenced.commit()  # before the records of the locks go, from which a successor would learn of the loss
         for ino in gone:
             self.record_loss(ino, Loss.LOCKS)
         self.on_locks_lost(gone)

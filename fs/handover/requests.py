@@ -78,7 +78,8 @@ class Requests:
         self._unsettled = dict(self._sent)
         self._inherited = self._outcomes.read()
         self.continued = SessionId(self._session)
-        self.is_lost = False
+        self._lost = Table[int, None](records, "session lost", int, None)  # has a row while ``is_lost``
+        self.is_lost = bool(self._lost.read())
         self.stepped: dict[int, bytes] = {}
         self.restored = trio.Event()
 
@@ -86,7 +87,9 @@ class Requests:
 
     def opened(self, session: SessionId) -> Mapping[int, int]:
         if session != self._session:
-            self.is_lost = bool(self._session)
+            if self._session and not self.restored.is_set():
+                self.is_lost = True
+                self._lost.put(0, None)  # or a successor would take the old writes and locks for the new session's
             for sent in self._unsettled.values():
                 if (sent.unique, sent.op) not in self._inherited:
                     self.inherit(sent.unique, sent.op, None)
@@ -96,6 +99,11 @@ class Requests:
             self._sessions.put(0, session)
             self._sessions.commit()
         return {slot: sent.seq for slot, sent in self._sent.items()}
+
+    def loss_handled(self) -> None:
+        """The records have no writes or locks of the ended session any more."""
+        self.is_lost = False
+        self._lost.remove(0)
 
     def settled(self, slot: int, outcome: Outcome) -> None:
         sent = self._unsettled.pop(slot)

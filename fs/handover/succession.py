@@ -189,6 +189,7 @@ class Succession(Handover):
             parts.pending.session_lost()
             core.files.lose_all(SessionGone())
             core.session.locks.session_lost()
+            self.requests.loss_handled()
         self._records.commit()
         self.requests.restored.set()
         nursery.start_soon(self._miss_holder)
@@ -208,10 +209,12 @@ class Succession(Handover):
 
     def _restore_handles(self, kernel: Kernel) -> None:
         handles, vfs = self.handles, self._parts.vfs
+        fenced = handles.fenced.read()
         for number, opened in handles.files.read().items():
             file = self.files.inherited(self._table, opened.inode)
             handles.hold(file.ino)
             handle = FileHandle(file, opened.read, opened.write, opened.append, opened.sync, is_direct=opened.is_direct)
+            handle.lost = number in fenced
             handles.adopt(number, handle)
             self._unclaimed[opened.unique] = partial(self._release_file, number, file.ino)
         for number, ino in handles.natively.read().items():
@@ -239,6 +242,7 @@ class Succession(Handover):
                 pending.written(file.ino)
 
     def _restore_losses(self) -> None:
+        unlocked = []
         for ino, loss in list(self.handles.losses.items()):
             file = self._table.find(ino)
             if not self.handles.holders(ino):
@@ -246,7 +250,8 @@ class Succession(Handover):
             elif loss == Loss.BYTES and file is not None:
                 file.refuse(lost_before())
             else:
-                self.handles.lose((ino,))
+                unlocked.append(ino)
+        self.handles.lose(unlocked, fences_writers=False)  # some were opened after the loss
 
     async def _give_memory_back(self) -> None:
         while True:

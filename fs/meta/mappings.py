@@ -21,6 +21,7 @@ class Mappings:
 
     on_recorded: Callable[[int], None] | None = None
     given: dict[InodeId, GivenPages] = field(default_factory=dict)  # of the files in ``_handles``
+    fenced: dict[int, InodeId] = field(default_factory=dict)  # those handles that a lost lock has fenced, by number
     _handles: Counter[InodeId] = field(default_factory=Counter)  # for reading and writing. Invariant: no zero entries
     _cached: set[InodeId] = field(default_factory=set)  # those of them of which the kernel may have read holes
     _writes: dict[int, InodeId] = field(default_factory=dict)  # of pages, in progress, in the order of their numbers

@@ -524,6 +524,7 @@ class MetadataCache:
         if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
+            self._session.is_fenced = True  # an eviction: with this reply, other clients get its locks
             await self._wait_for_replies(self.drop_everything(), None)
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:

@@ -37,7 +37,7 @@ class FileHandle:
     write: bool
     append: bool  # O_APPEND: its writes pass the page cache, also after fcntl(2) has cleared the flag
     sync: bool  # O_SYNC, O_DSYNC or `-o sync`: each write is durable
-    lost: bool = False  # a lock on the file was lost while this was open: its reads and writes are not protected
+    lost: bool = False  # fenced: a lock that may have protected its reads or writes was lost while it was open
     losses_seen: int = 0  # see `fs/pending/lost_steps.py`
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
@@ -53,7 +53,7 @@ class FileHandle:
     def check_locks(self) -> None:
         """Raises PosixError(EIO) if it is ``lost``. A call that has waited checks again before it changes the file."""
         if self.lost:
-            raise PosixError(errno.EIO, "the session with its locks was lost")
+            raise PosixError(errno.EIO, "a lock of this client was lost while the file was open: open it again")
 
 
 @dataclass
@@ -198,7 +198,7 @@ class OpenHandles:
 
     def adopt(self, number: int, handle: FileHandle) -> None:
         """Take over a handle that was opened, or created, natively, because something is done with it."""
-        handle.lost = handle.file.ino in self._lost
+        handle.lost |= handle.file.ino in self._lost
         self._put(number, handle)
 
     def drop(self, number: int) -> None:
@@ -212,14 +212,16 @@ class OpenHandles:
     def file(self, number: int) -> FileHandle:
         return self._files[number]
 
-    def lose(self, inos: Iterable[InodeId]) -> None:
-        """Locks on these files were lost: all handles that are open on them become unusable."""
+    def lose(self, inos: Iterable[InodeId], *, fences_writers: bool = True) -> None:
+        """Locks on these files were lost: all handles that are open on them become unusable. So do all handles for
+        writing, because a lock may protect any file, and any process may work for its owner."""
         self.end_gathering()
         gone = set(inos)
         self._lost.update(ino for ino in gone if self.holders(ino))
-        for handle in self._files.values():
-            if handle.file.ino in gone:
-                handle.lost = True
+        for number, handle in self._files.items():
+            handle.lost |= handle.file.ino in gone or (fences_writers and handle.write)
+            if handle.lost and handle.read and handle.write:
+                self.mappings.fenced[number] = handle.file.ino
         for ino in gone:
             self.invalidator.contents(ino)
 
@@ -231,6 +233,7 @@ class OpenHandles:
         handle = self._files.pop(number)
         if handle.read and handle.write:
             self.mappings.remove_handle(handle.file.ino)
+            self.mappings.fenced.pop(number, None)
         return handle
 
     def _put(self, number: int, handle: FileHandle) -> None:

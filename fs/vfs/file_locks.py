@@ -85,7 +85,7 @@ class FileLocks:
             await self._locks.set(lock)
             return
         await self._closed_before(lock.ino)
-        self._files.check_lockable(handle)
+        self._files.check_locks(handle)
         if not lock.flock:
             self.handles[lock.ino, lock.owner].add(handle)
         if wait:
@@ -99,6 +99,7 @@ class FileLocks:
             # The lock is granted: an interrupt comes too late.
             try:
                 await self._files.revalidate(lock)
+                self._files.check_locks(handle)  # the session may have ended during any of these waits
             except ShoalError:
                 await self._unlock(lock.ino, lock.owner, flock=lock.flock)
                 raise

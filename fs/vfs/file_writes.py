@@ -3,6 +3,8 @@
 import errno
 import os
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import trio
 
@@ -121,8 +123,8 @@ class FileWrites:
         """The kernel writes mapped pages back. They keep their offset, even if the handle has O_APPEND."""
         handle = self._handles.file(number)
         ino = handle.file.ino
-        await self._before_write(handle, is_cached=True)
-        with self._handles.waiting_write(ino):
+        with self._unless_fenced(ino), self._handles.waiting_write(ino):
+            await self._before_write(handle, is_cached=True)
             await self._pending.credits.reserve(handle.file, offset_bytes + len(pages), len(pages))
             await self._stores.write(handle, self._given[ino], offset_bytes, pages)
             self._pending.written(ino)
@@ -130,6 +132,19 @@ class FileWrites:
             if handle.sync:
                 await handle.file.flush(durable=True)
         return len(pages)
+
+    @contextmanager
+    def _unless_fenced(self, ino: InodeId) -> Iterator[None]:
+        """Encloses a WRITE of pages. The kernel sends it through any handle that has mapped the file, so it is refused
+        while a fenced one may have. A refused page stays cached with its stores, and has to be dropped."""
+        fenced = self._handles.mappings.fenced.values()
+        try:
+            if ino in fenced:
+                raise PosixError(errno.EIO, "a program that had the file open when a lock was lost may have mapped it")
+            yield
+        finally:
+            if ino in fenced:
+                self._changing.recalled(ino, None)
 
     async def _before_write(self, handle: FileHandle, *, is_cached: bool) -> None:
         if not handle.write:

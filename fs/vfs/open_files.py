@@ -324,6 +324,7 @@ class OpenFiles:
         handle = self._handles.file(number)
         if handle.write:  # the writers get the errors of their writes
             await self._pending.closing.close(handle.file)
+            handle.check_locks()
 
     async def fsync(self, number: int) -> None:
         handle = self._handles.file(number)
@@ -334,6 +335,7 @@ class OpenFiles:
         if not was_dirty:  # otherwise the commit has shown what other clients have written
             await self._attributes.getattr(handle.file.ino)
         await handle.file.foreign_writes.sync()
+        handle.check_locks()
 
     async def release(self, number: int, ino: InodeId | None = None) -> None:
         """The kernel has released the handle. ``ino``: its inode; needed if the native extension has opened it."""
@@ -341,6 +343,8 @@ class OpenFiles:
             assert ino is not None
             self.unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
         else:
+            if (fenced := self._handles.mappings.fenced.get(number)) is not None:
+                await self._changing.kernel.wait_for_pages(fenced)  # those with its refused stores
             await self._pending.closing.release(self._handles.pop_file(number).file)
 
     def unhold(self, ino: InodeId, file: FileData | None) -> None:
@@ -388,8 +392,8 @@ class OpenFiles:
 
     # --- for locks ---------------------------------------------------------------------------------------------------
 
-    def check_lockable(self, number: int) -> None:
-        """Raises PosixError(EIO) for a handle whose locks were lost: see :meth:`OpenHandles.lose`."""
+    def check_locks(self, number: int) -> None:
+        """Raises PosixError(EIO) for a handle that a lost lock has fenced: see :meth:`OpenHandles.lose`."""
         self._handles.file(number).check_locks()
 
     async def commit(self, ino: InodeId) -> None:

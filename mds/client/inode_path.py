@@ -32,7 +32,7 @@ async def find_path(ask: Ask, ino: InodeId, top: InodeId = ROOT_INODE) -> bytes 
 async def _name_in(ask: Ask, directory: InodeId, ino: InodeId) -> bytes:
     cookie = 0
     for _ in range(_PAGES_MAX):
-        page = await ask(m.READDIR, m.ReadDir(m.ROOT_CREDENTIALS, directory, cookie, _PAGE_ENTRIES))
+        page = await ask(m.READDIR, m.ReadDir(m.ROOT_CREDENTIALS, directory, cookie, _PAGE_ENTRIES, is_uncached=True))
         for entry in page.entries:
             if entry.inode.ino == ino:
                 return entry.name

@@ -82,7 +82,7 @@ class LeaderFinder:
         self._addresses = list(addresses)
         self._at = 0
         self._moved = trio.Event()  # set when requests go to another member; then there is a new one
-        self._retry_ms = retry_ms
+        self.retry_ms = retry_ms
         self._contact_at = self._reconnected_at = -inf
         self._on_silence: Callable[[str], None] = lambda address: None
 
@@ -115,11 +115,11 @@ class LeaderFinder:
         Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
         """
         began = trio.current_time()
-        give_up = began + self._retry_ms / 1000
+        give_up = began + self.retry_ms / 1000
         hints, tried = 0, set[str]()
         while True:
             asked, asked_at = self.address, trio.current_time()
-            left_ms = (give_up - asked_at) * 1000 if asked in tried else self._retry_ms
+            left_ms = (give_up - asked_at) * 1000 if asked in tried else self.retry_ms
             timeout_ms = attempt_ms or max(1, int(min(_ATTEMPT_MS, left_ms)))
             try:
                 return await self.network.call(asked, method, request, timeout_ms=timeout_ms)
@@ -140,7 +140,7 @@ class LeaderFinder:
                 if error.retry is not Retry.SAME:
                     raise
                 hinted, failure = False, error
-            give_up = max(give_up, self._contact_at + self._retry_ms / 1000)
+            give_up = max(give_up, self._contact_at + self.retry_ms / 1000)
             tried.add(asked)
             if trio.current_time() >= give_up and self.address in tried:
                 raise failure

@@ -27,7 +27,7 @@ from typing import Final, Protocol, TypeVar, cast
 import msgspec
 import trio
 
-from shoalfs.base.errors import Retry, SessionGone, ShoalError, from_wire, wire_code
+from shoalfs.base.errors import DeadlineExceeded, Retry, SessionGone, ShoalError, from_wire, wire_code
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import (
     CHANGES_TOGETHER_MAX,
@@ -43,6 +43,7 @@ from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
+from shoalfs.mds.client.lost_locks import LostLocks
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.readers import Readers
@@ -67,6 +68,7 @@ from shoalfs.mds.messages import (
     Invalidate,
     Invalidated,
     LeasedRange,
+    Lock,
     Mutate,
     Op,
     OpenSession,
@@ -185,13 +187,17 @@ class MdsClient:
         self.permits = Permits()
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
-        self.locks = LockClient(self, owner.on_locks_lost)
+        self.locks = LockClient(self, self._lose_locks)
+        self._lost_locks = LostLocks(self._ask)
+        self._awaiting_lease = trio.lowlevel.ParkingLot()
         self._adopt(opened)
 
     def _adopt(self, opened: SessionOpened) -> None:
         self.session: SessionId = opened.session
         self.ttl_ms = opened.ttl_ms
         self.leased_until = 0.0  # see the module's description; on boot_time()
+        self.is_fenced = False  # the leader is known to end this session, whatever the lease clock says
+        self._awaiting_lease.unpark_all()
         self.takes_steps = False  # whether the leader accepts STEPS of this client
         self.takes_links = False  # whether a step may be a LINK
         self.takes_whole_files = False
@@ -229,6 +235,28 @@ class MdsClient:
             raise
         self.permits.learn(reply.body)
         return reply
+
+    async def _ask(self, method: Method[Q, A], request: Q) -> A:
+        """Under this session: a request without one would end silent sessions that may be about to return."""
+        with suppress(SessionGone):
+            await self.wait_leased()
+        return (await self.read(method, msgspec.structs.replace(request, session=self.session))).body
+
+    async def wait_leased(self) -> None:
+        """Return when the session certainly lives; without a task switch if it does now. Raises SessionGone if it has
+        ended (a new one is open when this raises), and DeadlineExceeded after ``retry_ms``."""
+        session, deadline_s = self.session, trio.current_time() + self._leader.retry_ms / 1000
+        while self.is_fenced or boot_time() >= self.leased_until:
+            with trio.move_on_at(deadline_s) as waiting:
+                await self._awaiting_lease.park()
+            if session != self.session:
+                raise SessionGone
+            if waiting.cancelled_caught:
+                raise DeadlineExceeded("the metadata service does not renew the session: see `shoal status`")
+
+    def _lose_locks(self, locks: Sequence[Lock], reason: str) -> None:
+        self._lost_locks.add(locks, reason)
+        self._owner.on_locks_lost({lock.ino for lock in locks})
 
     async def mutate(self, op: Op, request: Message, reply: type[M]) -> M:
         """As :meth:`change`, for one mutation and a caller that caches nothing. Raises ShoalError."""
@@ -417,6 +445,7 @@ class MdsClient:
             nursery.start_soon(self._leader.reconnect_after_cuts)
             nursery.start_soon(self._mutations.run)
             nursery.start_soon(self.renew_forever)
+            nursery.start_soon(self._lost_locks.run)
 
     async def renew_forever(self) -> None:
         """Renew the session until cancelled. For a new leader, invalidate what is cached under the leases of the old
@@ -448,6 +477,8 @@ class MdsClient:
                 waits=self.outages.described(),
                 reserves=self._owner.reserves(),
                 lost=self._owner.lost(),
+                locks_lost=self._lost_locks.count,
+                last_locks_lost=self._lost_locks.described(),
             )
             try:
                 with self.outages.waiting("the metadata service", is_for_leader=True):
@@ -470,6 +501,7 @@ class MdsClient:
             self.takes_shared_writes, self.takes_commit_times = reply.takes_shared_writes, reply.takes_commit_times
             self.takes_xattrs, self.takes_data_steps, self.room = reply.takes_xattrs, reply.takes_data_steps, reply.room
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
+            self._awaiting_lease.unpark_all()
             if reply.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.map_update)
             if reply.map_epoch > self._map.epoch:
@@ -495,6 +527,7 @@ class MdsClient:
             if self.session != lost or self._until_close.cancel_called:
                 return  # another task was first, or this client ends
             log.warning("session %d has ended; opening a new session", lost)  # each loss is logged where it occurs
+            self.is_fenced = True
             self._owner.on_lost()
             self.locks.session_lost()
             self._adopt(await _open_new(self._leader, self._client, self._previous))

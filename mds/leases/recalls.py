@@ -205,11 +205,17 @@ class Recalls:
             for ino in what.inodes.intersection(reply.opens):  # others may be beyond its grants
                 if not self._sessions.hold(session, ino):
                     log.warning("session %d has too many files open", session)
+            if unanswered := self._sessions.unanswered.get(session):
+                unanswered -= what.inodes
+                if not unanswered:
+                    del self._sessions.unanswered[session]
 
         def ended(reply: Invalidated | None) -> None:
             if reply is None and self._sessions.accepts(session):
                 missed = self._missed.setdefault(session, WriteSet())
                 missed.inodes.update(what.inodes)
+                if what.inodes and self._is_current():  # the table outlasts a leadership
+                    self._sessions.unanswered.setdefault(session, set()).update(what.inodes)
                 missed.directories.update(what.directories, (directory for directory, _ in what.names))
             line.sent = []
             for recall in batch:

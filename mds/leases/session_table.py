@@ -7,6 +7,8 @@ every orphan counts as open.
 
 **Courtesy.** A session that is not renewed within its TTL is **silent**: its client has stopped using its caches, so no
 recall of those waits for it. It keeps its writes and locks until another client needs one, or ``courtesy_ms`` is over.
+It keeps its open files, too. A client opens leased files without a request, so each inode whose recall it has missed
+counts as open until it acknowledges that recall.
 
 Silence is measured on a clock that stops while the leader hears no peer at all, or does not run. That clock is never
 ahead of the real one, so a client's leases always end before its session counts as silent.
@@ -22,7 +24,15 @@ from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 from shoalfs.mds.leases.needs import Needs
-from shoalfs.mds.messages import SLOW_REPORTED_MAX, WAIT_CHARS_MAX, WAITS_REPORTED_MAX, Renew, SlowTarget
+from shoalfs.mds.messages import (
+    LOST_LOCK_CHARS_MAX,
+    LOST_LOCKS_REPORTED_MAX,
+    SLOW_REPORTED_MAX,
+    WAIT_CHARS_MAX,
+    WAITS_REPORTED_MAX,
+    Renew,
+    SlowTarget,
+)
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
 _READ_BYTES_MAX: Final = 1 << 48  # between two renewals: whatever a client reports, its rate fits the status
@@ -44,6 +54,8 @@ class _Live:
     read_bytes_per_s: int = 0  # between its last two renewals
     slow: tuple[SlowTarget, ...] = ()  # as its last renewal reported
     waits: tuple[str, ...] = ()  # likewise
+    locks_lost: int = 0  # likewise
+    last_locks_lost: tuple[str, ...] = ()  # likewise
 
 
 class SessionTable:
@@ -53,6 +65,7 @@ class SessionTable:
         self.needs = Needs()
         self.silent: set[SessionId] = set()  # as :meth:`lapse` has found them; not to be changed by others
         self.marked: set[SessionId] = set()  # may be marked as silent in the log: they must not rely on leases
+        self.unanswered: dict[SessionId, set[InodeId]] = {}  # those whose recalls it has missed; no empty sets
         self._heard_ms = self._heard_at_ms = 0  # the clock of silence and the real one, when a peer was last heard
         self.slack_ms = 0  # a session that has reported lives so much longer
         self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
@@ -79,6 +92,7 @@ class SessionTable:
             self._live[session].renewed_ms -= self.ttl_ms
         self._unreported = set(self._live)
         self._holders.clear()
+        self.unanswered.clear()
         self.silent, self.marked = set(silent), set(silent)
 
     def hear(self, now_ms: int) -> None:
@@ -99,6 +113,7 @@ class SessionTable:
         self._unreported.discard(session)
         self.silent.discard(session)
         self.marked.discard(session)
+        self.unanswered.pop(session, None)
         if live is not None:
             for ino in live.opens:
                 self._drop(ino)
@@ -197,8 +212,8 @@ class SessionTable:
                 self._drop(ino)
 
     def may_be_open(self, ino: InodeId) -> bool:
-        """Whether a session has the inode open, or might have, in the grace period."""
-        return ino in self._holders or bool(self._unreported)
+        """Whether a session has the inode open, or might have: in the grace period, or after a missed recall."""
+        return ino in self._holders or bool(self._unreported) or any(ino in inos for inos in self.unanswered.values())
 
     def may_have_open(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the session has the inode open, or has not reported yet."""
@@ -259,11 +274,16 @@ class SessionTable:
         live = self._live[renewal.session]
         live.slow, live.lost = renewal.slow[:SLOW_REPORTED_MAX], renewal.lost
         live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in renewal.waits[:WAITS_REPORTED_MAX])
+        live.locks_lost, locks = renewal.locks_lost, renewal.last_locks_lost[:LOST_LOCKS_REPORTED_MAX]
+        live.last_locks_lost = tuple(lock[:LOST_LOCK_CHARS_MAX] for lock in locks)
 
-    def reported(self, session: SessionId) -> tuple[int, tuple[SlowTarget, ...], tuple[str, ...], bool, int]:
+    def reported(
+        self, session: SessionId
+    ) -> tuple[int, tuple[SlowTarget, ...], tuple[str, ...], bool, int, int, tuple[str, ...]]:
         """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, and its losses."""
         live = self._live[session]
-        return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, live.lost
+        losses = live.lost, live.locks_lost, live.last_locks_lost
+        return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, *losses
 
     def _drop(self, ino: InodeId) -> None:
         self._holders[ino] -= 1

@@ -6,12 +6,15 @@ not reclaimed from the new one: the session does not hold it, and requests it ag
 A file is **private** while no other client can lock it unnoticed: the leader does not know it yet, or it has no locks
 there and this session has its write lease, which the leader recalls for any other's request. Locks on it need no
 request, until :meth:`LockClient.publish` sends them: before the file is sent, and before the lease ends.
+
+**No call succeeds without a valid lease**, because the leader may have ended the session and given its locks away. A
+call waits for the lease before it changes anything, and again after a grant, whose reply may be of any age.
 """
 
 import errno
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from typing import Final, Protocol, TypeVar
@@ -60,12 +63,14 @@ class MetadataSession(Protocol):
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]: ...
 
+    async def wait_leased(self) -> None: ...
+
 
 class LockClient:
-    """The locks of one session. ``on_lost`` is called with the files on which locks were lost: all, when the leader has
-    ended the session."""
+    """The locks of one session. ``on_lost`` is called with locks that were lost, and the reason: all, when the leader
+    has ended the session."""
 
-    def __init__(self, client: MetadataSession, on_lost: Callable[[Iterable[InodeId]], None]) -> None:
+    def __init__(self, client: MetadataSession, on_lost: Callable[[Sequence[Lock], str], None]) -> None:
         self._client = client
         self._on_lost = on_lost
         self._table = LockTable()
@@ -111,6 +116,7 @@ class LockClient:
 
     async def test(self, lock: Lock) -> Lock | None:
         """The lock that conflicts with this one. Raises ShoalError."""
+        await self._client.wait_leased()
         if self._is_local(lock.ino):
             return self._table.conflict(_ME, lock)
         await self.publish()
@@ -120,6 +126,7 @@ class LockClient:
         """Take, change or release a lock. Returns one that conflicts. Raises ShoalError; PosixError(ENOLCK) if there
         are too many. Cancelled: the lock may have been granted, until its owner's next :meth:`set` or the end of the
         session."""
+        await self._client.wait_leased()
         if self._is_local(lock.ino):
             return self._set_locally(lock)
         if lock.kind == LockKind.UNLOCK:
@@ -132,13 +139,16 @@ class LockClient:
         if answer.outcome == LockOutcome.DONE:
             self._note(lock)
             self._last_grant = lock, answer.inode
+            if lock.kind != LockKind.UNLOCK:
+                await self._client.wait_leased()
         else:
             self._table.begin_conversion(_ME, lock)
         return answer.conflict
 
     async def wait(self, lock: Lock) -> None:
         """Take the lock as soon as it is free. Raises ShoalError; PosixError(EDEADLK) if that would be never.
-        Cancelled: the lock is not taken, or this returns with it."""
+        Cancelled: the lock is not taken, or this returns with it; but in an outage, :meth:`holds` has to be asked."""
+        await self._client.wait_leased()
         if self._is_local(lock.ino):
             if self._set_locally(lock) is None:
                 return
@@ -147,6 +157,7 @@ class LockClient:
         with self._requesting(lock.ino):
             await self.publish()
             await self._wait_at_leader(lock)
+        await self._client.wait_leased()
 
     async def _wait_at_leader(self, lock: Lock) -> None:
         self._table.begin_conversion(_ME, lock)
@@ -294,7 +305,7 @@ class LockClient:
             for ino in tuple(self._unpublished):
                 for lock in [lock for lock in self._table.locks_of(_ME) if lock.ino == ino]:
                     if not await self._publish(lock):
-                        self._lose((ino,), "the metadata service has refused them")
+                        self._lose((ino,), "the metadata service has refused it")
                         break
                 self._unpublished.discard(ino)
 
@@ -325,13 +336,13 @@ class LockClient:
                     continue
                 self._reclaimed_term = term
                 if reply.lost:
-                    self._lose(reply.lost, "after a change of leader this mount reclaimed them too late")
+                    self._lose(reply.lost, "after a change of leader this mount reclaimed it too late")
                 for scope in self._parked:
                     scope.cancel()
 
     def session_lost(self) -> None:
         """The session has ended, and all locks with it."""
-        lost = {lock.ino for lock in self._table.locks_of(_ME)}
+        lost = list(self._table.locks_of(_ME))
         self._table = LockTable()
         self._doubtful.clear()
         self._local.clear()
@@ -339,12 +350,12 @@ class LockClient:
         self._unpublished.clear()
         self._term = self._reclaimed_term = 0
         if lost:
-            self._on_lost(lost)
+            self._on_lost(lost, "its session has ended")
 
     def _lose(self, inos: Iterable[InodeId], reason: str) -> None:
         gone = set(inos)
-        log.error("locks on %d files are lost: %s", len(gone), reason)
-        for lock in list(self._table.locks_of(_ME)):
-            if lock.ino in gone:
-                self._table.set(_ME, msgspec.structs.replace(lock, kind=LockKind.UNLOCK))
-        self._on_lost(gone)
+        lost = [lock for lock in self._table.locks_of(_ME) if lock.ino in gone]
+        for lock in lost:
+            self._table.set(_ME, msgspec.structs.replace(lock, kind=LockKind.UNLOCK))
+        if lost:
+            self._on_lost(lost, reason)

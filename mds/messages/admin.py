@@ -54,6 +54,8 @@ class SessionInfo(Message, frozen=True):
     waits: tuple[str, ...] = ()  # likewise
     is_silent: bool = False  # its TTL is over, and no other client has needed what it holds
     lost: int = 0  # see Renew
+    locks_lost: int = 0  # likewise
+    last_locks_lost: tuple[str, ...] = ()  # likewise
 
 
 class RepairStatus(Message, frozen=True):

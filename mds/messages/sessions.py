@@ -27,6 +27,8 @@ class LeasedRange(Message, frozen=True):
     end_bytes: int
 
 
+LOST_LOCK_CHARS_MAX: Final = 250
+LOST_LOCKS_REPORTED_MAX: Final = 4
 SHOWN_REPORTED_MAX: Final = 256
 SLOW_REPORTED_MAX: Final = 16
 WAITS_REPORTED_MAX: Final = 4
@@ -62,6 +64,8 @@ class Renew(Message, frozen=True):
     reserves: bool = False  # the client uses a share of the targets' reserves
     lost: int = 0  # changes and files that it has lost after their calls had returned, since its start
     shown_ns: tuple[tuple[InodeId, int], ...] = ()  # like ``writes``: the last running times of the newest directories
+    locks_lost: int = 0  # since its start
+    last_locks_lost: tuple[str, ...] = ()  # at most LOST_LOCKS_REPORTED_MAX of them, as text for operators
 
 
 class Room(Message, frozen=True):

@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import json
+import mmap
 import os
 import signal
 import sqlite3
@@ -12,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -375,35 +376,77 @@ def test_a_restarted_leader_is_told_the_locks(cluster: Cluster, file: Path, same
     assert not refused("fcntl", same, "ex")
 
 
-def test_lost_session_fails_handles_that_held_locks(cluster: Cluster, mnt: Path):
-    point = cluster.mount("evicted")
-    try:
-        path = point / mnt.name / "f"
-        (mnt / "f").write_bytes(b"x" * 100)
-        (mnt / "g").write_bytes(b"y" * 100)
-        with open(path, "r+b", buffering=0) as locked, open(path.with_name("g"), "r+b", buffering=0) as free:
-            fcntl.lockf(locked, fcntl.LOCK_EX)
-            assert refused("fcntl", mnt / "f", "ex")
-            sessions = json.loads(cluster.run("session", "list", "--state", cluster.state, "-o", "json"))
-            (session,) = [row["id"] for row in sessions if row["client"].endswith(str(point))]
-            cluster.run("session", "evict", session, "--state", cluster.state)
-            assert not refused("fcntl", mnt / "f", "ex")
-            wait_until(lambda: reads_fail(locked), "the mount knows that its lock is gone")
-            assert failing(os.pwrite, locked.fileno(), b"z", 0) == errno.EIO
-            assert failing(fcntl.lockf, locked, fcntl.LOCK_EX) == errno.EIO
-            assert os.pread(free.fileno(), 1, 0) == b"y"
-        with open(path, "r+b", buffering=0) as again:
-            fcntl.lockf(again, fcntl.LOCK_EX)
-            assert again.read(1) == b"x"
-    finally:
-        cluster.umount("evicted")
+def evict(cluster: Cluster, point: Path, locked: int) -> None:
+    sessions = json.loads(cluster.run("session", "list", "--state", cluster.state, "-o", "json"))
+    (session,) = [row["id"] for row in sessions if row["client"].endswith(str(point))]
+    cluster.run("session", "evict", session, "--state", cluster.state)
+    wait_until(lambda: reads_fail(locked), "the mount knows that its lock is gone")
 
 
-def reads_fail(file: object) -> bool:
+@pytest.fixture
+def evicted(cluster: Cluster, mnt: Path) -> Iterator[Path]:
+    """``mnt`` on a mount of its own, with two files."""
+    (mnt / "f").write_bytes(b"x" * 100)
+    (mnt / "g").write_bytes(b"y" * 100)
+    yield cluster.mount("evicted") / mnt.name
+    cluster.umount("evicted", may_have_lost=True)
+
+
+def test_lost_lock_fails_its_file_and_all_writers(cluster: Cluster, mnt: Path, evicted: Path):
+    locked, writer = os.open(evicted / "f", os.O_RDWR), os.open(evicted / "g", os.O_WRONLY)
+    with open(evicted / "g", "rb", buffering=0) as reader:
+        fcntl.lockf(locked, fcntl.LOCK_EX)
+        assert refused("fcntl", mnt / "f", "ex")
+        new = os.open(evicted / "new", os.O_WRONLY | os.O_CREAT)
+        evict(cluster, evicted.parent, locked)
+        assert not refused("fcntl", mnt / "f", "ex")
+        for fd in (locked, writer, new):
+            assert failing(os.pwrite, fd, b"z", 0) == errno.EIO
+            assert failing(fcntl.lockf, fd, fcntl.LOCK_EX) == errno.EIO
+            assert failing(os.ftruncate, fd, 0) == failing(os.posix_fallocate, fd, 0, 200) == errno.EIO
+            assert failing(os.fsync, fd) == failing(os.close, fd) == errno.EIO
+        assert reader.read() == b"y" * 100
+    with open(evicted / "f", "r+b", buffering=0) as again:
+        fcntl.lockf(again, fcntl.LOCK_EX)
+        assert again.read(1) == b"x"
+    wait_until(lambda: f"on /{mnt.name}/f" in str(cluster.status()["notes"]), "the status names the lock")
+
+
+# Maps a file, and stores after a line of input. A fault of a fenced mapping may end it with SIGBUS.
+MAPPER = """
+import mmap, os, sys
+pages = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+print(flush=True)
+sys.stdin.readline()
+pages[:3] = b"old"
+"""
+
+
+def test_fenced_stores_do_not_land_through_a_newer_mapping(cluster: Cluster, mnt: Path, evicted: Path):
+    def store() -> bool:
+        pages[50:53] = b"new"
+        with suppress(OSError):
+            pages.flush()
+            return True
+        return False
+
+    command, pipe = [sys.executable, "-c", MAPPER, evicted / "g"], subprocess.PIPE
+    with open(evicted / "f", "rb") as locked, subprocess.Popen(command, stdin=pipe, stdout=pipe) as old:
+        fcntl.flock(locked, fcntl.LOCK_EX)
+        old.stdout.readline()
+        evict(cluster, evicted.parent, locked.fileno())
+        with open(evicted / "g", "r+b") as new, mmap.mmap(new.fileno(), 0) as pages:
+            assert pages[:3] == b"yyy"
+            old.communicate(b"\n")
+            wait_until(store, "the fenced handle is released")
+    assert (mnt / "g").read_bytes() == b"y" * 50 + b"new" + b"y" * 47
+
+
+def reads_fail(fd: int) -> bool:
     """Past the pages that the kernel has."""
-    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     try:
-        os.pread(file.fileno(), 1, 0)
+        os.pread(fd, 1, 0)
     except OSError as error:
         return error.errno == errno.EIO
     return False

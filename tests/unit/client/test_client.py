@@ -11,7 +11,9 @@ import trio
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PeerUnreachable, PosixError
+from shoalfs.base.errors import PeerUnreachable, PosixError, SessionGone
+from shoalfs.base.method import Nothing
+from shoalfs.mds.messages import GETATTR, EndSession, GetAttr, Op
 
 LARGE = random.Random(1).randbytes(9_000_000)
 
@@ -362,6 +364,21 @@ async def test_a_lock_keeps_out_other_clients_and_other_tasks(cluster, client):
         for counter in (client, client, other):
             nursery.start_soon(count, counter)
     assert await client.read("/counter") == b"30"
+
+
+async def test_a_lost_lock_fences_the_files_that_are_open_for_writing(client):
+    await client.write("/data", b"data")
+    session, eio = client.shared.watch._session, pytest.raises(OSError, check=lambda error: error.errno == errno.EIO)
+    lock, data = await client.open("/lock", os.O_RDWR | os.O_CREAT), await client.open("/data", os.O_RDWR)
+    await (block := lock.locked()).__aenter__()
+    await session.mutate(Op.END_SESSION, EndSession(ended := session.session), Nothing)
+    with pytest.raises(SessionGone):
+        await session.read(GETATTR, GetAttr(data.ino, ended))
+    calls = [block.__aexit__(None, None, None), lock.locked().__aenter__(), data.write_at(0, b"old"), data.truncate(0)]
+    for call in (*calls, data.link("/published"), data.sync(), data.aclose(), lock.aclose()):
+        with eio:
+            await call
+    assert await client.read("/data") == b"data"
 
 
 async def test_a_lock_is_released_although_that_takes_too_long(client, monkeypatch):

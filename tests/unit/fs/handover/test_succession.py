@@ -13,7 +13,7 @@ import trio
 from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import MDS, Inside, Kernel, world
 from harness.native.compiled_part import CompiledPart
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import PosixError, SessionGone
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
@@ -36,7 +36,7 @@ async def process(tmp_path, monkeypatch):
     monkeypatch.setattr(MdsClient, "close", AsyncMock())
 
     @asynccontextmanager
-    async def start(options=COMMIT):
+    async def start(options=COMMIT, *, restores=True):
         held = Succession(Inheritance(memory, None, theirs, 0, NoPreviousSession(), len(started)), CompiledPart())
         started.append(held)
 
@@ -50,9 +50,10 @@ async def process(tmp_path, monkeypatch):
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(to.parts.run)
-            held.restore(to.parts, nursery)
-            await held.commit_steps()
-            await leased(Inside(to.parts))
+            if restores:
+                held.file_locks = held.restore(to.parts, nursery)
+                await held.commit_steps()
+                await leased(Inside(to.parts))
             yield held, to.parts.vfs, to.parts.core.files
             nursery.cancel_scope.cancel()
         held._records.close()
@@ -247,3 +248,30 @@ async def test_a_successor_reports_lost_steps(process, no_timer):
 )
 def test_a_kernel_tells_whether_it_can_send_requests_again(init, can):
     assert can_resend(init) is can
+
+
+@pytest.mark.parametrize("lost", ["before the takeover", "during the takeover", "during a takeover that is killed"])
+async def test_a_lost_lock_fences_the_writers_of_all_successors(process, lost):
+    async with process.cluster.client() as other:
+        async with process() as (held, vfs, _):
+            inode, locked, _ = await vfs.create(ROOT, ROOT_INODE, b"lock", 0o644, os.O_RDONLY)
+            data, old, _ = await vfs.create(ROOT, ROOT_INODE, b"data", 0o644, os.O_RDWR)
+            lock, session = m.Lock(inode.ino, True, 1, 0, m.LOCK_END, m.LockKind.WRITE, 1), held._parts.core.session
+            await held.file_locks.set(locked, lock, wait=False)
+            if lost != "before the takeover":
+                session._until_close.cancel()  # so this process does not learn of it
+            await session.mutate(m.Op.END_SESSION, m.EndSession(ended := session.session), Nothing)
+            with pytest.raises(SessionGone):
+                await session.read(m.GETATTR, m.GetAttr(ROOT_INODE, ended))
+        if lost == "during a takeover that is killed":
+            async with process(restores=False):
+                pass
+        new = None
+        for _ in range(2):
+            async with process() as (held, vfs, _):
+                new = new or (await vfs.files.open(ROOT, data.ino, os.O_RDWR))[0]
+                await vfs.files.write(new, 0, b"new")
+                for write, number in ((vfs.files.write, old), (vfs.files.writes.write_pages, new)):
+                    with pytest.raises(PosixError, match="lock"):
+                        await write(number, 0, b"old")
+                assert await other.read_file(b"data") == b"new"

@@ -76,7 +76,10 @@ class Client:
         self.group = group
         self.session = session
         self.lost = []
-        self.locks = LockClient(self, self.lost.extend)
+        self.locks = LockClient(self, lambda locks, reason: self.lost.extend(lock.ino for lock in locks))
+
+    async def wait_leased(self):
+        """Its lease never ends."""
 
     async def read(self, method, request):
         service = self.group.service
