@@ -33,13 +33,15 @@ def umount(arguments: Sequence[str]) -> int:
     if mounted is None or not mounted.is_shoal or dict(flags).keys() & {"-l", "-f", "-N"}:
         return _without_waiting(flags, target)
     try:
-        unmounting.unmount(mounted, StateDir(os.environ.get("SHOAL_STATE")))
+        loss = unmounting.unmount(mounted, StateDir(os.environ.get("SHOAL_STATE")), force_by="add -l")
     except (ShoalError, UserError, OSError) as error:
         if ("-r", "") in flags and mounted in mountinfo.mounts():
             return _without_waiting(flags, target)  # it is busy, and is to become read-only
         say(f"shoal: {error}")
         return _FAILED
-    return 0
+    if loss:
+        say(f"shoal: {loss}")
+    return _FAILED if loss else 0
 
 
 def _without_waiting(flags: Sequence[tuple[str, str]], target: str) -> int:

@@ -26,7 +26,7 @@ from shoalfs.csi import bind_mounts, checks, cluster, mounts, server, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, no_volume
 from shoalfs.fs.holder import status
-from shoalfs.host import mountinfo, processes, unmounting
+from shoalfs.host import commit_check, mountinfo, processes, unmounting
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
@@ -35,6 +35,7 @@ log: Final = logging.getLogger("shoal.csi")
 
 _START_S: Final = 20  # for a new mount to reach the cluster
 _LOCK_WAIT_S: Final = 30.0
+_COMMIT_S: Final = 10.0  # without progress, before the unmount; the kubelet asks again
 _END_S: Final = 70  # for an unmounted one to commit what it has; it gives up after 60 s
 _LINGER_S: Final = 1.0  # an unmounted one that still runs after this is sent SIGTERM
 _CALL_S: Final = 110.0  # the kubelet waits for 120 s
@@ -90,6 +91,8 @@ class Mounter:
                     return m.Empty()
                 log.warning("%s: the mount of %s has ended: mounting it again", point, volume_id)
                 bind_mounts.unmount(point, lazy=True)
+                if loss := unmounting.take_loss(self._state.session_file(point)):
+                    log.error("%s: %s", point, loss)
             failure = self._start(point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
             if _CANNOT_HOLD in failure and "holder" not in asked:
                 log.warning(
@@ -124,14 +127,26 @@ class Mounter:
         point = checks.absolute("point", request.point)
         with self._point_lock(point):
             if (mounted := mounts.of_volume(request.volume_id, point)) is not None:
-                is_dead = mounts.is_dead(point)
+                if why := commit_check.obstacle(mounted, _COMMIT_S):
+                    raise Refusal(Code.UNAVAILABLE, f"{point}: stays mounted: {why}: see `shoal status`")
+                is_dead = commit_check.is_dead(point)
                 bind_mounts.unmount(point, lazy=is_dead)
                 if is_dead:
+                    log.warning("%s: %s", point, unmounting.KILLED)
                     end_session(mounted, self._cluster.state, self._cluster.config)
+                    self._report_loss(point)
                     return m.Empty()  # its log stays, and says why
             if mounts.at(point) is None:
                 self._await_end(point)
+                self._remove_log(point)
+                self._report_loss(point)
         return m.Empty()
+
+    def _report_loss(self, point: str) -> None:
+        """Fails once, so that the kubelet records the loss. Its next call succeeds."""
+        if loss := unmounting.take_loss(self._state.session_file(point)):
+            log.error("%s: unmounted, but %s", point, loss)
+            raise Refusal(Code.INTERNAL, f"{point}: unmounted, but {loss}: read the mounter's log")
 
     def _await_end(self, point: str) -> None:
         """A mount holds the lock of its session file as long as it lives (`host/previous_session.py`).
@@ -154,9 +169,6 @@ class Mounter:
                     )
                     signalled.add(process)
                     processes.send(process, signal.SIGTERM)
-        if loss := unmounting.take_loss(path):
-            log.error("%s: unmounted, but %s", point, loss)
-        self._remove_log(point)
 
     def _remove_log(self, point: str) -> None:
         """Its errors are copied to this process's log first: they report lost writes."""
@@ -228,7 +240,7 @@ def _server_of(session_file: str) -> processes.Identity | None:
         server = owners.get(held.server) if held.serving else None
     else:
         server = next(iter(owners.values()), None)
-    return server if server is not None and _handles_sigterm(server.pid) else None
+    return server if server is not None and processes.handles(server.pid, signal.SIGTERM) else None
 
 
 def _lock_owners(path: str) -> dict[int, processes.Identity]:
@@ -248,11 +260,3 @@ def _is_lock(pid: int, number: str, path: str) -> bool:
         return is_file and b"\nlock:" in Path(f"/proc/{pid}/fdinfo/{number}").read_bytes()
     except FileNotFoundError:
         return False  # it was closed meanwhile
-
-
-def _handles_sigterm(pid: int) -> bool:
-    try:
-        caught = re.search(rb"^SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes(), re.MULTILINE)
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return caught is not None and bool(int(caught[1], 16) >> (signal.SIGTERM - 1) & 1)

@@ -28,6 +28,7 @@ PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
 SERVERS: Final = b"system.shoal.servers"  # dict[str, int]: the bytes of a file that each server of its pool stores
 SERVERS_MAX: Final = 500  # those that store most, so that the value fits
+UNCOMMITTED: Final = b"system.shoal.uncommitted"  # Uncommitted; the mount answers without the cluster, too
 WARM: Final = b"system.shoal.warm"  # with ".OFFSET": Warmed; reading it puts WARM_BYTES of a file into the node's cache
 WARM_BYTES: Final = 4 << 20
 WRITTEN: Final = b"system.shoal.written"  # bool: whether any client has the file open for writing, or may have
@@ -47,6 +48,23 @@ class Described(Message, frozen=True):
         if pool is None:
             return cls(map_.cluster_id, inode, None, None)
         return cls(map_.cluster_id, inode, pool.name, pool.redundancy)
+
+
+class Uncommitted(Message, frozen=True):
+    """What a mount would lose if it ended now."""
+
+    changes: int = 0  # closed files and changes of names
+    dirty_bytes: int = 0
+    progress: int = 0  # rises whenever bytes are stored or committed
+    has_writers: bool = False  # a file is open for writing
+    waits: tuple[str, ...] = ()  # each completes "waiting for"
+
+    def __bool__(self) -> bool:
+        return bool(self.changes or self.dirty_bytes)
+
+    def __str__(self) -> str:
+        amounts = ((self.changes, "changes"), (self.dirty_bytes, "written bytes"))
+        return " and ".join(f"{count} {what}" for count, what in amounts if count)
 
 
 class Warmed(Message, frozen=True):

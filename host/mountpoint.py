@@ -10,12 +10,15 @@ import shutil
 import subprocess
 import threading
 import time
+from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Final
+from typing import Final, TypeVar
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.host import mountinfo
 from shoalfs.process import umask
+
+T = TypeVar("T")
 
 ANSWER_S: Final = 10.0  # for a mount to begin listing its root; a failover of the cluster takes a few seconds
 _POLL_S: Final = 0.05
@@ -68,20 +71,27 @@ def condition(point: str) -> Condition:
 
 
 def _first_name(point: str) -> str:
-    """Empty if the directory has none. Raises OSError, and TimeoutError after ANSWER_S.
+    """Empty if the directory has none. Raises as :func:`answer_of`."""
+
+    def read() -> str:
+        with os.scandir(point) as entries:
+            return next((entry.name for entry in entries), "")
+
+    return answer_of(point, read)
+
+
+def answer_of(point: str, access: Callable[[], T]) -> T:
+    """The result of an access to the mount at ``point``. Raises OSError, and TimeoutError after ANSWER_S.
 
     The system call that waits cannot be cancelled: it is left in a thread, which ends with this process.
     """
-    answer: SimpleQueue[str | OSError] = SimpleQueue()
+    answer: SimpleQueue[T | OSError] = SimpleQueue()
 
     def ask() -> None:
         try:
-            with os.scandir(point) as entries:
-                name = next((entry.name for entry in entries), "")
+            answer.put(access())
         except OSError as error:
             answer.put(error)
-        else:
-            answer.put(name)  # after the directory is closed, or it would keep the mount busy
 
     threading.Thread(target=ask, daemon=True).start()
     try:

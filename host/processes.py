@@ -7,12 +7,14 @@ then send a signal, through the pidfd. So no signal reaches another process.
 
 import ctypes
 import os
+import re
 import select
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -100,6 +102,15 @@ def send(process: Identity, number: signal.Signals) -> bool:
             os.close(fd)
     except ProcessLookupError:
         return False
+
+
+def handles(pid: int, number: signal.Signals) -> bool:
+    """Whether the process has a handler for the signal."""
+    try:
+        caught = re.search(rb"^SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes(), re.MULTILINE)
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
 
 
 def wait_end(process: Identity, timeout_s: float) -> bool:

@@ -4,20 +4,21 @@ Linux sends neither SYNCFS nor DESTROY to this kind of FUSE filesystem, and umou
 process commits after it has seen the connection end. So a command that unmounts has to wait for the process itself,
 which holds the lock of its session file until it ends (`host/previous_session.py`).
 
-The outcome is in a file beside the session file. The process writes it before its last commit and removes it if that
-succeeded, so it also stays if the process is killed meanwhile. It writes the file again whenever the commit makes
-progress, and the command waits for as long as that happens.
+The outcome is in a **note** beside the session file, which says what is lost if the process ends now
+(`fs/fuse/loss_report.py`). So it also stays if the process is killed. The process writes it again whenever its last
+commit makes progress, and the command waits for as long as that happens.
 """
 
 import logging
 import os
 import time
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from shoalfs.base.errors import ShoalError
-from shoalfs.host import mountinfo, mountpoint
+from shoalfs.host import commit_check, mountinfo, mountpoint
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
 from shoalfs.process.new_file import new_file
@@ -26,27 +27,84 @@ from shoalfs.process.progress import say
 log = logging.getLogger("shoal.host.unmounting")
 
 FLUSH_S: Final = 90.0  # without progress: longer than the process takes to give up
+STUCK_S: Final = 10.0  # without progress; then a mount notes that it has uncommitted changes
+MAY_BE_LOST: Final = "writes may be lost: the mount's process ended before it had committed them"
+KILLED: Final = "the mount was dead: what it had not committed in its last seconds is lost"
+REMEDY: Final = "fix what `shoal status` reports and try again"
+_FORCED_S: Final = 3.0
 _WRITE_BACK_S: Final = 6.0  # a mount that goes on commits what was written within five seconds
 _LOSS_BYTES_MAX: Final = 1_000
 
 
-def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
-    """``state``: the state directory that the mount was started with. Raises ShoalError if it stays mounted, and if
-    writes were lost."""
-    point, paths = mounted.point, session_files(mounted, state)
+class _ProcessHangs(ShoalError):
+    """The mount is gone, and its process makes no progress."""
+
+
+def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, force_by: str = "add --force") -> str:
+    """Returns a line about what was lost; empty: nothing. ``state``: the state directory that the mount was started
+    with. ``force``: detach a mount that cannot commit; ``force_by`` says how the user asks for that. Raises ShoalError
+    if it stays mounted, or if its process does not end."""
+    point = mounted.point
+    if why := commit_check.obstacle(mounted, _FORCED_S if force else commit_check.TIMEOUT_S):
+        if not force:
+            raise ShoalError(f"umount: {point}: {why}: {REMEDY}, or {force_by} to give them up")
+        mountpoint.unmount(point, lazy=True)
+        return f"umount: {point}: unmounted, but writes may be lost: {why}: read its log"
+    paths = session_files(mounted, state)
+    if commit_check.is_dead(point):
+        mountpoint.unmount(point, lazy=True)
+        say(f"{point}: {KILLED}")
+        return outcome(point, paths)
+    try:
+        if not _unmount_and_wait(mounted, paths):
+            say(f"{point}: it is still mounted elsewhere, as in a container, so its process continues")
+    except _ProcessHangs as error:
+        if not force:
+            raise
+        return str(error)
+    return outcome(point, paths)
+
+
+def unmount_all(
+    mounts: Sequence[mountinfo.Mount], state: StateDir, *, force: bool, force_by: str = "add --force"
+) -> list[str]:
+    """As :func:`unmount`, the last one first. Returns the points of those that have lost something. Each loss is
+    printed at once, because a later mount may refuse."""
+    lossy = []
+    for mounted in reversed(mounts):
+        loss = unmount(mounted, state, force=force, force_by=force_by)
+        say(loss or f"unmounted {mounted.point}")
+        if loss:
+            lossy.append(mounted.point)
+    return lossy
+
+
+def fail_if_lost(points: Sequence[str]) -> None:
+    """For a command that has done the rest of its work. Raises ShoalError."""
+    if points:
+        raise ShoalError(
+            f"{', '.join(dict.fromkeys(points))}: writes may be lost: check the files that were written last"
+        )
+
+
+def outcome(point: str, paths: Iterable[str]) -> str:
+    """A line about what the ended process with one of these session files has lost; empty: nothing, or it has been
+    reported."""
+    losses = [take_loss(path) for path in paths if not is_running(path)]
+    return next((f"umount: {point}: unmounted, but {loss}: read its log" for loss in losses if loss), "")
+
+
+def _unmount_and_wait(mounted: mountinfo.Mount, paths: list[str]) -> bool:
+    """False: the process goes on."""
     filesystem = _filesystem(mounted)
     sessions = {path: fd for path in paths if (fd := _open_if_locked(path)) is not None}
     try:
-        mountpoint.unmount(point, lazy=False)
-        is_elsewhere = filesystem is not None and _filesystem(mounted) == filesystem
+        mountpoint.unmount(mounted.point, lazy=False)
+        if filesystem is not None and _filesystem(mounted) == filesystem:
+            return all(system.lock_within(fd, _WRITE_BACK_S) for fd in sessions.values())
         for path, fd in sessions.items():
-            if not is_elsewhere:
-                _wait_committed(point, path, fd)
-            elif not system.lock_within(fd, _WRITE_BACK_S):
-                say(f"{point}: it is still mounted elsewhere, as in a container, so its process continues")
-                return
-            if loss := take_loss(path):
-                raise ShoalError(f"umount: {point}: unmounted, but {loss}: read its log")
+            _wait_committed(mounted.point, path, fd)
+        return True
     finally:
         for fd in sessions.values():
             os.close(fd)
@@ -56,11 +114,22 @@ def _wait_committed(point: str, session_file: str, fd: int) -> None:
     """Wait until the mount's process ends. Raises ShoalError if it makes no progress."""
     while not system.lock_within(fd, FLUSH_S):
         if not is_committing(session_file):
-            raise ShoalError(
+            raise _ProcessHangs(
                 f"umount: {point}: unmounted, but its process has neither ended nor committed anything for "
                 f"{FLUSH_S:g} s: keep the cluster running, and read the mount's log"
             )
         say(f"{point}: unmounted, and still committing what was written")
+
+
+def wait_detached(session_file: str) -> str:
+    """Give a process whose mount is gone from here the time to commit, or to note that it cannot. Returns its note."""
+    if (fd := _open_if_locked(session_file)) is not None:
+        try:
+            if not system.lock_within(fd, STUCK_S + 2):
+                return noted_loss(session_file)
+        finally:
+            os.close(fd)
+    return take_loss(session_file)
 
 
 def is_committing(session_file: str) -> bool:
@@ -70,13 +139,11 @@ def is_committing(session_file: str) -> bool:
     return False
 
 
-def unmount_or_detach(mounted: mountinfo.Mount, state: StateDir) -> None:
-    """As :func:`unmount`. A mount that is dead or does not respond is detached: nothing in it can be saved any more."""
-    if mountpoint.condition(mounted.point) is mountpoint.Condition.SHOAL:
-        unmount(mounted, state)
-    else:
-        mountpoint.unmount(mounted.point, lazy=True)
-    say(f"unmounted {mounted.point}")
+def is_running(session_file: str) -> bool:
+    """Whether the process of a mount holds this file."""
+    if (fd := _open_if_locked(session_file)) is not None:
+        os.close(fd)
+    return fd is not None
 
 
 def note_loss(session_file: str, loss: str) -> None:
@@ -97,15 +164,19 @@ def _loss_file(session_file: str) -> Path:
     return Path(f"{session_file}.lost")
 
 
-def take_loss(session_file: str) -> str:
-    """What the mount's process could not commit, once it has ended; empty: nothing. The note is removed."""
-    path = _loss_file(session_file)
+def noted_loss(session_file: str) -> str:
+    """The note; empty if there is none, or it is another user's."""
     try:
-        with open(path, "rb", opener=without_following) as file:
-            loss = file.read(_LOSS_BYTES_MAX).decode(errors="replace")
-    except FileNotFoundError:
+        with open(_loss_file(session_file), "rb", opener=without_following) as file:
+            return file.read(_LOSS_BYTES_MAX).decode(errors="replace")
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
         return ""
-    path.unlink(missing_ok=True)
+
+
+def take_loss(session_file: str) -> str:
+    """What the mount's process has lost, once it has ended; empty: nothing. The note is removed."""
+    if loss := noted_loss(session_file):
+        note_loss(session_file, "")
     return loss
 
 

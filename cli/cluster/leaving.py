@@ -28,7 +28,7 @@ def leave(local: Installation, *, purge: bool, force: bool) -> None:
     config, kinds = parse(local.written(), local.config), local.kinds()
     if not force:
         _depart(local, is_trial=True)
-    _unmount_all(local)
+    losses = _unmount_all(local, force=force)
     if not force:
         _depart(local, is_trial=False)
     local.services.uninstall(kinds)
@@ -49,6 +49,7 @@ def leave(local: Installation, *, purge: bool, force: bool) -> None:
         shutil.rmtree(local.files.directory)
     say(f"removed {local.config} and {local.files.directory}")
     _report_fstab_lines(local)
+    unmounting.fail_if_lost(losses)
 
 
 def drop_half_joined() -> list[str]:
@@ -69,11 +70,10 @@ def _depart(local: Installation, *, is_trial: bool) -> None:
         raise ShoalError(f"{error}: start the cluster, or add --force to leave without contacting it") from error
 
 
-def _unmount_all(local: Installation) -> None:
-    """Raises ShoalError if one is in use."""
-    for mount in reversed(mountinfo.mounts()):
-        if mount.is_shoal and joined.config_with(mount.mds) == local.config:
-            unmounting.unmount_or_detach(mount, local.state)
+def _unmount_all(local: Installation, *, force: bool) -> list[str]:
+    """Returns those that have lost something. Raises ShoalError if one is in use, or cannot commit."""
+    ours = [one for one in mountinfo.mounts() if one.is_shoal and joined.config_with(one.mds) == local.config]
+    return unmounting.unmount_all(ours, local.state, force=force)
 
 
 def _data_of(config: Config, kinds: list[str]) -> list[str]:

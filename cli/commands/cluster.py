@@ -229,7 +229,8 @@ def leave(
         bool,
         typer.Option(
             "--force",
-            help="Leave without contacting the cluster, even if it needs this machine. The certificate is not revoked.",
+            help="Leave without contacting the cluster, even if it needs this machine or a mount has uncommitted "
+            "changes. The certificate is not revoked.",
         ),
     ] = False,
     config: ConfigOption = None,

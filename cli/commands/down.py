@@ -1,66 +1,114 @@
 """`shoal down`: unmounts and stops the cluster of this machine; with --purge, removes it.
 
 It ends the mounts first, then the chunkservers, then the metadata service, because the dirty bytes of a mount need the
-servers. If a mount is in use, the command fails before it has stopped anything.
+servers. If a mount is in use or cannot commit, the command fails before it has stopped any server.
 """
 
 import os
+import signal
 import sys
 from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from shoalfs.base.errors import UserError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.options import StateOption
 from shoalfs.host import mountinfo, processes, unmounting
-from shoalfs.host.state_dir import KINDS, StateDir
+from shoalfs.host.state_dir import KINDS, RunRecord, StateDir
 from shoalfs.process.progress import say
 
 STOP_S: Final = 10.0
+_FORCE_BY: Final = "run `shoal down --force`"
 
 
 def down(
     state: StateOption = None,
     purge: Annotated[bool, typer.Option("--purge", help="Delete the cluster and all its files.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --purge: do not ask for confirmation.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Stop even if a mount cannot commit its changes.")] = False,
 ) -> None:
-    """Unmount and stop the cluster of this machine."""
+    """Unmount and stop the cluster of this machine. Exit code 1 if changes cannot be committed, or were lost."""
     directory = StateDir(state)
     if directory.cluster is None:
         raise UserError(f"state: {directory.path}: no cluster in this directory: name its directory with --state")
     if purge and not yes:
         _confirm_purge(directory)
     with directory.locked():
-        stop_all(directory)
         if purge:
+            _stop(directory, force=True)  # all files are given up anyway
             _purge(directory)
+        else:
+            stop_all(directory, force=force)
 
 
-def stop_all(directory: StateDir) -> None:
-    """Stop every process of the cluster, in order. Raises ShoalError if a mount of it is in use."""
-    _unmount_all(directory)
+def stop_all(directory: StateDir, *, force: bool = False) -> None:
+    """Stop every process of the cluster, in order. Raises ShoalError if a mount of it is in use or cannot commit, and
+    afterwards if one has lost something."""
+    unmounting.fail_if_lost(_stop(directory, force=force))
+
+
+def _stop(directory: StateDir, *, force: bool) -> list[str]:
+    """Returns the mounts that have lost something."""
+    sockets, mounts = f"unix:{directory.at('sock')}/", [one for one in mountinfo.mounts() if one.is_shoal]
+    ours = [one for one in mounts if any(address.startswith(sockets) for address in one.mds)]
+    lossy = _check_detached(directory, mounts, force=force)
+    lossy += unmounting.unmount_all(ours, directory, force=force, force_by=_FORCE_BY)
+    for record in directory.records():
+        if record.kind == "mount" and (loss := end_mount(directory, record, force=force)):
+            say(loss)
+            lossy.append(record.point)
     stop_servers(directory)
+    return lossy
+
+
+def _check_detached(directory: StateDir, mounts: list[mountinfo.Mount], *, force: bool) -> list[str]:
+    """After `umount -l` or `fusermount3 -u`, a process may still need the servers, and only its note shows that.
+    Returns the names of those that have lost something, or will. Raises ShoalError."""
+    visible = {directory.session_file(one.point) for one in mounts}
+    paths = set(map(str, Path(directory.at("run")).glob("*.session"))) - visible
+    lossy = []
+    for path in list(filter(unmounting.is_running, sorted(paths))):
+        if loss := unmounting.wait_detached(path):
+            name = Path(path).stem
+            if unmounting.MAY_BE_LOST in loss and unmounting.is_running(path) and not force:
+                raise ShoalError(
+                    f"{name}: unmounted, but its process has changes that are not committed: {unmounting.REMEDY}, or "
+                    f"{_FORCE_BY} to give them up"
+                )
+            say(f"{name}: {loss}")
+            lossy.append(name)
+    return lossy
+
+
+def end_mount(directory: StateDir, record: RunRecord, *, force: bool = False) -> str:
+    """End the process of a mount that is unmounted here. Unless forced, it is not killed while it commits. Returns a
+    line about what it has lost."""
+    sessions = directory.session_files(record.point)
+    if not force and processes.is_running(record.process):
+        if processes.handles(record.process.pid, signal.SIGTERM):  # a second one would kill it
+            processes.send(record.process, signal.SIGTERM)
+        while not processes.wait_end(record.process, unmounting.FLUSH_S):
+            if not any(map(unmounting.is_committing, sessions)):
+                unmounting.note_loss(sessions[0], unmounting.MAY_BE_LOST)  # it hangs, and cannot say so
+                break
+            say(f"{record.point}: unmounted, and still committing what was written")
+    processes.stop(record.process, STOP_S)
+    return unmounting.outcome(record.point, sessions)
 
 
 def stop_servers(directory: StateDir, spare: Collection[str] = ()) -> None:
     """Stop every process except those in ``spare``, mounts first."""
     for kind in reversed(KINDS):
         for record in [record for record in directory.records() if record.kind == kind and record.name not in spare]:
-            # The mount's process has committed already, unless it hangs or is also mounted elsewhere.
-            ended = processes.stop(record.process, STOP_S)
-            directory.remove_record(record.name)
-            if kind != "mount":  # that one ends because it was unmounted
+            if kind != "mount":
+                ended = processes.stop(record.process, STOP_S)
                 say(f"stopped {record.name}" if ended else f"{record.name} was not running")
-
-
-def _unmount_all(directory: StateDir) -> None:
-    """Unmount every mount of this cluster, also those made by `shoal mount`."""
-    sockets = f"unix:{directory.at('sock')}/"
-    for mount in reversed(mountinfo.mounts()):
-        if mount.is_shoal and any(address.startswith(sockets) for address in mount.mds):
-            unmounting.unmount_or_detach(mount, directory)
+            elif loss := end_mount(directory, record):
+                say(loss)
+            directory.remove_record(record.name)
 
 
 def _confirm_purge(directory: StateDir) -> None:

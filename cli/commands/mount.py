@@ -12,7 +12,16 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.fs.holder.status import is_upgrade
-from shoalfs.host import joined, local_cluster, mountinfo, mountpoint, processes, shutdown_order, unmounting
+from shoalfs.host import (
+    commit_check,
+    joined,
+    local_cluster,
+    mountinfo,
+    mountpoint,
+    processes,
+    shutdown_order,
+    unmounting,
+)
 from shoalfs.host.connection import carriers_of, locate
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
@@ -107,8 +116,10 @@ def umount(
     ] = False,
     config: ConfigOption = None,
     state: StateOption = None,
+    force: Annotated[bool, typer.Option("--force", help="Unmount even if changes cannot be committed.")] = False,
 ) -> None:
-    """Unmount a filesystem, and wait until pending writes are committed. Exit code 1 if some were lost."""
+    """Wait until pending writes are committed, and unmount a filesystem. Exit code 1 if they cannot be committed, or if
+    some were lost."""
     point = mountpoint.absolute(mnt)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None:
@@ -118,19 +129,18 @@ def umount(
         return
     if not mounted.is_shoal:
         raise UserError(f"umount: {point}: not a mount of shoalfs: use umount")
-    found = mountpoint.condition(point)
-    if found is mountpoint.Condition.SILENT and not lazy:
-        raise ShoalError(f"umount: {point}: the mount does not answer: shoal umount -l {point}")
-    if found is mountpoint.Condition.DEAD:
+    is_dead = commit_check.is_dead(point)
+    if lazy and not is_dead:
         mountpoint.unmount(point, lazy=True)
+        return
+    loss = unmounting.unmount(mounted, StateDir(state), force=force)
+    if is_dead:
         end_session(mounted, state, config)
-    elif lazy:
-        mountpoint.unmount(point, lazy=True)
-    else:
-        unmounting.unmount(mounted, StateDir(state))
-        for record in StateDir(state).records():
-            if record.point == point:  # `shoal up` takes its cluster for mounted until the process has exited
-                processes.wait_end(record.process, _EXIT_S)
+    for record in StateDir(state).records():
+        if record.point == point:  # `shoal up` takes its cluster for mounted until the process has exited
+            processes.wait_end(record.process, _EXIT_S)
+    if loss:
+        raise ShoalError(loss)
 
 
 def mount_options(config: Config, point: str, session_file_path: str = "", wait_s: float = 30.0) -> "MountOptions":

@@ -21,7 +21,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import s3
-from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
+from shoalfs.cli.commands.down import end_mount, stop_all, stop_servers
 from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.reports.host_checks import cannot_mount
@@ -29,7 +29,6 @@ from shoalfs.cli.reports.this_machine import ThisMachine
 from shoalfs.host import joined, local_cluster, mountpoint, processes
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
-from shoalfs.host.unmounting import FLUSH_S, is_committing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.process.config import render
@@ -361,10 +360,8 @@ def _is_mounted(directory: StateDir, point: str) -> bool:
     """
     for record in _mounts_of(directory):
         if mountpoint.condition(record.point) not in (mountpoint.Condition.SHOAL, mountpoint.Condition.SILENT):
-            sessions = directory.session_files(record.point)
-            while not processes.wait_end(record.process, FLUSH_S) and any(map(is_committing, sessions)):
-                say(f"{record.point}: the previous mount is still committing what was written")
-            processes.stop(record.process, STOP_S)
+            if loss := end_mount(directory, record):
+                say(loss)
         elif record.point == point:
             return True
         else:

@@ -5,6 +5,7 @@ programs use the mount, it is not unmounted, and their next calls fail. Then the
 closed files, closes the session, and closes the connections. So each part lasts longer than those that need it.
 The kernel does not wait for any of this; commands that unmount do (`host/unmounting.py`).
 Cancelling keeps this order: once the filesystem is mounted, it only requests the unmount.
+The process fails if it has lost anything, or if the kernel has aborted its connection (`fs/fuse/loss_report.py`).
 
 A killed process skips all that. Bytes that were not flushed are lost, as documented. The next mount at the same point
 closes the session (`host/previous_session.py`), or it ends after its TTL. That is different under a holder
@@ -19,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Final
+from typing import Final, Literal
 
 import trio
 
@@ -39,6 +40,7 @@ from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.libraries import check_libraries
+from shoalfs.fs.fuse.loss_report import LossReport
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_misses import NativeMisses
 from shoalfs.fs.fuse.native_reads import NativeReads
@@ -57,7 +59,7 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
-from shoalfs.fs.vfs.last_commit import commit_until_stalled, until_stalled
+from shoalfs.fs.vfs.last_commit import until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.page_records import PageRecords
@@ -80,6 +82,11 @@ _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not repo
 _REPORTED_MAX: Final = 8  # different reasons that are reported
 _ABORT_HELPER_S = 2.0  # by then it has failed, if it does
 _DRAIN_S = 5.0  # for handlers that still run after the unmount
+_FORCED_UMOUNT_S: Final = 1.0
+_ABORTED: Final = (
+    "the kernel has aborted the connection (by `umount -f`, /sys/fs/fuse/connections, or a request timeout that "
+    "`shoal doctor` shows), so calls have failed and stores to mapped files may be lost"
+)
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
 _EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged in time
@@ -190,7 +197,7 @@ async def run(
 ) -> None:
     """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``report`` gets what
     the start waits for. ``inheritance``: from the holder, if ``options.is_held``. Raises UserError if it cannot mount
-    there, ShoalError if no metadata node responds in time.
+    there, ShoalError if no metadata node responds in time, and at the end if anything was lost.
 
     Cancelled: dirty bytes are committed first, unless the cluster takes none for a minute.
     """
@@ -209,9 +216,13 @@ async def run(
         of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None)
         return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
 
-    async with _until_cancelled() as end:
+    losses = LossReport(options.mountpoint, options.session_file_path)
+    async with _until_cancelled(losses.raise_if_failed) as end:
         if held is not None and held.mounted is not None:
             end.defer()  # what the predecessor has left is committed first
+            losses.inherit()
+        elif options.session_file_path and (loss := unmounting.take_loss(options.session_file_path)):
+            report(f"the previous mount at {options.mountpoint}: {loss}")
         with place as previous:
             async with connect(
                 Cluster(options.metadata, options.cluster_id, carriers, options.table.cache),
@@ -228,7 +239,9 @@ async def run(
                 ),
             ) as connection:
                 with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
-                    await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)
+                    await _serve(_Mount(options, handles, kernel, held, end, losses, task_status), connection)
+        if held is not None:
+            held.ended()
 
 
 def _start_reporter(report: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
@@ -257,7 +270,8 @@ class _End:
 
 
 @asynccontextmanager
-async def _until_cancelled() -> AsyncIterator[_End]:
+async def _until_cancelled(check: Callable[[], None]) -> AsyncIterator[_End]:
+    """``check`` is called after the block. What it raises takes the place of a cancellation."""
     end = _End(trio.Event(), trio.CancelScope())
 
     async def watch() -> None:
@@ -270,6 +284,7 @@ async def _until_cancelled() -> AsyncIterator[_End]:
         nursery.start_soon(watch)
         with end.block:
             yield end
+        check()
         nursery.cancel_scope.cancel()
 
 
@@ -282,6 +297,7 @@ class _Mount:
     kernel: KernelCache
     held: Succession | None
     end: _End
+    losses: LossReport
     task_status: "trio.TaskStatus[None]"
 
     @property
@@ -303,6 +319,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
+        nursery.start_soon(mount.losses.watch, parts)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
         nursery.start_soon(outage_log.run, core.session.outages, options.mountpoint, options.session_file_path)
@@ -332,31 +349,12 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 if options.table.read_only and os.geteuid() == 0:
                     nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)
                 async with _reading_natively(options, core):
-                    await _answer_kernel(mount, core, root, operations, native, written)
+                    await _answer_kernel(mount, parts, root, operations, native, written)
         finally:
-            await _commit_last(parts, options)
+            await mount.losses.commit_last(parts)
+            with trio.move_on_after(_REPORT_AT_END_S):
+                await parts.report_all()
         nursery.cancel_scope.cancel()
-
-
-async def _commit_last(parts: Parts, options: MountOptions) -> None:
-    """Whatever keeps this from committing everything is logged, and noted for the command that waits."""
-
-    def note(loss: str) -> None:
-        if options.session_file_path:
-            unmounting.note_loss(options.session_file_path, loss)
-
-    loss = "writes may be lost: the mount's process ended before it had committed them"
-    note(loss)
-    try:
-        loss = await commit_until_stalled(parts, partial(note, loss))
-        if not loss and (count := parts.pending.counts.lost):
-            loss = f"changes were lost earlier, after their calls had returned ({count} in all)"
-    finally:
-        note(loss)
-        if loss:
-            log.error("%s: %s", options.mountpoint, loss)
-    with trio.move_on_after(_REPORT_AT_END_S):
-        await parts.report_all()
 
 
 def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContextManager[None]:
@@ -408,10 +406,10 @@ def _handlers(
 
 
 async def _answer_kernel(
-    mount: _Mount, core: Core, root: Root, operations: Operations, native: NativeOps, written: WrittenPages
+    mount: _Mount, parts: Parts, root: Root, operations: Operations, native: NativeOps, written: WrittenPages
 ) -> None:
     """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``mount.end``."""
-    options, kernel, held, before = mount.options, mount.kernel, mount.held, mount.before
+    options, kernel, held, before, core = mount.options, mount.kernel, mount.held, mount.before, parts.core
     if REGISTRY.is_timing:
         metrics.time_handlers(operations)
     mount.end.defer()
@@ -444,7 +442,7 @@ async def _answer_kernel(
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            await _serve_kernel(mount, ours, native.running(), begun, waiter.ended, core.files.progress)
+            await _serve_kernel(mount, ours, native.running(), begun, waiter.ended, parts)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
@@ -459,32 +457,42 @@ async def _serve_kernel(
     taken: AbstractAsyncContextManager[None],
     begun: Callable[[], Awaitable[None]],
     ended: trio.Event,
-    progress: Callable[[], int],
+    parts: Parts,
 ) -> None:
     """Serve until the filesystem is unmounted; at the end this unmounts it. ``begun`` returns when it can be used.
 
     No thread of this process may access the filesystem that it serves. SIGKILL does not end a thread that waits for an
     answer of its own mount. Then the process would not end either, and every access to the mount point would hang.
     """
-    mountpoint = mount.options.mountpoint
+    mountpoint, is_judged = mount.options.mountpoint, trio.Event()
+
+    def backlog() -> tuple[int]:
+        return (-parts.core.files.progress(),)
+
     async with trio.open_nursery() as nursery:
 
         async def serve() -> None:
             async with taken:
                 await pyfuse3.main(max_tasks=1)
+            await is_judged.wait()
             nursery.cancel_scope.cancel()
 
         async def unmount() -> None:
             """Unmount while requests are still answered, so that the kernel can write its pages."""
             await mount.end.asked.wait()
-            if _is_on_top(mountpoint, ours):
-                await until_stalled(partial(_unmount, mountpoint), lambda: (-progress(),))
+            if not ended.is_set() and not await until_stalled(partial(_collect_stores, mount, parts), backlog):
+                mount.losses.add("stores to mapped files may be lost: the kernel could not write them back")
+            elif _is_on_top(mountpoint, ours):
+                await until_stalled(partial(_unmount, mountpoint), backlog)
             nursery.cancel_scope.cancel()
 
         async def drain() -> None:
             """The kernel does not wait for RELEASE, whose handler may wait minutes for the cluster. The last commit
             takes over its work, and reports progress and losses."""
             await ended.wait()
+            if await _stays_mounted(mountpoint, ours):
+                mount.losses.add(_ABORTED)
+            is_judged.set()
             await trio.sleep(_DRAIN_S)
             nursery.cancel_scope.cancel()
 
@@ -495,6 +503,15 @@ async def _serve_kernel(
             nursery.start_soon(_run_abort_helper, ours, 0 if mount.held is None else mount.held.inheritance.holder_pid)
         await begun()
         mount.task_status.started()
+
+
+async def _collect_stores(mount: _Mount, parts: Parts) -> Literal[True]:
+    """A mapping keeps the mount busy, so the kernel would not write its pages for the unmount."""
+    mapped = MappedPages(mount.handles, mount.kernel, parts.vfs.files)
+    for ino in mount.handles.open_for_writing():
+        while mount.handles.mappings.is_mappable(ino) and not await mapped.collect(ino):
+            log.info("inode %d: waiting for the kernel to write its mapped pages", ino)
+    return True
 
 
 async def _run_abort_helper(device: str, holder_pid: int) -> None:
@@ -521,8 +538,6 @@ async def _complete_mount(options: MountOptions) -> None:
         log.info("before Linux %s: %s", limit.before, limit.cost)
     if options.table.no_symfollow:
         await _forbid_symlinks(options)
-    if options.session_file_path:
-        unmounting.note_loss(options.session_file_path, "")  # of the previous mount here
     await _register(options.mountpoint)
 
 
@@ -551,6 +566,14 @@ def _is_on_top(mountpoint: str, ours: str) -> bool:
     device number is not reused while any program uses the mount.)"""
     mounted = mountinfo.mounted_at(mountpoint, mountinfo.mounts())
     return mounted is not None and mounted.device == ours
+
+
+async def _stays_mounted(mountpoint: str, ours: str) -> bool:
+    """For a connection that has ended. An unmount ends it last, except that ``umount -f`` does so a moment before."""
+    with trio.move_on_after(_FORCED_UMOUNT_S):
+        while _is_on_top(mountpoint, ours):  # noqa: ASYNC110 - once in the life of a mount
+            await trio.sleep(_FORCED_UMOUNT_S / 100)
+    return _is_on_top(mountpoint, ours)
 
 
 async def _unmount(mountpoint: str, *options: str) -> None:

@@ -14,7 +14,7 @@ import logging
 import os
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -50,6 +50,7 @@ from shoalfs.process import system
 
 log = logging.getLogger("shoal.fs.handover")
 
+ENDED: Final = b"ended"  # a message to the holder
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
 HELD_BYTES: Final = 32 * MIB  # beside the journal: the records, and the pages of the holder that a server has copied
 _RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
@@ -139,6 +140,11 @@ class Succession(Handover):
         self._mounts.commit()
         socket.send_fds(self.inheritance.holder, [b"device"], [device])
         self._is_guarded = True
+
+    def ended(self) -> None:
+        """The mount has ended in order: no successor is needed, whatever the exit code of this process."""
+        with suppress(ConnectionError):  # the holder has ended before
+            self.inheritance.holder.send(ENDED)
 
     @asynccontextmanager
     async def guarding(self) -> AsyncIterator[None]:

@@ -33,11 +33,11 @@ from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, Records
-from shoalfs.fs.handover.succession import Inheritance, Memory
+from shoalfs.fs.handover.succession import ENDED, Inheritance, Memory
 from shoalfs.fs.holder import status
 from shoalfs.fs.holder.restart_policy import RestartPolicy
 from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, Server
-from shoalfs.host import processes
+from shoalfs.host import processes, unmounting
 from shoalfs.host.previous_session import SessionFile, locked_session_file
 from shoalfs.mds.client.session import NoPreviousSession
 from shoalfs.process.daemon import READY, WAITING, Readiness
@@ -125,7 +125,7 @@ class _Holder:
             self._wait()
             if not self._has_ended():
                 self._advance_handover()
-            elif self._server.exit_code == 0 or self._device is None:
+            elif self._server.exit_code == 0 or self._server.is_last or self._device is None:
                 return self._end()
             elif (inheritance := self._replace()) is not None:
                 return inheritance
@@ -175,6 +175,8 @@ class _Holder:
         for message, descriptors in self._server.messages():
             if descriptors:
                 self._device = descriptors[0]
+            elif message == ENDED:
+                self._server.is_last = True
             elif message == READY:
                 self._serves()
             elif message.startswith(WAITING):
@@ -240,7 +242,8 @@ class _Holder:
         status.remove(status.path_of(self._session_file_path), os.getpid())
         server = self._server
         if server.exit_code is None or server.exit_code < 0:
-            raise ShoalError(f"mount: {self._point}: its process {server.end} before it served: read the log")
+            when = "after its last commit" if server.is_last else "before it served"
+            raise ShoalError(f"mount: {self._point}: its process {server.end} {when}: read the log")
         if server.exit_code:
             self._readiness.failed(server.failure)
         return server.exit_code
@@ -257,6 +260,7 @@ class _Holder:
             time.sleep(0.01)
         lost_bytes = Journal(Records(self._memory.records), self._memory.journal).used_bytes
         lost = f", and {lost_bytes} written bytes are lost" if lost_bytes else ""
+        unmounting.note_loss(self._session_file_path, unmounting.MAY_BE_LOST)
         raise ShoalError(f"mount: {self._point}: {why}: the mount is dead{lost}: read the log, then mount it again")
 
     def _publish_status(self) -> None:

@@ -24,6 +24,7 @@ class Server:
         self.pid = pid
         self.channel = channel
         self.is_serving = is_serving
+        self.is_last = False  # it has ended the mount
         self.failure = ""  # its last line
         self.exit_code: int | None = None  # once it is reaped; negative: the signal
         self._identity = identity

@@ -70,6 +70,7 @@ class Counts(NamedTuple):
     steps: int
     steps_made: int
     lost: int
+    entries: int  # of the queue: steps, and closes whose bytes are still being stored
 
 
 _OPS: Final = {
@@ -171,7 +172,7 @@ class PendingChanges:
     @property
     def counts(self) -> Counts:
         lost = self._sender.losses.changes + self._core.files.counters["files_lost"]
-        return Counts(len(self._queue.files), self._queue.steps, self._names.made, lost)
+        return Counts(len(self._queue.files), self._queue.steps, self._names.made, lost, len(self._queue.entries))
 
     # --- names and attributes ----------------------------------------------------------------------------------------
 

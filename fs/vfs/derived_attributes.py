@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId, PgId, chunk_pg
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs import uncommitted
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import (
@@ -24,6 +25,7 @@ from shoalfs.host.mount_attributes import (
     QUOTA_KINDS,
     SERVERS,
     SERVERS_MAX,
+    UNCOMMITTED,
     WARM,
     WARM_BYTES,
     WRITTEN,
@@ -42,6 +44,7 @@ class DerivedAttributes:
     class for what depends on the bytes. The others need none on the file itself, like stat(2). None names a chunk."""
 
     def __init__(self, core: Core, pending: PendingChanges, files: OpenFiles, attributes: Attributes) -> None:
+        self._core = core
         self._metadata = core.metadata
         self._file_table = core.files
         self._mappings = core.handles.mappings
@@ -67,6 +70,8 @@ class DerivedAttributes:
         if name == FETCHED:
             self._file_table.engine.count()
             return msgspec.json.encode(self._file_table.counters["fetched_bytes"])
+        if name == UNCOMMITTED:
+            return msgspec.json.encode(await uncommitted.after_sending(self._core, self._pending))
         if name == WRITTEN:
             await self._files.commit(ino)
             return msgspec.json.encode(bool((await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos))

@@ -135,7 +135,7 @@ class Cluster:
         done = shoal("umount", self.root / name)
         has_lost = may_have_lost and "changes were lost earlier" in done.stderr
         assert done.returncode == int(has_lost), f"shoal umount {name}: {done.returncode}: {done.stderr}"
-        assert self._mounts.pop(name).wait(COMMAND_S) == 0
+        assert self._mounts.pop(name).wait(COMMAND_S) == int(has_lost)
 
     def terminate(self, name: str) -> int:
         """SIGTERM to such a mount; returns what its process ended with."""

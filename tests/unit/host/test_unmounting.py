@@ -10,11 +10,11 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.cli import umount_helper
-from shoalfs.fs.fuse import mount
-from shoalfs.host import mountinfo, mountpoint, unmounting
+from shoalfs.fs.fuse.loss_report import LossReport
+from shoalfs.host import commit_check, mountinfo, mountpoint, unmounting
+from shoalfs.host.mount_attributes import Uncommitted
 from shoalfs.host.previous_session import locked_session_file, session_file
 from shoalfs.host.state_dir import StateDir
-from shoalfs.process.config import MountTable
 
 MOUNTED = mountinfo.Mount("0:0", "/", "/mnt/gone", "fuse.shoalfs", "shoalfs:tcp:a:1")
 
@@ -26,39 +26,39 @@ def state(tmp_path):
     return made
 
 
-async def commit_last(state, commit_all, report_all=trio.lowlevel.checkpoint, backlog=lambda: (1,)):
-    options = mount.MountOptions(MOUNTED.point, MountTable(), session_file_path=state.session_file(MOUNTED.point))
+async def commit_last(state, commit_all, backlog=lambda: (1,)) -> LossReport:
+    report = LossReport(MOUNTED.point, state.session_file(MOUNTED.point))
     pending = SimpleNamespace(counts=SimpleNamespace(lost=0))
-    parts = SimpleNamespace(commit_all=commit_all, report_all=report_all, backlog=backlog, pending=pending)
-    await mount._commit_last(parts, options)
+    await report.commit_last(SimpleNamespace(commit_all=commit_all, backlog=backlog, pending=pending))
+    return report
 
 
-def unmount(state, monkeypatch) -> None:
+def unmount(state, monkeypatch) -> str:
     """The mount's process ends a moment after the kernel has unmounted."""
     session, ended = locked_session_file(state.session_file(MOUNTED.point)), threading.Event()
     process = threading.Timer(0.05, lambda: (ended.set(), session.close()))
     monkeypatch.setattr(mountpoint, "unmount", lambda point, lazy: process.start())
     try:
-        unmounting.unmount(MOUNTED, state)
+        return unmounting.unmount(MOUNTED, state)
     finally:
         assert ended.is_set()
         process.join()
 
 
 async def test_cluster_that_does_not_answer_is_a_logged_and_reported_loss(autojump_clock, state, monkeypatch, caplog):
-    await commit_last(state, trio.sleep_forever)
+    report = await commit_last(state, trio.sleep_forever)
     assert "/mnt/gone: writes are lost" in caplog.text
-    with pytest.raises(ShoalError, match="unmounted, but writes are lost"):
-        unmount(state, monkeypatch)
-    unmount(state, monkeypatch)  # it is reported once
+    with pytest.raises(ShoalError, match="writes are lost"):
+        report.raise_if_failed()
+    assert "unmounted, but writes are lost" in unmount(state, monkeypatch)
+    assert not unmount(state, monkeypatch)  # it is reported once
 
 
 async def test_end_that_is_cut_short_is_a_logged_and_reported_loss(autojump_clock, state, monkeypatch, caplog):
     with trio.move_on_after(1):
         await commit_last(state, trio.sleep_forever)
     assert "writes may be lost" in caplog.text
-    with pytest.raises(ShoalError, match="writes may be lost"):
-        unmount(state, monkeypatch)
+    assert "writes may be lost" in unmount(state, monkeypatch)
 
 
 async def test_end_with_nothing_to_commit_does_not_wait_for_the_cluster(autojump_clock, state, monkeypatch, caplog):
@@ -66,9 +66,9 @@ async def test_end_with_nothing_to_commit_does_not_wait_for_the_cluster(autojump
         return []
 
     began = trio.current_time()
-    await commit_last(state, nothing, trio.sleep_forever)
+    (await commit_last(state, nothing)).raise_if_failed()
     assert (trio.current_time() - began < 5, caplog.text) == (True, "")
-    unmount(state, monkeypatch)
+    assert not unmount(state, monkeypatch)
 
 
 async def test_slow_commit_goes_on_and_shows_progress(autojump_clock, state):
@@ -107,6 +107,28 @@ def test_command_waits_until_progress_stops(state, monkeypatch):
     with session_file(path), pytest.raises(ShoalError, match="neither ended nor committed anything"):
         unmounting.unmount(MOUNTED, state)
     assert len(waits) == 3
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"),
+    [
+        ([Uncommitted(waits=("a leader",))], ""),
+        ([Uncommitted(count) for count in range(9, -1, -1)], ""),
+        ([*(Uncommitted(1, 5, progress) for progress in range(9)), Uncommitted()], ""),
+        ([Uncommitted(1, 5, progress, has_writers=True) for progress in range(2)], ""),
+        ([Uncommitted(0, 5, has_writers=True)], "5 written bytes are not committed"),
+        (
+            [Uncommitted(2, waits=("a leader",))],
+            "2 changes are not committed, because the mount is waiting for a leader",
+        ),
+    ],
+    ids=["clean", "slow names", "slow bytes", "in use", "stuck bytes", "stuck names"],
+)
+def test_check_objects_only_when_nothing_progresses(monkeypatch, answers, expected):
+    left = itertools.chain(answers, itertools.repeat(answers[-1]))
+    monkeypatch.setattr(commit_check, "_ask", lambda point: next(left))
+    monkeypatch.setattr(commit_check, "time", SimpleNamespace(monotonic=itertools.count().__next__, sleep=bool))
+    assert commit_check.obstacle(MOUNTED, 3) == expected
 
 
 @pytest.mark.parametrize("arguments", [[], ["/a", "/b"], ["/a", "-z"]])
