@@ -32,6 +32,7 @@ nav:
       - PyTorch and TensorFlow: guide/pytorch.md
       - Checkpoints: guide/checkpoints.md
       - Snapshots: guide/snapshots.md
+      - What has changed: guide/changes.md
       - Frozen data sets: guide/datasets.md
       - A cache on the node's disk: guide/node_cache.md
       - Why a job waits: guide/profile.md

@@ -39,6 +39,7 @@ PROMISES: Final = Feature("promises", 12)
 SILENT_SESSIONS: Final = Feature("silent-sessions", 12)
 PARTIAL_LEASES: Final = Feature("partial-leases", 12)
 READER_NODES: Final = Feature("reader-nodes", 12)
+CHANGE_LOG: Final = Feature("change-log", 13)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -55,6 +56,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     SILENT_SESSIONS,
     PARTIAL_LEASES,
     READER_NODES,
+    CHANGE_LOG,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

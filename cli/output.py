@@ -74,6 +74,11 @@ def print_json(value: object) -> None:
     _echo(json.dumps(_unicode(value), indent=2))
 
 
+def print_json_line(value: object) -> None:
+    """As :func:`print_json`, in one line: for a stream without an end."""
+    _echo(json.dumps(_unicode(value)))
+
+
 def print_json_list(values: Iterable[object]) -> None:
     """As :func:`print_json` of a list, without holding it in memory."""
     left, pending = iter(values), ""

@@ -1,15 +1,17 @@
-"""Formats numbers, sizes and times for tables and sentences. JSON has the exact values. Pure, except for the time zone.
+"""Formats numbers, sizes, times and users for tables and sentences. JSON has the exact values.
 
 Keys end with their unit, so a table needs only the key to format a value: see :func:`cell`.
 """
 
+import pwd
 import time
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, Final
 
 from shoalfs.base.units import duration, size
 
-__all__ = ["ago", "cell", "date", "duration", "size"]
+__all__ = ["ago", "cell", "date", "duration", "size", "user"]
 
 
 def ago(ms: int) -> str:
@@ -20,6 +22,15 @@ def ago(ms: int) -> str:
 def date(at_ns: int) -> str:
     """ "2026-12-19 00:02:30", in the time of this machine."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ns / 1e9)) if at_ns else "never"
+
+
+@lru_cache(maxsize=4_096)
+def user(uid: int) -> str:
+    """The name on this machine, or else the number."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
 
 
 _BY_UNIT: Final[Mapping[str, Callable[[Any], str]]] = {

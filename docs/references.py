@@ -29,8 +29,8 @@ from shoalfs.cli.bench import plan as bench_plan
 from shoalfs.cli.bench import report as bench_report
 from shoalfs.cli.cluster import operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
-from shoalfs.cli.commands import client as grants_cli
 from shoalfs.cli.commands import (
+    changes,
     doctor,
     fsck,
     gc,
@@ -46,6 +46,7 @@ from shoalfs.cli.commands import (
     targets,
     trash,
 )
+from shoalfs.cli.commands import client as grants_cli
 from shoalfs.cli.commands.quotas import du, quota, scratch
 from shoalfs.cli.commands.snapshots import schedule, snapshot
 from shoalfs.cli.commands.tiers import policy as policy_cli
@@ -57,6 +58,7 @@ from shoalfs.cli.reports.connections import Server
 from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
 from shoalfs.cli.table import SECTIONS
+from shoalfs.client.change_log import Change
 from shoalfs.client.checkpoints import Published
 from shoalfs.client.datasets.catalog import Listed
 from shoalfs.client.transfer.report import Report
@@ -64,6 +66,7 @@ from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, ScheduleStatus, Snapshot, Trashed
 from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.mds.messages.change_log import LogState, Phase
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.messages.roster import Machine, Roster, Token
@@ -390,6 +393,8 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),
     "shoal quota list": lambda: [quota.as_json("text", _of(AccountStatus), 0)],
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],
+    "shoal changes": lambda: changes.as_json(Change("text", 1, "text", "text", "text", 1, 1, 1, 0, "text")),
+    "shoal change-log status": lambda: changes.state_as_json(LogState(Phase.ON)),
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),
     "shoal fsck": lambda: fsck.Report(findings=[_finding()], buckets=[_of(BucketSurveyed)]).as_json(),

@@ -19,6 +19,7 @@ from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
 
 T = TypeVar("T")
 
+CHANGES: Final = b"system.shoal.changes"  # with ".POSITION": a ChangePage of a directory, as msgpack
 COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
 CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value have the same bytes, unless it is empty
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users

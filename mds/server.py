@@ -31,6 +31,7 @@ from shoalfs.mds.cluster.map_cache import MapCache
 from shoalfs.mds.grants.service import GrantService
 from shoalfs.mds.leader.background_jobs import BackgroundJobs
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
+from shoalfs.mds.leader.change_service import ChangeService
 from shoalfs.mds.leader.comparers import Comparers
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.history_service import HistoryService
@@ -274,12 +275,10 @@ async def _serve(
     status: _StartedOnce,
 ) -> None:
     """Serve until cancelled, or until a snapshot is ready to be installed."""
-    directory = Path(options.data_dir)
-    node = _node(directory, options)
+    node = _node(directory := Path(options.data_dir), options)
     hello, service = Hello(PROTOCOL_VERSION, cluster_id, MDS, peer_name(node)), Service()
     async with open_network(carriers, hello) as network, AsyncExitStack() as stack:
-        # One damaged record must not stop the only node. In a group, the machine stops the node, so that no node
-        # differs.
+        # One damaged record must not stop the only node. In a group it stops the node, so that no node differs.
         map_rows = MapCache(store)
         machine = Machine(map_rows, OnDamage.REFUSE)
         snapshots = SnapshotSource(store)
@@ -304,6 +303,7 @@ async def _serve(
         raft.install(service)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
+        changes = ChangeService(store, state, batcher, metadata.leading, raft.term_as_leader, service)
         grants = GrantService(store, batcher, state, metadata, service)
         plan = _background_plan(store, state, raft, options.table)
         jobs = BackgroundJobs(plan, raft, batcher, state)
@@ -315,6 +315,7 @@ async def _serve(
             await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
             for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers, history):
                 nursery.start_soon(part.run)
+            nursery.start_soon(changes.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)

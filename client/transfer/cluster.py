@@ -218,7 +218,8 @@ class ClusterTree(Filesystem):
             raise PosixError(errno.ENOTDIR)
         if not _is_plain(entry, directory):
             return m.Create(self._who, directory.ino, temporary_name(), 0o600, exclusive=True, data=entry.data)
-        mode, given = stat.S_IMODE(entry.mode), m.NewAttributes(None, *entry.new_owner, mtime_ns=entry.mtime_ns)
+        mode = stat.S_IMODE(entry.mode)
+        given = m.NewAttributes(None, *entry.new_owner, mtime_ns=entry.mtime_ns, is_closed=True)
         name = temporary_name() if replaces else entry.name
         return m.Create(self._who, directory.ino, name, mode, exclusive=True, data=entry.data, attributes=given)
 

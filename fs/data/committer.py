@@ -33,6 +33,7 @@ Every command names :attr:`Committer.session`, so none is applied once that has 
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from typing import Final, NamedTuple, TypeVar
@@ -81,6 +82,13 @@ T = TypeVar("T")
 StoreMany = Callable[[Sequence[Write]], Awaitable[Sequence[Stored | ShoalError]]]
 
 
+@dataclass(slots=True)
+class Opener:
+    """The user who last opened a file for writing here, for the change log. None: its creator."""
+
+    uid: int | None = None
+
+
 class Committer:
     def __init__(
         self,
@@ -95,6 +103,7 @@ class Committer:
     ) -> None:
         self.session = NO_SESSION  # under which the bytes were written; set by the holder of the file's lock
         self.is_promised = False  # the writes have returned, so they may use the reserves; set likewise
+        self.opener = Opener()
         self.refused = refused
         self._reservation = reservation
         self.truncation: SetAttr | None = None  # to no bytes; it precedes all written bytes, and is not committed
@@ -444,8 +453,7 @@ class Committer:
             )
 
     async def _send(self, op: Op, request: CommitInline | CommitExtents) -> Committed:
-        if self.is_promised:
-            request = msgspec.structs.replace(request, is_promised=True)
+        request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)
         return await self._metadata.mutate(op, request, Committed, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:

@@ -121,6 +121,7 @@ class FileData:
             refused,
             services.reservation,
         )
+        self.opener = self._committer.opener
         self.whole = self._committer.whole  # of what :meth:`begin_close` has just taken of a new file
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._contents = contents
@@ -469,9 +470,8 @@ class FileData:
         if not (self.kept and is_idle and is_known) or self.size_bytes > contents.inode.inline_bytes_max:
             return None
         patches = tuple(patches_of(sorted(self.in_memory(0, self.size_bytes)[0])))
-        return CommitInline(
-            self.ino, patches, written_ns=self.inode.mtime_ns, replaces=bool(self._committer.truncation)
-        )
+        replaces, uid = bool(self._committer.truncation), self.opener.uid
+        return CommitInline(self.ino, patches, written_ns=self.inode.mtime_ns, replaces=replaces, writer=uid)
 
     def stepped(self, request: CommitInline, inode: Inode) -> None:
         """From now on the changes count as committed, with this result."""

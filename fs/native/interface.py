@@ -103,6 +103,7 @@ class Made(NamedTuple):
             written_ns if mtime_ns is None else mtime_ns,
             written_ns if ctime_ns is None else ctime_ns,
             directory_ns,
+            self.is_closed,
         )
         who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)

@@ -17,6 +17,7 @@ from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, open_session
+from shoalfs.mds.messages.change_log import LIST_UNFINISHED
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.service import Call, Service
@@ -53,6 +54,7 @@ class Dispatcher:
         self.service.add(m.INVALIDATE, self._invalidate)
         self.service.add(m.WRITE_BACK, self._write_back)
         self.service.add(m.LIST_WRITTEN, self._list_written)
+        self.service.add(LIST_UNFINISHED, self._list_unfinished)
         self.owner = SessionOwner(
             opens=handles.reported,
             writes=lambda: self.parts.pending.leased_inodes() if self.parts else (),
@@ -87,6 +89,16 @@ class Dispatcher:
         """Report to the leader which of these files are open for writing here."""
         await self._ledger.wait_restored()
         return m.InodeList(tuple(self._handles.open_for_writing().intersection(request.inos)))
+
+    async def _list_unfinished(self, call: Call, request: m.InodeList, payload: memoryview) -> m.InodeList:
+        """The same, and the closed ones with changes that are not committed yet."""
+        await self._ledger.wait_restored()
+        if self.parts is None:
+            return request
+        opened, files, pending = self._handles.open_for_writing(), self.parts.core.files, self.parts.pending
+        return m.InodeList(
+            tuple(ino for ino in request.inos if ino in opened or files.is_dirty(ino) or pending.has_changed(ino))
+        )
 
 
 @asynccontextmanager

@@ -1,5 +1,6 @@
 """DerivedAttributes: answers the extended attributes of `host/mount_attributes.py`."""
 
+import errno
 import hashlib
 import re
 from collections import Counter
@@ -8,13 +9,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from shoalfs.base.errors import PosixError, UnknownMethod
 from shoalfs.base.ids import InodeId, PgId, chunk_pg
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs import uncommitted
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import (
+    CHANGES,
     COMMIT,
     CONTENT,
     FETCHED,
@@ -34,8 +38,10 @@ from shoalfs.host.mount_attributes import (
 )
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+from shoalfs.mds.messages.change_log import READ_CHANGE_LOG, ChangePage, ReadChangeLog
 
 _WARM_FROM: Final = re.compile(re.escape(WARM) + rb"\.([0-9]{1,18})")
+_CHANGES_AFTER: Final = re.compile(re.escape(CHANGES) + rb"\.(-1|[0-9]{1,19})")
 _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
 
 
@@ -81,7 +87,16 @@ class DerivedAttributes:
             return msgspec.json.encode(await self._quota(who, m.Account(QUOTA_KINDS[found[1]], int(found[2]))))
         if found := _WARM_FROM.fullmatch(name):
             return msgspec.json.encode(await self._warm(who, ino, int(found[1])))
+        if (found := _CHANGES_AFTER.fullmatch(name)) and not is_shown(ino):
+            return msgspec.msgpack.encode(await self._changes(ReadChangeLog(who, ino, int(found[1]))))
         return None
+
+    async def _changes(self, request: ReadChangeLog) -> ChangePage:
+        await self._pending.commit_closed()
+        try:
+            return (await self._metadata.read(READ_CHANGE_LOG, request)).body
+        except UnknownMethod as error:
+            raise PosixError(errno.EOPNOTSUPP, "the leader has no change log: upgrade the cluster") from error
 
     async def _warm(self, who: m.Credentials, ino: InodeId, start: int) -> Warmed:
         reader, inode = self._file_table.reader, await self._committed(ino)

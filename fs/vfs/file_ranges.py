@@ -43,7 +43,7 @@ class FileRanges:
             if usage.capacity_bytes and length_bytes > usage.free_bytes:
                 raise PosixError(errno.ENOSPC)
         handle.check_locks()
-        await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode))
+        await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode, handle.file.opener.uid))
         if mode & _HOLE and (given := self._handles.mappings.given.get(handle.file.ino)) is not None:
             given.note_span(Hole(offset_bytes, offset_bytes + length_bytes))  # the kernel zeroes parts of pages
 
@@ -77,7 +77,9 @@ class FileRanges:
         if source.file.is_dirty:
             await source.file.flush(durable=False)
         target.check_locks()
-        request = CloneRange(source.file.ino, target.file.ino, offset_bytes, target_bytes, length)
+        request = CloneRange(
+            source.file.ino, target.file.ino, offset_bytes, target_bytes, length, target.file.opener.uid
+        )
         try:
             done = await target.file.clone(request)
         except LayoutConflict as error:

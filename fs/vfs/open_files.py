@@ -116,6 +116,8 @@ class OpenFiles:
             file = self._file_table.file(inode)
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
                 raise PosixError(errno.EPERM, "the file is sealed")
+            if flags & os.O_ACCMODE != os.O_RDONLY:
+                file.opener.uid = who.uid
             is_open = self._handles.holders(ino) > self._opening[ino]
             keep = not (is_pageless or file.is_mixed) and (ino in self.fresh or self._pages.still_good(inode))
             if is_open:

@@ -13,7 +13,7 @@ default, unknown ones are refused, because a newer program wrote them. The last 
 it; without it the dump is incomplete.
 
 What belongs to one life of the group is left out: sessions with their chunk ranges and recorded outcomes, the members,
-the last applied entry.
+the last applied entry, the change log.
 """
 
 import codecs
@@ -91,8 +91,8 @@ _SINGLE: Final = (
     _Kind("map_epoch", keys.MAP_EPOCH, "", records.MAP_EPOCH, records.MapEpoch),
     _Kind("upkeep", keys.UPKEEP, "", records.UPKEEP, Upkeep),
 )
-_LEFT_OUT: Final = frozenset({b"N", b"n", b"S", b"s", b"R"})
-"""Prefixes of rows that belong to sessions. A test checks that the two lists are complete."""
+_LEFT_OUT: Final = frozenset({b"N", b"n", b"S", b"s", b"R", b"c", b"p", b"w"})
+"""Prefixes of rows that belong to sessions or to the change log. A test checks that the two lists are complete."""
 _BY_NAME: Final = {kind.name: kind for kind in (*_KINDS, *_SINGLE)}
 
 

@@ -15,6 +15,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.reach import Reach
+from shoalfs.mds.messages.change_log import ChangePage
 from shoalfs.mds.messages.grants import Grant, PermittedChunks
 from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.access.grants import load_policy
@@ -22,7 +23,7 @@ from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 
 _WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
-_LISTS: Final = frozenset({m.Listing, m.Listings, m.FoundMany, m.FetchedMany, m.XattrValue, m.XattrValues})
+_LISTS: Final = frozenset({m.Listing, m.Listings, m.FoundMany, m.FetchedMany, m.XattrValue, m.XattrValues, ChangePage})
 _encode: Final = msgspec.msgpack.Encoder().encode
 _inodes: Final = msgspec.msgpack.Decoder(tuple[m.Inode, ...]).decode
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
@@ -47,6 +48,11 @@ def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
         reply = m.FetchedMany(tuple([_with_permits(reach, item) for item in reply.items]))
     if not reach.restricted.maps_ids:
         return reply
+    if isinstance(reply, ChangePage):
+        grant = reach.require(request.ino)
+        return replace(
+            reply, changes=tuple([replace(one, uid=ids.shown_user(grant, one.uid)) for one in reply.changes])
+        )
     if isinstance(reply, m.XattrValue):
         return _with_list(reach, request.ino, request.name, reply)
     if isinstance(reply, m.XattrValues):

@@ -72,6 +72,7 @@ class NewAttributes(Message, frozen=True):
     mtime_ns: int | None = None
     ctime_ns: int | None = None
     directory_ns: int | None = None
+    is_closed: bool = False  # for the change log: the request has all that its creator has written
 
 
 class Create(Message, frozen=True):
@@ -283,6 +284,7 @@ class CommitInline(Message, frozen=True):
     replaces: bool = False
     changed_ns: int | None = None
     is_promised: bool = False
+    writer: int | None = None  # for the change log: the user who last opened it for writing on that client
 
 
 class CommitExtents(Message, frozen=True):
@@ -306,6 +308,7 @@ class CommitExtents(Message, frozen=True):
     written_ns: int | None = None
     changed_ns: int | None = None
     is_promised: bool = False
+    writer: int | None = None  # as in CommitInline
 
 
 class ReadFile(Message, frozen=True):
@@ -369,6 +372,7 @@ class Allocate(Message, frozen=True):
     offset_bytes: int
     length_bytes: int
     mode: int = 0
+    writer: int | None = None  # as in CommitInline
 
 
 class CloneRange(Message, frozen=True):
@@ -384,6 +388,7 @@ class CloneRange(Message, frozen=True):
     source_offset_bytes: int
     offset_bytes: int
     length_bytes: int
+    writer: int | None = None  # as in CommitInline
 
 
 class Cloned(Message, frozen=True):

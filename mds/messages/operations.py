@@ -74,6 +74,9 @@ class Op(enum.IntEnum):
     SWEEP_SNAPSHOT = 85
     SET_SCHEDULE = 86
     NOTE_BACKUP = 87
+    SET_CHANGE_LOG = 90
+    TEND_CHANGE_LOG = 91
+    FINISH_WRITES = 92
 
 
 STEPS_TOGETHER_MAX: Final = 256

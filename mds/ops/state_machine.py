@@ -27,10 +27,14 @@ from shoalfs.base.errors import (
     StaleOperation,
     wire_code,
 )
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
 from shoalfs.base.versions import PROMISES
 from shoalfs.mds.messages import Command, CommitInline, Op, Outcome
+from shoalfs.mds.messages.change_log import Phase
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.model.changes.names import Place, load_state
+from shoalfs.mds.model.changes.writer import ChangeWriter
 from shoalfs.mds.model.history import recorder
 from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.model.store_format import check_format, load_applied
@@ -55,6 +59,7 @@ _OPS: Final = {int(op): op for op in Op}
 _FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}
 _DECODERS: Final = {op: msgspec.msgpack.Decoder(row.request) for op, row in OPERATIONS.items()}
 _COMMITS: Final = (Op.COMMIT_INLINE, Op.COMMIT_EXTENTS)
+_SET_CHANGE_LOG: Final = int(Op.SET_CHANGE_LOG)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -86,6 +91,8 @@ class Machine:
             self._members = records.MEMBERS.load(txn, keys.MEMBERS)
             self._format = records.FORMAT.require(txn, keys.FORMAT)
             self.history = History(all_snapshots(txn))  # as of the last applied entry
+            self._logs_changes = load_state(txn).phase is not Phase.OFF
+        self._places = dict[InodeId, Place]()
 
     @property
     def applied_index(self) -> int:
@@ -126,6 +133,7 @@ class Machine:
     ) -> list[list[Outcome]]:
         applied, made = self._applied, self._format
         outcomes: list[list[Outcome]] = []
+        logs_changes, places, self._places = self._logs_changes, self._places, {}  # a failure drops the cache
         with self._store.write() as txn:
             batch = WriteBatch(txn)
             recorder.follow(batch, self.history)
@@ -150,8 +158,11 @@ class Machine:
                             context = Context(
                                 now_ns, session, bounds, entry.is_full, v6_rules, large_pools, grants,
                                 cluster_version=made.cluster_version,
+                                changes=ChangeWriter(batch, now_ns, session, places) if logs_changes else None,
                             )  # fmt: skip
                             entry_outcomes.append(_run(batch, context, command))
+                            if command.op == _SET_CHANGE_LOG:
+                                logs_changes, places = load_state(batch).phase is not Phase.OFF, {}
                         except DamagedRecord as error:
                             raise _DamagedCommandError(place, error) from error
                 applied = Applied(index, term, now_ns)
@@ -162,6 +173,7 @@ class Machine:
             batch.save()
         self._applied, self._format, self.history = applied, made, recorder.recorder_of(batch).history
         self._members = members or self._members
+        self._logs_changes, self._places = logs_changes, places
         return outcomes
 
 
@@ -228,6 +240,9 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
         outcome = _outcome_of(refusals.explained(request, error))
         assert txn.writes == writes, f"{op.name} wrote before it refused: {outcome.text}"
         return outcome
+    if type(context.changes) is ChangeWriter:
+        context.changes.replied(request, reply)
+        context.changes.save()
     return Outcome(0, "", msgspec.Raw(_encode(reply)))
 
 

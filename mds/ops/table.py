@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import PARTIAL_LEASES, SCRATCH, SILENT_SESSIONS, SNAPSHOTS, WHOLE_FILES, Feature
+from shoalfs.base.versions import CHANGE_LOG, PARTIAL_LEASES, SCRATCH, SILENT_SESSIONS, SNAPSHOTS, WHOLE_FILES, Feature
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.ops.access.mark_realm import mark_realm
@@ -35,6 +36,7 @@ from shoalfs.mds.ops.data.trim import trim
 from shoalfs.mds.ops.history.schedules import note_backup, set_schedule
 from shoalfs.mds.ops.history.snapshots import confirm_snapshot, create_snapshot, remove_snapshot, sweep_snapshot
 from shoalfs.mds.ops.namespace.apply_repair import apply_repair
+from shoalfs.mds.ops.namespace.change_log import finish_writes, set_change_log, tend_change_log
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.date_directory import date_directory
 from shoalfs.mds.ops.namespace.evict_file import evict_file
@@ -154,4 +156,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.SWEEP_SNAPSHOT: Row(m.SweepSnapshot, m.Swept, sweep_snapshot, LEADER_ONLY, NEVER, SNAPSHOTS),
     m.Op.SET_SCHEDULE: Row(m.Schedule, Nothing, set_schedule, m.OPERATORS, NEVER, SNAPSHOTS),
     m.Op.NOTE_BACKUP: Row(m.OffSiteBackup, Nothing, note_backup, m.OPERATORS, NEVER, SNAPSHOTS),
+    m.Op.SET_CHANGE_LOG: Row(SetChangeLog, Nothing, set_change_log, m.OPERATORS, NEVER, CHANGE_LOG),
+    m.Op.TEND_CHANGE_LOG: Row(TendChangeLog, Nothing, tend_change_log, LEADER_ONLY, NEVER, CHANGE_LOG),
+    m.Op.FINISH_WRITES: Row(FinishWrites, Nothing, finish_writes, LEADER_ONLY, NEVER, CHANGE_LOG),
 }

@@ -2,6 +2,8 @@
 
 import enum
 import errno
+from collections.abc import Sequence
+from typing import Protocol
 
 import msgspec
 
@@ -9,7 +11,8 @@ from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.base.versions import COMMIT_TIMES, NEWEST_VERSION
-from shoalfs.mds.messages import Inode
+from shoalfs.mds.messages import Create, Inode
+from shoalfs.mds.messages.change_log import Unfinished
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
 
 
@@ -19,6 +22,16 @@ class Quotas(enum.Enum):
     STRICT = enum.auto()
     PROMISED = enum.auto()  # a program has seen it succeed
     CHECKED = enum.auto()  # it is a part of one that was checked as a whole
+
+
+class ChangeLog(Protocol):
+    """For operations whose reply does not say what they have changed: see `mds/model/changes/writer.py`."""
+
+    def applied(self, request: object, inodes: Sequence[Inode]) -> None: ...
+
+    def created(self, request: Create, file: Inode) -> None: ...
+
+    def finished(self, file: Inode, write: Unfinished) -> None: ...
 
 
 class Context(msgspec.Struct, frozen=True, gc=False):
@@ -31,6 +44,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     has_grants: bool = True  # False for entries of programs that know no grants
     quotas: Quotas = Quotas.STRICT
     cluster_version: int = NEWEST_VERSION  # says which features are switched on
+    changes: ChangeLog | None = None  # None: the change log is off
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""

@@ -37,8 +37,11 @@ key   fields (bits)                  value
 ``B`` label (64), a key              empty: the same, by label
 ``y`` name                           Schedule of snapshots
 ``J`` path                           OffSiteBackup: the last one of this directory
+``c`` last position (64), size (64)  ChangeRow of the change log
+``p`` inode (64), parent (64), name  empty: the same as ``D``, by inode, while the change log is on
+``w`` session (64), inode (64)       Unfinished: a write that is not in the change log yet
 ``M`` name                           one row each: ``format``, ``map_epoch``, ``counters``, ``applied``,
-                                     ``members``, ``upkeep``, ``grant_policy``, ``history``
+                                     ``members``, ``upkeep``, ``grant_policy``, ``history``, ``change_log``
 ===== ============================== ========================================================================
 """
 
@@ -66,6 +69,7 @@ MEMBERS: Final = b"Mmembers"
 UPKEEP: Final = b"Mupkeep"
 GRANT_POLICY: Final = b"Mgrant_policy"
 HISTORY: Final = b"Mhistory"
+CHANGE_LOG: Final = b"Mchange_log"
 
 KEPT_TABLES: Final = frozenset(b"ADEHILX")
 """The tables of which snapshots keep rows. Each key begins with an inode, and none has a zero byte in a name."""
@@ -219,6 +223,27 @@ def label_of(key: bytes) -> int:
 
 def kept_by_label(label: int, key: bytes) -> bytes:
     return _U64.pack(b"B", label) + key
+
+
+# --- the change log -----------------------------------------------------------------------------------------
+
+
+def changes(last: int, size_bytes: int) -> bytes:
+    """With the size in its key, a row can be dropped without being read."""
+    return _U64_U64.pack(b"c", last, size_bytes)
+
+
+def name_index(ino: InodeId, parent: InodeId, name: bytes) -> bytes:
+    return _U64_U64.pack(b"p", ino, parent) + name
+
+
+def indexed_name(key: bytes) -> tuple[InodeId, bytes]:
+    """The directory and the name in a ``p`` key."""
+    return InodeId(second_field(key)), key[17:]
+
+
+def unfinished(session: SessionId, ino: InodeId) -> bytes:
+    return _U64_U64.pack(b"w", session, ino)
 
 
 # --- ranges -------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
+from shoalfs.mds.messages.change_log import ChangeRow, LogState, Unfinished
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.membership import Members
@@ -249,3 +250,6 @@ HISTORY: Final = Codec(HistoryRow)
 SNAPSHOT: Final = Codec(Snapshot)
 SCHEDULE: Final = Codec(Schedule)
 OFF_SITE: Final = Codec(OffSiteBackup)
+CHANGE_LOG: Final = Codec(LogState)
+CHANGES: Final = Codec(ChangeRow)
+UNFINISHED: Final = Codec(Unfinished)

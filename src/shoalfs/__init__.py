@@ -12,6 +12,7 @@ from shoalfs.moved_modules import MovedModules
 from shoalfs.version import __version__
 
 if TYPE_CHECKING:
+    from shoalfs.client.change_log import ChangesLostError, changes
     from shoalfs.client.client import AsyncClient
     from shoalfs.client.connect import connect_async
     from shoalfs.client.datasets.version import open_dataset
@@ -22,8 +23,10 @@ if TYPE_CHECKING:
 __all__ = [
     "AsyncClient",
     "Budget",
+    "ChangesLostError",
     "Client",
     "__version__",
+    "changes",
     "connect",
     "connect_async",
     "latest_checkpoint",
@@ -34,7 +37,9 @@ __all__ = [
 _MODULES: Final = {
     "AsyncClient": "client",
     "Budget": "shared",
+    "ChangesLostError": "change_log",
     "Client": "sync_client",
+    "changes": "change_log",
     "connect": "sync_client",
     "connect_async": "connect",
     "latest_checkpoint": "publishing",

@@ -106,5 +106,15 @@ def test_a_stored_overdraft_is_still_there(fresh: Cluster):
     fresh.down()
 
 
+def test_stored_change_log_goes_on(fresh: Cluster):
+    stored.unpack("store-4-log-16", fresh.root)
+    fresh.up()
+    with fresh.unhung():
+        (fresh.point / "logged/b").chmod(0o600)
+        found = [json.loads(line) for line in fresh.run("changes", fresh.point / "logged", "--json").splitlines()]
+        assert [one["kind"] for one in found] == ["create", "create", "write", "rename", "permissions", "end"]
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()

@@ -60,6 +60,8 @@ def test_what_only_the_leader_proposes():
         m.Op.CREATE_SNAPSHOT,
         m.Op.CONFIRM_SNAPSHOT,
         m.Op.SWEEP_SNAPSHOT,
+        m.Op.TEND_CHANGE_LOG,
+        m.Op.FINISH_WRITES,
     }
 
 

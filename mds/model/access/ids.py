@@ -74,6 +74,10 @@ def stored_list(grant: Grant, value: bytes) -> bytes:
     return _each_id(grant, value, lambda ranges, number: named(grant, ranges, number))
 
 
+def shown_user(grant: Grant, uid: int) -> int:
+    return _shown(grant.uids, uid)
+
+
 def shown_list(grant: Grant, value: bytes) -> bytes:
     return _each_id(grant, value, _shown)
 

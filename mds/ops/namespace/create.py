@@ -140,7 +140,7 @@ def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inod
         return inodes.store_changed(txn, child, ctime_ns, atime_ns=atime_ns, mtime_ns=given.mtime_ns)
     asked = msgspec.structs.asdict(given)
     ctime_ns = asked.pop("ctime_ns")
-    del asked["directory_ns"]
+    del asked["directory_ns"], asked["is_closed"]
     if any(value is not None for value in asked.values()):
         child = setattr_(txn, context, SetAttr(request.who, child.ino, **asked)).inode
     if ctime_ns is not None:

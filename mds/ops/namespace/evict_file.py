@@ -11,7 +11,10 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 def evict_file(txn: Txn, context: Context, request: EvictFile) -> Nothing:
     if evictable(txn, request, context.now_ns) is not None:
-        unlink(txn, context, Unlink(ROOT_CREDENTIALS, request.parent, request.name))
+        removal = Unlink(ROOT_CREDENTIALS, request.parent, request.name)
+        file = unlink(txn, context, removal).inode
+        if context.changes is not None:
+            context.changes.applied(removal, (file,))
     return Nothing()
 
 

@@ -3,7 +3,7 @@
 import errno
 
 from shoalfs.base.errors import PosixError
-from shoalfs.mds.messages import ROOT_CREDENTIALS, Entry, RestoreTrash
+from shoalfs.mds.messages import ROOT_CREDENTIALS, Entry, Link, RestoreTrash
 from shoalfs.mds.model import dentry, quota, trash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import realm
@@ -32,4 +32,6 @@ def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
     trash.take_out(txn, inode.ino, row)
     inodes.store(txn, restored)
     inodes.store(txn, dentry.insert(txn, parent, place[1], restored, context.now_ns, context.cluster_version))
+    if context.changes is not None:
+        context.changes.applied(Link(ROOT_CREDENTIALS, inode.ino, *place), (restored,))
     return Entry(restored)

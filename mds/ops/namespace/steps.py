@@ -95,15 +95,21 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
         request = request_of(step, context.cluster_version)
         if type(request) is m.Create and request.ino == step.ino and (file := run.create(request, at_ns)):
             has_name[request.parent] = has_name[step.ino] = True
+            if context.changes is not None:
+                context.changes.created(request, file)
             return _created(file)
-        if type(request) is m.Unlink and run.unlink(request, step.ino, at_ns):
+        if type(request) is m.Unlink and (file := run.unlink(request, step.ino, at_ns)):
             has_name[request.parent], has_name[step.ino] = True, False
+            if context.changes is not None:
+                context.changes.applied(request, (file,))
             return _DONE
         run.save()
         writes = batch.writes
         if type(request) is m.CommitExtents and request.ino == step.ino:
             committed = commit_extents(txn, context, request)
             has_name[step.ino] = bool(committed.inode.nlink)
+            if context.changes is not None:
+                context.changes.applied(request, (committed.inode,))
             return m.Outcome(0, "", msgspec.Raw(_encode(committed)))
         inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns), step, request)
     except DamagedRecord:
@@ -111,6 +117,8 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
     except ShoalError as error:
         assert batch.writes == writes, f"a step of operation {step.op} wrote before it was refused"
         return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
+    if context.changes is not None:
+        context.changes.applied(request, inodes)
     for directory, _ in m.names_of(request):
         has_name[directory] = True
     for inode in inodes:

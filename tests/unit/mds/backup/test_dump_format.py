@@ -131,7 +131,7 @@ def test_every_kind_of_row_is_dumped_or_left_out_on_purpose():
     assert len(prefixes) > 15
     assert prefixes == {kind.prefix for kind in dump_format._KINDS} | dump_format._LEFT_OUT | {b"M"}
     singles = {value for name, value in vars(keys).items() if isinstance(value, bytes) and value[:1] == b"M"}
-    assert singles == {kind.prefix for kind in dump_format._SINGLE} | {keys.APPLIED, keys.MEMBERS}
+    assert singles == {kind.prefix for kind in dump_format._SINGLE} | {keys.APPLIED, keys.MEMBERS, keys.CHANGE_LOG}
 
 
 def altered(lines, number, **fields):

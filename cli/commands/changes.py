@@ -1,0 +1,162 @@
+"""`shoal changes` lists what has changed; with `shoal change-log` an operator turns that on and off."""
+
+import stat
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Annotated, Final
+
+import trio
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli import readable
+from shoalfs.cli.commands.snapshots.schedule import seconds
+from shoalfs.cli.commands.tiers.shared import size_of
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_json_line, print_line
+from shoalfs.client import change_log
+from shoalfs.client.mount_paths import client_path
+from shoalfs.client.sync_client import connect
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.operator_calls import apply_new, ask_new
+from shoalfs.mds.messages import Op
+from shoalfs.mds.messages.change_log import GET_CHANGE_LOG, KEEP_BYTES_MIN, LogState, Phase, SetChangeLog
+from shoalfs.process.progress import say
+
+_KEEP_S: Final = 7 * 86_400
+_KEEP_BYTES: Final = 1 << 30
+_KEEP_BYTES_MAX: Final = 1 << 40
+_POLL_S: Final = 0.2
+
+app = typer.Typer(rich_markup_mode=None)
+
+
+def changes(
+    directory: Annotated[
+        str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH; default: the whole cluster.")
+    ] = "shoal://",
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="CURSOR|TIME",
+            help="A cursor, a time such as 2027-01-31T08:00, an age such as 2h, or now; default: all that is kept.",
+        ),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more changes until Ctrl-C.")] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the creates, finished writes, renames, removals and changes of permissions below a directory, in their
+    order. JSON has one object in each line; the last is of the kind `end`, and has the cursor for the next call."""
+    start, is_url = _start(since), directory.startswith("shoal://")
+    with connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
+        path = "/" + client_path(directory).lstrip("/") if is_url else directory
+        found = change_log.changes(path, start, follow=follow, client=client)
+        for change in found:
+            if output is Format.JSON:
+                print_json_line(as_json(change))
+            else:
+                print_line(_line(change))
+    if output is Format.JSON:
+        print_json_line({"cursor": found.cursor, "kind": "end"})
+    else:
+        say(f"continue with --since {found.cursor}")
+
+
+def _start(since: str | None) -> str | datetime | None:
+    if since is None or since == "now" or change_log.CURSOR.fullmatch(since):
+        return since
+    try:
+        if since.endswith(tuple("smhd")):
+            return datetime.now(UTC) - timedelta(seconds=seconds("--since", since))
+        return datetime.fromisoformat(since).astimezone()
+    except (UserError, ValueError, OverflowError):
+        expected = "a cursor, a time such as 2027-01-31T08:00, an age such as 2h, or now"
+        raise UserError(f"--since {since}: expected {expected}") from None
+
+
+def as_json(change: change_log.Change) -> dict[str, object]:
+    """Keys are only ever added."""
+    return change._asdict() | {"user": readable.user(change.uid)}
+
+
+def _line(change: change_log.Change) -> str:
+    what = change.path or "(elsewhere)"
+    if change.kind in ("rename", "exchange"):
+        what += f" -> {change.new_path or '(elsewhere)'}"
+    elif change.kind == "write":
+        what += f" ({readable.size(change.size_bytes)})"
+    elif change.kind == "permissions":
+        what += f" ({stat.filemode(change.mode)})"
+    who = f"{readable.user(change.uid)}@{change.machine or '-'}"
+    return f"{readable.date(change.time_ns)}  {who}  {change.kind:<11}  {what}"
+
+
+@app.command()
+def on(
+    keep: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Drop changes that are older; default: as before, or 7d.")
+    ] = None,
+    size: Annotated[
+        str | None,
+        typer.Option("--size", metavar="SIZE", help="Drop the oldest changes beyond it; default: as before, or 1GiB."),
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Turn the change log on, or set its retention. Returns when the names that exist are indexed."""
+    keep_s, keep_bytes = 0 if keep is None else seconds("--keep", keep), 0 if size is None else size_of(size)
+    if size is not None and not KEEP_BYTES_MIN <= keep_bytes <= _KEEP_BYTES_MAX:
+        raise UserError(f"--size {size}: expected 1MiB to 1TiB")
+
+    async def turn_on(operator: Operator) -> LogState:
+        found = await ask_new(GET_CHANGE_LOG, operator)
+        request = SetChangeLog(keep_s or found.keep_s or _KEEP_S, keep_bytes or found.keep_bytes or _KEEP_BYTES)
+        await apply_new(Op.SET_CHANGE_LOG, request, operator)
+        if found.phase is not Phase.ON:
+            say("indexing the names that exist; this goes on if the command is interrupted")
+        while True:
+            if (found := await ask_new(GET_CHANGE_LOG, operator)).phase is not Phase.INDEXING:
+                return found
+            await trio.sleep(_POLL_S)
+
+    say(_described(call(locate(mds, config, state), turn_on)))
+
+
+@app.command()
+def off(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Turn the change log off, and drop it. All cursors become invalid."""
+    call(locate(mds, config, state), partial(apply_new, Op.SET_CHANGE_LOG, SetChangeLog()))
+    say(_described(LogState()))
+
+
+@app.command()
+def status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Show whether the change log is on, its size, and how far it reaches back."""
+    found = call(locate(mds, config, state), partial(ask_new, GET_CHANGE_LOG))
+    if output is Format.JSON:
+        print_json(state_as_json(found))
+    else:
+        print_line(_described(found))
+
+
+def state_as_json(found: LogState) -> dict[str, object]:
+    """Keys are only ever added."""
+    since_ns = found.kept_after if found.phase is Phase.ON else None
+    kept = {"keep_s": found.keep_s, "keep_bytes": found.keep_bytes, "size_bytes": found.size_bytes}
+    return {"state": found.phase.name.lower(), "since_ns": since_ns, **kept}
+
+
+def _described(found: LogState) -> str:
+    if found.phase is not Phase.ON:
+        return f"the change log is {'off' if found.phase is Phase.OFF else 'indexing the names that exist'}"
+    return (
+        f"the change log is on: {readable.size(found.size_bytes)} since {readable.date(found.kept_after)}; "
+        f"it keeps at most {readable.duration(1000 * found.keep_s)} and {readable.size(found.keep_bytes)}"
+    )

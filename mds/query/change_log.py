@@ -1,0 +1,108 @@
+"""Reads a page of the change log, for one user and one directory. Pure.
+
+A user sees a name if find(1) would show it: each directory from the requested one down must be readable and searchable.
+Its present permissions decide, because programs such as rsync open a directory to others only after they have filled
+it. For a directory that no longer exists, those at the time of the change do.
+"""
+
+import errno
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoalfs.base.errors import PosixError
+from shoalfs.mds.messages import change_log as c
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model import permission
+from shoalfs.mds.model.changes.names import UNKNOWN, Place, load_state, place_of
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
+
+PAGE_BYTES: Final = 28 << 10  # with the change that exceeds it, a page still fits into an extended attribute
+
+_SCANNED_BYTES: Final = 64 << 10  # of rows for one page: a few milliseconds
+_CHANGE_BYTES: Final = 56  # encoded, at most, without its texts
+_LIST: Final = permission.READ | permission.EXECUTE
+
+
+def read_page(txn: ReadTxn, request: c.ReadChangeLog) -> c.ChangePage:
+    """Raises PosixError, DamagedRecord."""
+    state = load_state(txn)
+    page = c.ChangePage(records.FORMAT.require(txn, keys.FORMAT).cluster_id, state.phase, state.kept_after)
+    after = {c.OLDEST: state.kept_after, c.NEWEST: state.last}.get(request.after, min(request.after, c.POSITION_MAX))
+    if state.phase is not c.Phase.ON or after < state.kept_after:
+        return page
+    view, found, size_bytes, scanned_bytes = _View(txn, request), [], 0, 0
+    for key, value in txn.range(keys.changes(after + 1, 0), keys.all_of(b"c")[1]):
+        for change in view.changes_in(records.CHANGES.decode(key, value), after):
+            found.append(change)
+            size_bytes += _CHANGE_BYTES + len(change.path or b"") + len(change.new_path or b"")
+            size_bytes += len(change.machine.encode())
+            if size_bytes > PAGE_BYTES:
+                return replace(page, reached=change.position, eof=False, changes=tuple(found))
+        scanned_bytes += len(value)
+        if scanned_bytes > _SCANNED_BYTES:
+            return replace(page, reached=keys.first_field(key), eof=False, changes=tuple(found))
+    return replace(page, reached=max(after, state.last), changes=tuple(found))
+
+
+class _View:
+    def __init__(self, txn: ReadTxn, request: c.ReadChangeLog) -> None:
+        self._txn = txn
+        self._request = request
+        self._who = replace(request.who, is_checked=False)
+        self._inode = inodes.load(txn, request.ino)
+        if not self._inode.is_dir:
+            raise PosixError(errno.ENOTDIR)
+        permission.check(self._who, self._inode, _LIST)
+        self._top = place_of(txn, request.ino, {})
+        if self._top[-1] is UNKNOWN:
+            raise PosixError(errno.ENAMETOOLONG if self._inode.nlink else errno.ENOENT)
+        self._prefixes: dict[Place, bytes | None] = {}
+
+    def changes_in(self, row: c.ChangeRow, after: int) -> Iterator[c.ListedChange]:
+        for place in row.places:
+            if place not in self._prefixes:
+                self._prefixes[place] = self._prefix(place)
+        prefixes, depth = [self._prefixes[place] for place in row.places], len(self._top)
+
+        def path_of(change: c.StoredChange, number: int, name: bytes) -> bytes | None:
+            if number < 0 or (prefix := prefixes[number]) is None:
+                return None
+            if (level := len(row.places[number])) >= depth:
+                return prefix + name
+            # The directory itself is also concerned when one above it moves.
+            return b"" if name == self._top[level].name and (level == depth - 1 or change.new_name) else None
+
+        position = row.first
+        for one in row.changes if prefixes.count(None) < len(prefixes) else ():
+            paths = path_of(one, one.place, one.name), path_of(one, one.new_place, one.new_name)
+            for kind in (c.Kind.CREATE, c.Kind.WRITE) if one.kind is c.Kind.WHOLE_FILE else (one.kind,):
+                if position > after and paths != (None, None):
+                    yield c.ListedChange(
+                        position, kind, *paths, one.ino, one.mode, one.size_bytes, one.uid, row.machine
+                    )
+                position += 1
+
+    def _prefix(self, place: Place) -> bytes | None:
+        """What the paths in this directory begin with; empty also above the requested one. None: they are hidden."""
+        for then, now in zip(place, self._top, strict=False):
+            if then.name != now.name or (then.ino != now.ino and not self._permits(then, permission.EXECUTE)):
+                return None
+        if len(place) < len(self._top):
+            return b""
+        if all(one.ino != self._request.within for one in place):
+            return None
+        listed = place[len(self._top) - 1 :]
+        if any(one.ino in self._request.outside or not self._permits(one, _LIST) for one in listed):
+            return None
+        return b"".join([one.name + b"/" for one in listed[1:]])
+
+    def _permits(self, directory: c.Directory, mask: int) -> bool:
+        if permission.may_all(self._who):
+            return True
+        inode = records.INODE.load(self._txn, keys.inode(directory.ino)) or replace(
+            self._inode, mode=directory.mode, uid=directory.uid, gid=directory.gid, acl=directory.acl
+        )
+        return permission.permits(self._who, inode, mask)

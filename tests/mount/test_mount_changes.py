@@ -1,0 +1,103 @@
+"""`shoal changes` and `shoalfs.changes` on real mounts."""
+
+import json
+import os
+import socket
+import subprocess
+from datetime import UTC, datetime
+
+import pytest
+
+import shoalfs
+from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.users import run_as
+
+USER = 41_000
+
+
+@pytest.fixture(scope="module")
+def logged():
+    require_fuse()
+    with Cluster() as cluster:
+        cluster.up()
+        (cluster.point / "older").write_bytes(b"x")
+        assert "the change log is off: ask an operator" in shoal("changes", cluster.point).stderr
+        cluster.run("change-log", "on", "--state", cluster.state)
+        yield cluster
+        cluster.fsck()
+
+
+@pytest.fixture
+def top(logged, tmp_path):
+    (made := logged.point / tmp_path.name).mkdir()
+    with logged.unhung():
+        yield made
+
+
+def writes(top):
+    return [
+        (os.path.basename(one.path), one.size_bytes, one.uid) for one in shoalfs.changes(top) if one.kind == "write"
+    ]
+
+
+@pytest.mark.parametrize("size_bytes", [100, 100_000, 3_000_000])
+def test_write_is_listed_once_after_the_last_close(top, size_bytes):
+    for number in range(20):
+        (top / f"whole{number}").write_bytes(bytes(min(size_bytes, 100_000)))
+    with open(top / "synced", "wb", buffering=0) as synced, open(top / "redirected", "wb", buffering=0) as redirected:
+        os.close(os.dup(redirected.fileno()))  # as a shell does
+        synced.write(bytes(size_bytes))
+        os.fsync(synced.fileno())
+        with open(top / "later", "ab") as later:
+            os.fsync(later.fileno())
+        wait_until(lambda: ("later", 0, os.geteuid()) in writes(top), "a later file is finished")
+        synced.write(b"x")
+        redirected.write(b"x")
+    expected = [(path.name, path.stat().st_size, os.geteuid()) for path in top.iterdir()]
+    wait_until(lambda: set(expected) <= set(writes(top)), "all are finished")
+    assert sorted(writes(top)) == sorted(expected)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_user_is_named_and_sees_no_private_directory(logged, top):
+    (logged.point / "older").chmod(0o666)
+    run_as(lambda: (logged.point / "older").write_bytes(b"new"), USER, USER)
+    wait_until(lambda: ("older", 3, USER) in writes(logged.point), "the write of a file from before the log")
+    (top / "private").mkdir(0o700)
+    (top / "private/secret").touch()
+    assert run_as(lambda: [one.path for one in shoalfs.changes(top)], USER, USER) == [str(top), f"{top}/private"]
+    with pytest.raises(PermissionError):
+        run_as(lambda: list(shoalfs.changes(top / "private")), USER, USER)
+
+
+def test_command_continues_at_a_cursor_or_a_time(logged, top):
+    def listed(*arguments):
+        return [json.loads(line) for line in logged.run("changes", *arguments, "--json").splitlines()]
+
+    cursor, began = listed(top)[-1]["cursor"], datetime.now(UTC).isoformat()
+    subprocess.run("mkdir a; chmod 700 a; mv a b; rmdir b", shell=True, cwd=top, check=True)
+    *found, end = listed(top, "--since", cursor)
+    assert [one["kind"] for one in found] == ["create", "permissions", "rename", "remove"]
+    assert {one["machine"] for one in found} == {socket.gethostname()}
+    assert listed(top, "--since", began)[:-1] == found
+    direct = listed(f"shoal://{top.name}", "--since", found[2]["cursor"], "--state", logged.state)
+    assert direct[:-1] == [found[3] | {"path": f"/{top.name}/b"}]
+    os.mkdir(os.fsencode(top) + b"/\x1b[2J\n\xff")
+    assert logged.run("changes", top, "--since", end["cursor"]).endswith(f"create       {top}/\\x1b[2J\\x0a\\xff\n")
+
+
+def test_follower_gets_what_a_client_writes_later(logged, top):
+    with shoalfs.connect(top) as client:
+        follower = shoalfs.changes("/", "now", follow=True, client=client)
+        client.write("/f", b"abc")
+        assert [next(follower)[2:4] for _ in range(2)] == [("create", "/f"), ("write", "/f")]
+
+
+@pytest.mark.parametrize(
+    ("since", "text"),
+    [("2d", "reaches back only to"), ("0" * 8 + "-" + "7" * 16, "another cluster"), ("soon", "expected a cursor")],
+)
+def test_bad_start_is_an_error(top, since, text):
+    done = shoal("changes", top, "--since", since)
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2 if since == "soon" else 1, "", 1)
+    assert text in done.stderr
