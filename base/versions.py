@@ -40,6 +40,7 @@ SILENT_SESSIONS: Final = Feature("silent-sessions", 12)
 PARTIAL_LEASES: Final = Feature("partial-leases", 12)
 READER_NODES: Final = Feature("reader-nodes", 12)
 CHANGE_LOG: Final = Feature("change-log", 13)
+CHANGE_TIMES: Final = Feature("change-times", 13)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -57,6 +58,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PARTIAL_LEASES,
     READER_NODES,
     CHANGE_LOG,
+    CHANGE_TIMES,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -56,14 +56,16 @@ class ClaimedNames:
             return None
         wanted = m.ClaimedName(request.parent, request.name, self._commits.number())
         claim = m.Claim(request.who, self._session.session, wanted)
-        directory, is_valid = await self._claim(claim)
-        if directory is None:
+        reply, is_valid = await self._claim(claim)
+        if (directory := reply.directory) is None:
             return None
         has_room = self._commits.is_usable(wanted.ino) and len(self._queue.files) < NEW_FILES_MAX
         allowed = self._view.allowed_in(directory, request) if is_valid and has_room else None
         if allowed is not None and can_be_made(directory, request.mode, self._session.map):
             self._native.may_exist(request.parent, request.name)
-            made = self._creates.add_asked(directory, replace(allowed, ino=wanted.ino), time.time_ns(), None)
+            dated = replace(allowed.attributes or m.NewAttributes(), claimed_ns=reply.claimed_ns)
+            numbered = replace(allowed, ino=wanted.ino, attributes=dated)
+            made = self._creates.add_asked(directory, numbered, time.time_ns(), None)
             self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
             return made
         await self._metadata.read_in_session(m.CLAIM, replace(claim, unused=wanted.ino))
@@ -84,14 +86,17 @@ class ClaimedNames:
         if not self.is_shared(parent) or not self._queue.may_amend(self._queue.files[ino]):
             return None
         claim = m.Claim(request.who, self._session.session, m.ClaimedName(*new, ino), is_rename=True)
-        directory, is_valid = await self._claim(claim)
-        if directory is None or not is_valid or self.name(*old) != ino:
+        reply, is_valid = await self._claim(claim)
+        if (directory := reply.directory) is None or not is_valid or self.name(*old) != ino:
             return None
         self._native.take_closed()
         if self._view.allowed_in(directory, request) is None or not self._queue.rename_file(
             ino, request.new_name, None
         ):
             return None
+        file = self._queue.files[ino]
+        file.attach(m.NewAttributes(claimed_ns=reply.claimed_ns), 0)
+        self._queue.record(file)
         self._cache.own_name(*old, None)
         self._cache.own_name(*new, ino)
         return self._creates.renamed(ino, directory)
@@ -99,13 +104,12 @@ class ClaimedNames:
     def is_shared(self, directory: InodeId) -> bool:
         return directory in self._cache.shared and self._session.takes_shared_writes and self._session.takes_steps
 
-    async def _claim(self, request: m.Claim) -> tuple[m.Inode | None, bool]:
-        """The directory, if the leader has granted the claim; and whether the name is this mount's in this step. It is
-        not if, since the request was sent, the claim was recalled, the leader or the session has changed, or another
-        call here has used the name."""
+    async def _claim(self, request: m.Claim) -> tuple[m.Claimed, bool]:
+        """The leader's reply, and whether the name is this mount's in this step. It is not if, since the request was
+        sent, the claim was recalled, the leader or the session has changed, or a call here has used the name."""
         name = parent, _ = request.claimed.parent, request.claimed.name
         if name in self._queue.files.named or name in self._asked:
-            return None, False  # the leader would take the name from the earlier claim, which a file relies on
+            return m.Claimed(None), False  # the leader would take the name from a claim that a file relies on
         self._asked.add(name)
         sent_s = self._metadata.shared.clock()
         try:
@@ -121,8 +125,8 @@ class ClaimedNames:
             self._metadata.shared.learn(asking, reply.directory, sent_s)
         is_free = asking.may_learn_name(*name) and not self._view.is_changing(name)
         if reply.directory is None or not (is_free and asking.may_learn_write(parent) and self._metadata.left_s()):
-            return reply.directory, False
-        return reply.directory, True
+            return reply, False
+        return reply, True
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
         """The claimed file of that name, while no other client can have changed the name."""

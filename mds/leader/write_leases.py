@@ -93,16 +93,16 @@ class WriteLeases:
         directory = _to_create_in(txn, request.who, wanted.parent)
         if directory is None or not self._is_free(txn, directory, wanted.name):
             return m.Claimed(None)
-        if not claims.add(
-            session, wanted.ino, wanted.name, self._now_ms(), sharing.now_ns(), is_rename=request.is_rename
-        ):
+        now_ns = sharing.now_ns()
+        if not claims.add(session, wanted.ino, wanted.name, self._now_ms(), now_ns, is_rename=request.is_rename):
             return m.Claimed(None)
         sharing.changed(shared, session)
         if not self.leases_partly(txn, session):
             claims.caching.add(session)
-            return m.Claimed(directory, has_quotas=has_quotas(txn))
+            return m.Claimed(directory, has_quotas=has_quotas(txn), claimed_ns=now_ns)
         rights_leased = sharing.lease_rights(session, directory)
-        return m.Claimed(sharing.shown(txn, directory), rights_leased=rights_leased, has_quotas=has_quotas(txn))
+        shown = sharing.shown(txn, directory)
+        return m.Claimed(shown, rights_leased=rights_leased, has_quotas=has_quotas(txn), claimed_ns=now_ns)
 
     def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
         """Whether a file could get the name, unless it is claimed."""

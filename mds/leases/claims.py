@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import NEW_FILES_MAX
 from shoalfs.mds.messages import Inode
+from shoalfs.mds.model.inode import mtime_after
 
 CLAIMS_PER_SESSION_MAX: Final = 2 * NEW_FILES_MAX  # in one directory; some may be of calls that have failed
 NAMES_PER_CLAIM_MAX: Final = 4
@@ -106,7 +107,8 @@ class Claims:
         """The stored directory with the files that are claimed in it."""
         if not self._count:
             return directory
-        mtime_ns, ctime_ns = max(directory.mtime_ns, self._dated_ns), max(directory.ctime_ns, self._dated_ns)
+        mtime_ns = mtime_after(directory.mtime_ns, directory.ctime_ns, self._dated_ns)
+        ctime_ns = max(directory.ctime_ns, self._dated_ns)
         return replace(directory, size_bytes=directory.size_bytes + self._count, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
 
     def _free(self, claim: _Claim, name: bytes) -> None:

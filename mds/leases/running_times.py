@@ -1,8 +1,8 @@
 """The times of a shared directory, while mounts answer a stat of it themselves. Pure.
 
 Such a mount does not hear of changes. So its times **run**: each stat shows the present, which is later than all that
-was shown before. The leader shows the same. Before the directory is leased again, DATE_DIRECTORY moves the stored times
-past all of these.
+was shown before. The leader shows the same. Before the directory is leased again, DATE_DIRECTORY moves the stored ctime
+past all of these. The mtime returns to that of the last change, because programs order directories by it.
 """
 
 from dataclasses import dataclass

@@ -63,7 +63,8 @@ class InodesReserved(Message, frozen=True):
 class NewAttributes(Message, frozen=True):
     """What was set on a new file before its mount committed the create: fields that are not None. As in SetAttr, but
     without NOW and set-id bits. ``ctime_ns``: the change time that programs have seen; the leader uses its own time if
-    that is earlier. ``directory_ns``: likewise the mtime and ctime that the name gave its directory."""
+    that is earlier. ``directory_ns``: likewise the mtime and ctime that the name gave its directory.
+    ``claimed_ns``: in a shared directory instead, its mtime alone; see :class:`Claimed`."""
 
     mode: int | None = None  # permission bits
     uid: int | None = None
@@ -73,6 +74,7 @@ class NewAttributes(Message, frozen=True):
     ctime_ns: int | None = None
     directory_ns: int | None = None
     is_closed: bool = False  # for the change log: the request has all that its creator has written
+    claimed_ns: int | None = None
 
 
 class Create(Message, frozen=True):

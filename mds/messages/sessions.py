@@ -283,6 +283,7 @@ class Claimed(Message, frozen=True):
     is_shared: bool = True
     rights_leased: bool = False
     has_quotas: bool = True  # as in WriteLeased
+    claimed_ns: int | None = None  # the leader's time, which the file's commit gives the directory as its mtime
 
 
 LEASED_TOGETHER_MAX: Final = 2_048

@@ -44,15 +44,18 @@ def changed(inode: Inode, now_ns: int, **fields: object) -> Inode:
 
 def content_changed(inode: Inode, now_ns: int, *, written_ns: int | None = None, **fields: object) -> Inode:
     """The inode with other bytes, size or entries; mtime and data_version change, too. ``written_ns``: when a program
-    wrote this; None: now. Later writes may have been committed before, so the mtime never goes back. But an mtime later
-    than the ctime was set by a program, and this write replaces it."""
-    mtime_ns = now_ns if written_ns is None else written_ns
-    if written_ns is not None and inode.mtime_ns <= inode.ctime_ns:
-        mtime_ns = max(written_ns, inode.mtime_ns)
+    wrote this; None: now."""
+    mtime_ns = now_ns if written_ns is None else mtime_after(inode.mtime_ns, inode.ctime_ns, written_ns)
     version, data_version = inode.version + 1, inode.data_version + 1
     return msgspec.structs.replace(
         inode, version=version, data_version=data_version, ctime_ns=now_ns, mtime_ns=mtime_ns, **fields
     )
+
+
+def mtime_after(mtime_ns: int, ctime_ns: int, changed_ns: int) -> int:
+    """The mtime with a change that a program has made at ``changed_ns``. Later ones may have been committed before, so
+    it never goes back. But an mtime later than the ctime was set by a program, and this change replaces it."""
+    return max(changed_ns, mtime_ns) if mtime_ns <= ctime_ns else changed_ns
 
 
 def store_changed(txn: Txn, inode: Inode, now_ns: int, **fields: object) -> Inode:
@@ -135,9 +138,9 @@ def pool_below(txn: ReadTxn, parent: Inode) -> PoolId:
     return parent.pool
 
 
-def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes) -> Inode:
+def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes, late_ns: int = 0) -> Inode:
     """Remove the link ``name`` in ``parent`` (of a directory, all links), and store the inode. Without links, it goes
-    to the trash, or becomes an orphan, which keeps its bytes until the last close."""
+    to the trash, or becomes an orphan, which keeps its bytes until the last close. ``late_ns``: see Context."""
     nlink = 0 if inode.is_dir else inode.nlink - 1
     inode = changed(inode, now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
@@ -145,7 +148,7 @@ def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes) 
     if is_scratch:
         inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)
-    if inode.nlink == 0 and (is_scratch or not trash.keep(txn, inode, now_ns, parent, name)):
+    if inode.nlink == 0 and (is_scratch or not trash.keep(txn, inode, now_ns + late_ns, parent, name)):
         add_orphan(txn, inode)
     return inode
 

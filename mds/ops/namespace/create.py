@@ -13,7 +13,7 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import DIRECTORY_TIMES
+from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.model import dentry, quota
@@ -55,20 +55,23 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
     context = _admitted(txn, context, request, parent, None)
     mode = stat.S_IFREG | request.mode & make_entry.PERMISSION_BITS
     child = make_entry.make(txn, context, who, parent, request.name, mode, umask=request.umask, ino=request.ino)
-    named_ns = directory_time(request, parent.ctime_ns, context.now_ns, context.cluster_version)
-    if named_ns != context.now_ns:
-        mtime_ns, ctime_ns = (parent.mtime_ns, parent.ctime_ns) if named_ns is None else (named_ns, named_ns)
+    before = parent.mtime_ns, parent.ctime_ns
+    mtime_ns, ctime_ns = directory_times(request, before, context.now_ns, context.cluster_version)
+    if not mtime_ns == ctime_ns == context.now_ns:
         inodes.store(txn, msgspec.structs.replace(inodes.load(txn, parent.ino), mtime_ns=mtime_ns, ctime_ns=ctime_ns))
     return Created(_complete(txn, context, request, child), created=True)
 
 
-def directory_time(request: Create, ctime_ns: int, now_ns: int, cluster_version: int) -> int | None:
-    """The mtime and ctime that the new name gives a directory with this ctime. None: it keeps its times, because a
-    later change was committed first."""
-    seen_ns = None if request.attributes is None else request.attributes.directory_ns
-    if seen_ns is None or not DIRECTORY_TIMES.is_in(cluster_version):  # older nodes do not see the field
-        return now_ns
-    return min(seen_ns, now_ns) if seen_ns > ctime_ns else None
+def directory_times(request: Create, before: tuple[int, int], now_ns: int, cluster_version: int) -> tuple[int, int]:
+    """The mtime and ctime that the new name gives a directory with those ``before``. A later change may have been
+    committed first. Nodes from before a feature do not see its field."""
+    given = request.attributes or NO_ATTRIBUTES
+    if given.directory_ns is not None and DIRECTORY_TIMES.is_in(cluster_version):
+        seen_ns = min(given.directory_ns, now_ns)
+        return (seen_ns, seen_ns) if given.directory_ns > before[1] else before
+    if given.claimed_ns is not None and CHANGE_TIMES.is_in(cluster_version):
+        return inodes.mtime_after(*before, min(max(given.claimed_ns, 0), now_ns)), now_ns
+    return now_ns, now_ns
 
 
 def check_request(request: Create) -> None:
@@ -140,7 +143,7 @@ def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inod
         return inodes.store_changed(txn, child, ctime_ns, atime_ns=atime_ns, mtime_ns=given.mtime_ns)
     asked = msgspec.structs.asdict(given)
     ctime_ns = asked.pop("ctime_ns")
-    del asked["directory_ns"], asked["is_closed"]
+    del asked["directory_ns"], asked["is_closed"], asked["claimed_ns"]
     if any(value is not None for value in asked.values()):
         child = setattr_(txn, context, SetAttr(request.who, child.ino, **asked)).inode
     if ctime_ns is not None:

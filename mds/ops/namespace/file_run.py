@@ -23,7 +23,7 @@ from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
 from shoalfs.mds.ops.data.commit_extents import check_first
-from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request, directory_time
+from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request, directory_times
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, reserved_around
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -38,9 +38,9 @@ class _Directory:
     """``inode``: as before the run. The last three are looked up when they are first needed."""
 
     inode: m.Inode
+    times_ns: tuple[int, int]  # its mtime and ctime so far
     created: int = 0
     removed: int = 0
-    changed_ns: int | None = None  # its new mtime and ctime
     blank: m.Inode | None = None  # a new file in it
     is_scratch: bool | None = None
     limited: InodeId = links.NOWHERE  # the parent of its removed files
@@ -67,7 +67,7 @@ class FileRun:
                 return None
             if not self._directories:
                 self._margins = Margins(self._txn, self._context.now_ns) if usage.has_quotas(self._txn) else None
-            directory = self._directories[request.parent] = _Directory(inode)
+            directory = self._directories[request.parent] = _Directory(inode, (inode.mtime_ns, inode.ctime_ns))
         dentry.check_name(request.name)
         is_allowed = request.who.uid == 0 or permission.permits(request.who, directory.inode, _WRITE_AND_SEARCH)
         return directory if is_allowed and request.name not in dentry.DOTS else None
@@ -102,9 +102,7 @@ class FileRun:
         records.INODE.store(txn, keys.inode(ino), file)
         dentry.put_rows(txn, parent, name, file, parent.next_cookie + directory.created, self._context.cluster_version)
         directory.created += 1
-        ctime_ns = parent.ctime_ns if directory.changed_ns is None else directory.changed_ns
-        if (named_ns := directory_time(request, ctime_ns, now_ns, self._context.cluster_version)) is not None:
-            directory.changed_ns = named_ns
+        directory.times_ns = directory_times(request, directory.times_ns, now_ns, self._context.cluster_version)
         self._count(file, 1)
         return file
 
@@ -126,7 +124,7 @@ class FileRun:
             return False  # left behind in a damaged store
         return txn.get(keys.dentry(parent.ino, request.name)) is None
 
-    def unlink(self, request: m.Unlink, ino: InodeId, now_ns: int) -> m.Inode | None:
+    def unlink(self, request: m.Unlink, ino: InodeId, now_ns: int, late_ns: int) -> m.Inode | None:
         """The file ``ino`` without its only name. None: nothing was written, and UNLINK has to decide."""
         txn = self._txn
         try:
@@ -146,12 +144,12 @@ class FileRun:
             directory.limited = links.nearest_limited(txn, parent.ino)
         dentry.delete_rows(txn, parent, request.name, entry)
         directory.removed += 1
-        directory.changed_ns = now_ns
+        directory.times_ns = now_ns, now_ns
         self._count(file, -1)
         version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch
         file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=directory.limited, is_scratch=is_scratch)
         records.INODE.store(txn, keys.inode(ino), file)
-        if directory.is_scratch or not trash.keep(txn, file, now_ns, parent.ino, request.name):
+        if directory.is_scratch or not trash.keep(txn, file, now_ns + late_ns, parent.ino, request.name):
             txn.put(keys.orphan(ino), b"")
             self._orphans += 1
         return file
@@ -220,8 +218,8 @@ def _after(directory: _Directory) -> m.Inode:
     return replace(
         inode,
         size_bytes=inode.size_bytes + directory.created - directory.removed,
-        mtime_ns=inode.mtime_ns if directory.changed_ns is None else directory.changed_ns,
-        ctime_ns=inode.ctime_ns if directory.changed_ns is None else directory.changed_ns,
+        mtime_ns=directory.times_ns[0],
+        ctime_ns=directory.times_ns[1],
         version=inode.version + changes,
         data_version=inode.data_version + changes,
         next_cookie=inode.next_cookie + directory.created,

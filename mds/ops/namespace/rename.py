@@ -166,7 +166,7 @@ def _move(txn: Txn, context: Context, old: _Side, new: _Side, whiteout: Inode | 
         replaced = None
         target = dentry.insert(txn, target, new.name, moved, now_ns, context.cluster_version)
     else:
-        replaced = inodes.unlinked(txn, new.inode, now_ns, new.parent.ino, new.name)
+        replaced = inodes.unlinked(txn, new.inode, now_ns, new.parent.ino, new.name, context.late_ns)
         dentry.put_rows(txn, target, new.name, moved, new.entry.cookie, context.cluster_version)
         nlink = target.nlink + moved.is_dir - replaced.is_dir
         target = inodes.content_changed(target, now_ns, nlink=nlink)

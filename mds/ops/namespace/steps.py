@@ -18,7 +18,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import STEP_OUTCOMES_BYTES_MAX
-from shoalfs.base.versions import PROMISES
+from shoalfs.base.versions import CHANGE_TIMES, PROMISES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
@@ -42,8 +42,9 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 if TYPE_CHECKING:
     from shoalfs.mds.store.write_batch import WriteBatch
 
-EARLIER_NS_MAX: Final = 60_000_000_000  # a mount's clock cannot date a step further back: the trash counts from then
+EARLIER_NS_MAX: Final = 86_400_000_000_000  # a step keeps its time through an outage this long; clocks may be wrong
 
+_OLD_EARLIER_NS_MAX: Final = 60_000_000_000  # before cluster version 13, when the trash counted from the step's time
 _TEXT_MAX: Final = 100  # characters of a refusal
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _CREATE: Final = int(m.Op.CREATE)
@@ -88,9 +89,13 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
 
 def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[InodeId, bool]) -> m.Outcome:
     batch = cast("WriteBatch", txn)  # the state machine applies all commands in one
-    writes, at_ns = batch.writes, context.now_ns
+    writes, at_ns, late_ns = batch.writes, context.now_ns, 0
     if step.at_ns is not None and step.at_ns < at_ns:
-        at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
+        if CHANGE_TIMES.is_in(context.cluster_version):
+            at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
+            late_ns = context.now_ns - at_ns
+        else:
+            at_ns = max(step.at_ns, at_ns - _OLD_EARLIER_NS_MAX, 0)
     try:
         request = request_of(step, context.cluster_version)
         if type(request) is m.Create and request.ino == step.ino and (file := run.create(request, at_ns)):
@@ -98,7 +103,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
             if context.changes is not None:
                 context.changes.created(request, file)
             return _created(file)
-        if type(request) is m.Unlink and (file := run.unlink(request, step.ino, at_ns)):
+        if type(request) is m.Unlink and (file := run.unlink(request, step.ino, at_ns, late_ns)):
             has_name[request.parent], has_name[step.ino] = True, False
             if context.changes is not None:
                 context.changes.applied(request, (file,))
@@ -111,7 +116,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
             if context.changes is not None:
                 context.changes.applied(request, (committed.inode,))
             return m.Outcome(0, "", msgspec.Raw(_encode(committed)))
-        inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns), step, request)
+        inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns, late_ns=late_ns), step, request)
     except DamagedRecord:
         raise
     except ShoalError as error:

@@ -43,14 +43,15 @@ async def contend_for_log(job):
     return ino
 
 
-async def times(job):
-    return [(await rank.stat("d")).mtime_ns for rank in job.ranks]
+async def times(job, which="ctime_ns"):
+    return [getattr(await rank.stat("d"), which) for rank in job.ranks]
 
 
 async def random_history(job, *, is_in_sync=True):
     """Without synchronised clocks the order holds on each mount by itself."""
     await contend(job)
-    before = await times(job)
+    before, mtimes = await times(job), await times(job, "mtime_ns")
+    outdated, current = set(), {*enumerate(mtimes)}
     for _ in range(40):
         rank, draw = job.chance.choice(job.ranks), job.chance.random()
         await trio.sleep(1e-6)  # the simulated clock does not run by itself
@@ -65,6 +66,10 @@ async def random_history(job, *, is_in_sync=True):
         for old, new in zip(before, after, strict=True):
             assert new >= (max(before) if is_in_sync else old) + (draw < 0.5)
         before = after
+        if draw < 0.5:
+            outdated, current = outdated | current, set()
+        current.update(enumerate(await times(job, "mtime_ns")))
+        assert not current & outdated, "an mtime from before a change hides it"
     await stand_still(job)
 
 
@@ -93,6 +98,35 @@ def test_a_wrong_clock_does_not_set_times_back(wrong_s):
     run_job(2, script)  # which puts the module's clock back
 
 
+@pytest.mark.parametrize("end", ["pause", "failover", "cut"])
+@pytest.mark.parametrize("change", ["close", "create", "rename", "mkdir", "unlink"])
+def test_mtime_ends_as_that_of_the_last_change(change, end):
+    async def script(job):
+        ino, (one, other) = await contend(job), job.ranks
+        await other.linux.create((ino, b"committed last"), os.O_WRONLY)
+        await one.linux.create((ino, b"open"), os.O_WRONLY)
+        await trio.sleep(0.01)
+        began_s = trio.current_time()
+        await {
+            "close": partial(one.put, "d/new"),
+            "create": partial(one.linux.create, (ino, b"new"), os.O_WRONLY),
+            "rename": partial(one.linux.rename, ino, b"open", b"new"),
+            "mkdir": partial(one.makedirs, "d/new"),
+            "unlink": partial(one.linux.unlink, (ino, b"open")),
+        }[change]()
+        ended_s, shown = trio.current_time(), await times(job)
+        if end == "failover":
+            await job.replace_leader()
+        elif end == "cut":
+            await one.mount.hinder("cut", 3 * STILL_S)
+        await trio.sleep(3 * STILL_S)
+        (mtime_ns,) = set(await times(job, "mtime_ns"))
+        assert began_s <= mtime_ns / 1e9 <= ended_s
+        assert min(await times(job)) >= max(shown)
+
+    run_job(2, script)
+
+
 async def end_of_the_changes(job):
     await contend(job)
     await trio.sleep(1.0)
@@ -113,7 +147,7 @@ async def set_times(job):
     ino = await contend(job)
     await job.mounts[0].vfs.attributes.setattr(m.SetAttr(m.ROOT_CREDENTIALS, ino, mtime_ns=5))
     for _ in range(2):
-        assert set(await times(job)) == {5}
+        assert set(await times(job, "mtime_ns")) == {5}
         await trio.sleep(STILL_S)
 
 
@@ -177,7 +211,7 @@ async def archived(job):
     with trio.fail_after(0.4):
         await rank.mount.vfs.still.before_stat(ino, 7)
     first = await rank.stat("d")
-    assert first.mtime_ns >= max(before)
+    assert first.ctime_ns >= max(before)
     assert len(await rank.linux.listdir(ino)) == first.size_bytes
     await trio.sleep(STILL_S)
     assert (await rank.stat("d")).ctime_ns == first.ctime_ns
@@ -216,7 +250,7 @@ def test_a_history_passes_and_finds_its_mistake(history, monkeypatch):
 def test_times_do_not_go_back_before_a_mount_has_reported():
     async def poll(rank, least_ns):
         for _ in range(300):
-            assert (await rank.stat("d")).mtime_ns >= least_ns
+            assert (await rank.stat("d")).ctime_ns >= least_ns
             await trio.sleep(0.001)
 
     async def script(job):
@@ -236,7 +270,7 @@ def test_times_that_a_client_without_a_kernel_saw_outlast_the_leader():
         before = await stat()
         await job.replace_leader()
         await trio.sleep(2 * STILL_S)
-        assert (await stat()).mtime_ns >= before.mtime_ns
+        assert (await stat()).ctime_ns >= before.ctime_ns
 
     run_job(2, script)
 

@@ -17,12 +17,12 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
-from shoalfs.base.versions import DIRECTORY_TIMES
+from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
-from shoalfs.mds.ops.namespace.create import directory_time
+from shoalfs.mds.ops.namespace.create import directory_times
 from unit.mds.ops.data.test_contents import HASH, classes, content, layout, refused
 
 
@@ -224,7 +224,18 @@ def test_the_directory_gets_the_time_that_its_mount_has_shown(md, ino):
 
 def test_before_the_upgrade_the_directory_gets_the_time_of_the_commit():
     request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(directory_ns=2))
-    assert directory_time(request, ctime_ns=1, now_ns=3, cluster_version=DIRECTORY_TIMES.version - 1) == 3
+    assert directory_times(request, (1, 1), 3, DIRECTORY_TIMES.version - 1) == (3, 3)
+
+
+@pytest.mark.parametrize(
+    ("before", "claimed_ns", "mtime_ns"),
+    [((1, 7), 5, 5), ((6, 7), 5, 6), ((99, 2), 5, 5), ((1, 1), 1 << 63, 9), ((99, 2), -(1 << 63), 0)],
+    ids=["the last change", "an earlier one", "after a set time", "from the future", "out of range"],
+)
+def test_a_claim_gives_the_directory_its_mtime_alone(before, claimed_ns, mtime_ns):
+    request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=claimed_ns))
+    assert directory_times(request, before, 9, CHANGE_TIMES.version) == (mtime_ns, 9)
+    assert directory_times(request, before, 9, CHANGE_TIMES.version - 1) == (9, 9)
 
 
 def test_an_empty_file_has_them_too(md, ino):

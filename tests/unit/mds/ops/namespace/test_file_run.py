@@ -63,7 +63,8 @@ class History:
     def attributes(self):
         values = self.seldom(0o400, 0o4000), 1000, 1000, self.seldom(3, m.NOW), 4, self.rng.choice([5, 1 << 62])
         directory_ns = self.rng.choice([None, 6, self.md.now_ns - self.rng.randrange(9), 1 << 62])
-        return m.NewAttributes(*(self.rng.choice([None, None, value]) for value in values), directory_ns)
+        dated = {self.rng.choice(["directory_ns", "claimed_ns"]): directory_ns}
+        return m.NewAttributes(*(self.rng.choice([None, None, value]) for value in values), **dated)
 
     def set_quota(self):
         """Mostly near the account's usage, so that the next steps cross its limits in both directions."""

@@ -161,7 +161,7 @@ def test_permissions_are_checked_as_for_the_operation_itself(md):
 
 @pytest.mark.parametrize(("ahead_ns", "kept_ns"), [(-5, -5), (5, 0), (-(1 << 62), -EARLIER_NS_MAX), (1 << 62, 0)])
 def test_the_time_is_that_of_the_mount_within_bounds(md, ahead_ns, kept_ns):
-    md.now_ns += 1_000 * SECOND_NS
+    md.now_ns += 2 * EARLIER_NS_MAX
     now_ns = md.now_ns + SECOND_NS
     assert codes(md, mkdir(b"d", md.first, at_ns=now_ns + ahead_ns)) == [0]
     assert md.read(reads.getattr_, m.GetAttr(md.first)).inode.ctime_ns == now_ns + kept_ns
