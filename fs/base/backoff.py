@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
 from shoalfs.fs.base.interfaces import Metadata
 
 if TYPE_CHECKING:
@@ -27,10 +28,16 @@ _LOOK_S: Final = 0.25
 _is_wanted: Final = ContextVar[Callable[[], Awaitable[bool]] | None]("is_wanted", default=None)
 
 
+class NoLongerWanted(ShoalError):
+    """The bytes were replaced while their read waited for a chunkserver.
+
+    That says nothing about the chunk, which other reads may still need. It never crosses the wire."""
+
+
 @contextmanager
 def while_wanted(is_wanted: Callable[[], Awaitable[bool]]) -> Iterator[None]:
-    """Requests in this block, also of its tasks, wait out an outage only while this holds. A chunk that was replaced
-    and deleted looks like one that only an absent target has."""
+    """Requests in this block, also of its tasks, wait out an outage only while this holds, and then raise
+    NoLongerWanted. A chunk that was replaced and deleted looks like one that only an absent target has."""
     token = _is_wanted.set(is_wanted)
     try:
         yield
@@ -68,7 +75,7 @@ class Backoff(ExitStack):
         self._wait.what = away
         if not await self.next():
             if (is_wanted := _is_wanted.get()) is not None and not await is_wanted():
-                return False
+                raise NoLongerWanted
             epoch = self._metadata.map.epoch  # a target that returns changes it
             with trio.move_on_after(_OUTAGE_PAUSE_S):
                 while self._metadata.map.epoch == epoch:  # noqa: ASYNC110 - renewals bring the map

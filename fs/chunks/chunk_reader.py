@@ -38,7 +38,7 @@ from shoalfs.base.limits import (
     GET_MANY_CHUNKS_MAX,
 )
 from shoalfs.chunkserver.client.messages import Wanted
-from shoalfs.fs.base.backoff import Backoff
+from shoalfs.fs.base.backoff import Backoff, NoLongerWanted
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
 from shoalfs.fs.base.memory import GETS_IN_FLIGHT_MAX
@@ -311,7 +311,7 @@ class ChunkReader:
             flight.run = Run(piece.id, blocks[0], await self._get(piece, blocks))
             self.cache.put(flight.run)
         except ShoalError as error:
-            flight.error = error
+            flight.error = None if isinstance(error, NoLongerWanted) else error
             raise
         finally:
             self._land(flight, keys)

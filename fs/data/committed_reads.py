@@ -4,11 +4,14 @@ import errno
 import logging
 from collections import Counter
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
-from shoalfs.fs.base.backoff import while_wanted
+from shoalfs.base.ids import ChunkId
+from shoalfs.fs.base.backoff import NoLongerWanted, while_wanted
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -20,12 +23,20 @@ from shoalfs.mds.messages import Extent
 
 log = logging.getLogger("shoal.fs.committed_reads")
 
+REPLACED_S_MAX: Final = 120.0  # how long a read follows a range that keeps being replaced; a mount has no limit
+
+_Failures = dict[ChunkId, ShoalError]
+
 
 class _Located(NamedTuple):
     """The inline bytes or the spans of a range, and the size of the file in the same version."""
 
     found: bytes | list[Span]
     size_bytes: int
+
+    @property
+    def chunks(self) -> set[ChunkId]:
+        return set() if isinstance(self.found, bytes) else {one.chunk for one in extents_of(self.found)}
 
 
 class CommittedReads:
@@ -51,45 +62,54 @@ class CommittedReads:
         Raises PosixError(EIO).
 
         If a chunk cannot be read, the known extents may be outdated (the chunk was replaced and deleted), or the
-        cluster map may be. Both are fetched again, once.
+        cluster map may be. Both are fetched again. The read fails only for a chunk that the range still has then.
         """
-        first = await self._locate(start, end)
-        data = await self._read(start, end, first)
-        if isinstance(data, ShoalError):
-            self._counters["reads_repeated"] += 1
+        located = await self._locate(start, end)
+        data = await self._read(start, end, located)
+        deadline_s = None  # until the first repetition
+        while isinstance(data, dict):
             self._contents.forget()
+            before, located = located, await self._locate(start, end)
+            if deadline_s is None:
+                deadline_s = trio.current_time() + REPLACED_S_MAX
+            elif (error := self._final_error(data, located, deadline_s)) is not None:
+                log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, error)
+                raise PosixError(errno.EIO, str(error))
+            self._counters["reads_repeated"] += 1
             await self._metadata.refresh_map()
-            second = await self._locate(start, end)
-            if second.size_bytes < min(end, first.size_bytes):
+            if located.size_bytes < min(end, before.size_bytes):
                 # The kernel fills a short reply with zeros if the file was recalled meanwhile. This read began before
                 # the truncation, and the chunks stay for a while.
-                data = await self._read(start, end, first)
-            if isinstance(data, ShoalError):
-                data = await self._read(start, end, second)
-        if isinstance(data, ShoalError):
-            log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, data)
-            raise PosixError(errno.EIO, str(data))
+                data = await self._read(start, end, before)
+            if isinstance(data, dict):
+                data = await self._read(start, end, located)
         return data
+
+    def _final_error(self, failures: _Failures, present: _Located, deadline_s: float) -> ShoalError | None:
+        """None: another attempt may succeed."""
+        is_late = trio.current_time() > deadline_s and not self._metadata.outages.is_hard
+        linked = present.chunks
+        errors = (error for chunk, error in failures.items() if is_late or chunk in linked)
+        return next((error for error in errors if not isinstance(error, NoLongerWanted)), None)
 
     async def _locate(self, start: int, end: int) -> _Located:
         found = await self._fetcher.current(start, end)
         return _Located(found, self._contents.inode.size_bytes)
 
-    async def _read(self, start: int, end: int, located: _Located) -> Buffer | ShoalError:
+    async def _read(self, start: int, end: int, located: _Located) -> Buffer | _Failures:
         end = max(start, min(end, located.size_bytes))
         if isinstance(located.found, bytes):
             return join(start, end, [(start, located.found)])
         extents = extents_of(located.found)
         with while_wanted(partial(self._are_linked, start, end, extents)):
             read = await settle_all([partial(self._reader.read, extent) for extent in extents])
-        failure = next((result for result in read if isinstance(result, ShoalError)), None)
-        return join(start, end, list(place(extents, read))) if failure is None else failure
+        failures = {one.chunk: got for one, got in zip(extents, read, strict=True) if isinstance(got, ShoalError)}
+        return failures or join(start, end, list(place(extents, read)))
 
     async def _are_linked(self, start: int, end: int, extents: list[Extent]) -> bool:
         """Whether this range of the file still has their chunks. A merge replaces chunks without any recall."""
         self._contents.forget()
-        found = await self._fetcher.current(start, end)
-        linked = set() if isinstance(found, bytes) else {one.chunk for one in extents_of(found)}
+        linked = (await self._locate(start, end)).chunks
         return all(one.chunk in linked for one in extents)
 
     async def extents(self, start: int, end: int) -> list[Extent]:

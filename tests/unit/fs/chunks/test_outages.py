@@ -5,6 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import ChunkMissing, PeerUnreachable, SessionGone, ShoalError
+from shoalfs.fs.data.committed_reads import REPLACED_S_MAX
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.messages import TargetState
 from unit.fs.world import CHUNK, World, new_file, noise
@@ -127,3 +128,58 @@ async def test_a_read_does_not_wait_for_a_chunk_that_was_replaced(autojump_clock
     with trio.fail_after(120):
         assert bytes(await reader.read(0, 10)) == b"n" * 10
     assert trio.current_time() > 1, "it has met the deleted chunk"
+
+
+async def overwritten(cluster, nursery, length_bytes=CHUNK):
+    """A file of one chunk, whose first bytes another mount keeps replacing with the same ones."""
+    writer = cluster.mount().file(cluster.service.inode(await cluster.write()))
+
+    async def overwrite():
+        while True:
+            await trio.sleep(7)
+            await writer.write(0, DATA[:length_bytes])
+            await writer.flush(durable=True)
+
+    nursery.start_soon(overwrite)
+    return cluster.service.inode(writer.ino)
+
+
+def cut_off_readers(cluster, until_s):
+    cluster.servers.on_get = lambda target, chunk: PeerUnreachable() if trio.current_time() < until_s else None
+
+
+@POOLS
+@pytest.mark.parametrize("length_bytes", [CHUNK, CHUNK // 2], ids=["all", "half"])
+async def test_reads_outlast_an_outage_while_their_range_is_replaced(pool, length_bytes, nursery, autojump_clock):
+    """The second read joins the requests of the first, which gives them up."""
+    cluster = Cluster(**pool)
+    file = cluster.hard_mount().file(await overwritten(cluster, nursery, length_bytes))
+    cut_off_readers(cluster, 2 * REPLACED_S_MAX)
+
+    async def read(start):
+        assert bytes(await file.read(start, CHUNK)) == DATA[start:]
+
+    async with trio.open_nursery() as readers:
+        for start in (0, CHUNK - 10):
+            readers.start_soon(read, start)
+            await trio.sleep(1)
+
+
+async def test_client_follows_a_replaced_range_up_to_its_limit(nursery, autojump_clock):
+    cluster = Cluster(targets=2)
+    inode = await overwritten(cluster, nursery)
+    cut_off_readers(cluster, REPLACED_S_MAX)
+    assert bytes(await cluster.mount().file(inode).read(0, CHUNK)) == DATA
+    cut_off_readers(cluster, OUTAGE_S)
+    with pytest.raises(ShoalError):
+        await cluster.mount().file(inode).read(0, CHUNK)
+
+
+async def test_lost_chunk_fails_a_read_although_its_neighbour_is_replaced(nursery, autojump_clock):
+    cluster, stored = Cluster(targets=2), []
+    cluster.servers.on_put = lambda target, chunk: stored.append(chunk)
+    inode = await overwritten(cluster, nursery, CHUNK // 2)
+    await trio.sleep(8)
+    cluster.servers.on_get = lambda target, chunk: ChunkMissing() if chunk == stored[0] else PeerUnreachable()
+    with trio.fail_after(OUTAGE_S), pytest.raises(ShoalError):
+        await cluster.read(inode.ino)
