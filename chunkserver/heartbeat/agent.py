@@ -163,6 +163,9 @@ class HeartbeatLoop:
                     if uuid in self._scopes:
                         self._drop(uuid)
                     self._manager.withdraw(uuid)
+                for uuid in [uuid for uuid in self._scopes if self._manager.may_reopen(self._targets[uuid])]:
+                    self._drop(uuid)
+                    self._manager.reopen(uuid)
                 for uuid in [uuid for uuid in self._targets if uuid not in self._scopes]:
                     self._take_in(self._targets[uuid], nursery)
                 try:
@@ -282,7 +285,7 @@ class HeartbeatLoop:
             while (work := self._begin_copy()) is not None:
                 self._copying[work[0]] += 1
                 self._copying_bytes[work[0]] += _fetched_bytes(work[1])
-                nursery.start_soon(self._copy, *work)
+                nursery.start_soon(self._copy, self._targets[work[0]], work[1])
             self._copies_came = trio.Event()
             await self._copies_came.wait()
 
@@ -297,9 +300,10 @@ class HeartbeatLoop:
             return None
         return self._membership.begin_copy(stalled)
 
-    async def _copy(self, uuid: bytes, order: CopyOrder) -> None:
+    async def _copy(self, target: Target, order: CopyOrder) -> None:
+        uuid = target.uuid
         try:
-            copied, failures = await replicator.carry_out(self._targets[uuid], order, self._peers)
+            copied, failures = await replicator.carry_out(target, order, self._peers)
         finally:
             self._copying[uuid] -= 1
             self._copying_bytes[uuid] -= _fetched_bytes(order)

@@ -25,6 +25,7 @@ from shoalfs.chunkserver.store.disk import Disk, Space
 from shoalfs.chunkserver.store.faults import Meaning, meaning
 
 _T = TypeVar("_T")
+NO_ANSWER: Final = "its disk does not answer"
 _LOOKS_PER_LIMIT: Final = 16
 
 
@@ -92,11 +93,19 @@ class Watch:
         lasted_s, name = self._oldest()
         if lasted_s <= self.limit_s:
             return ""
-        return f"its disk does not answer: {name} has not returned for {lasted_s:.0f} s"
+        return f"{NO_ANSWER}: {name} has not returned for {lasted_s:.0f} s"
+
+
+class DiskHangs(TargetDown):
+    """A thread was left behind in a call to a disk. ``watch`` shows when the call has returned."""
+
+    def __init__(self, text: str, watch: Watch) -> None:
+        super().__init__(text)
+        self.watch = watch
 
 
 async def in_time(watch: Watch, what: str, work: Callable[[], _T]) -> _T:
-    """Run ``work()`` in a thread. Raises what it raises, and TargetDown with ``what`` if one of its calls to the disk
+    """Run ``work()`` in a thread. Raises what it raises, and DiskHangs with ``what`` if one of its calls to the disk
     hangs. The thread is left behind then, or after a cancellation."""
     found: outcome.Outcome[_T] | None = None
     async with trio.open_nursery() as nursery:
@@ -113,7 +122,7 @@ async def in_time(watch: Watch, what: str, work: Callable[[], _T]) -> _T:
         )
         nursery.cancel_scope.cancel()
     if found is None:
-        raise TargetDown(f"{what}: {watch.late or 'its disk does not answer'}")
+        raise DiskHangs(f"{what}: {watch.late or NO_ANSWER}", watch)
     return found.unwrap()
 
 

@@ -16,7 +16,7 @@ the disk       reads                                           all that changes 
 =============  ==============================================  ======================================================
 answers        are carried out                                 are carried out
 hangs          TargetDown, except for what is in memory        TargetDown at once, also for requests that wait
-answers again  are carried out: every byte is verified         TargetDown, until the server is restarted
+answers again  are carried out: every byte is verified         TargetDown, until target_manager.py opens it again
 =============  ==============================================  ======================================================
 
 So a call that returns late never makes a receipt, whatever the epoch is then. What it did counts only after the target
@@ -25,6 +25,7 @@ has registered again and was compared, as any target that was away.
 
 import contextlib
 import logging
+import math
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
@@ -125,6 +126,7 @@ class Target:
         self.joined = JoinedReads(store, self._in_thread) if isinstance(store, ObjectStore) else None
         self.native = store.native if isinstance(store, ChunkStore) else None
         self.jobs = JobTraffic()
+        self.hung_s = math.inf  # when its disk was last seen to hang
         self._store = store
         self._watch = watch
         self._waiting: set[trio.CancelScope] = set()  # of the requests that wait for a thread
@@ -201,19 +203,19 @@ class Target:
         self.refused = error
         self.enrolled.set()
 
-    async def stop(self) -> None:
-        """Begin no more work. Returns when the work under way is done, or the disk hangs. Requests that wait get
-        TargetDown."""
+    async def stop(self) -> bool:
+        """Begin no more work. Returns True when the work under way is done, and False when the disk hangs. Requests
+        that wait get TargetDown."""
         self._stopped = True
         if self.native is not None:
             self.native.withdraw()
         error = TargetDown(f"{self.path} is no longer in service")
         self._small_puts.refuse(error)
         _fail_rounds(self._next_rounds, error)
-        await self._wait_idle()
+        return await self._wait_idle()
 
-    async def _wait_idle(self) -> None:
-        """Wait until no work is under way, or the disk hangs."""
+    async def _wait_idle(self) -> bool:
+        """Wait until no work is under way (True), or the disk hangs."""
         limiters = (self._threads, self._direct_threads, self._small_thread, self._sync_threads, self._look_threads)
         taken: list[tuple[trio.CapacityLimiter, object]] = []
         with trio.CancelScope() as scope:
@@ -227,6 +229,7 @@ class Target:
                 nursery.cancel_scope.cancel()
         for limiter, ours in taken:
             limiter.release_on_behalf_of(ours)
+        return not scope.cancel_called
 
     def _check_in_service(self) -> None:
         if self._stopped:
@@ -458,6 +461,7 @@ class Target:
             late = self._watch.late
             if not late:
                 continue
+            self.hung_s = trio.current_time()
             self._store.give_up(late)
             if self.native is not None:
                 self.native.withdraw()

@@ -18,6 +18,9 @@ emptied.
 
 The server searches for a missing target (target_locations.py) while it runs, and serves it when it is there. It makes a
 new one in its place only on request.
+
+A target whose disk hung is closed and opened again once the disk answers, as a restart would do. So every thread of its
+earlier life has ended, and it registers with a new epoch and is compared before it counts as up.
 """
 
 import errno
@@ -48,7 +51,7 @@ from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import IndexDamaged
-from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
+from shoalfs.chunkserver.store.io_watchdog import NO_ANSWER, DiskHangs, Watch, in_time
 from shoalfs.chunkserver.store.storage import Storage
 from shoalfs.chunkserver.store.target_dir import TargetInUse, check_owner, target_in
 from shoalfs.chunkserver.target.object_targets import ObjectTargets
@@ -63,6 +66,9 @@ _log: Final = logging.getLogger("shoal.chunkserver.target_manager")
 _T = TypeVar("_T")
 _REGISTER_S: Final = 15.0  # how long a request to add a target waits for the target's number
 _SEARCH_S: Final = 3.0  # between two searches for a missing target
+_CALM_S: Final = 2.0  # a disk that hung has to answer for this long; twice as long after each further hang
+_CALM_S_MAX: Final = 300.0  # less than the time after which its data is re-replicated
+_FORGET_HANG_S: Final = 3600.0
 
 
 @dataclass(eq=False)
@@ -106,7 +112,8 @@ class _Start:
     """A target to open when the server starts; ``added``: its entry in the list, if any.
 
     In the end ``target`` is open, or it is shown why not, or the options have a ``mistake``. ``is_late``: the start no
-    longer waits for it. ``is_missed``: the server searches for it.
+    longer waits for it. ``is_missed``: the server searches for it. ``hanging``: the watch of the last attempt
+    that has left a thread behind.
     """
 
     options: TargetOptions
@@ -115,6 +122,7 @@ class _Start:
     mistake: UserError | None = None
     is_late: bool = False
     is_missed: bool = False
+    hanging: Watch | None = None
 
 
 class TargetManager:
@@ -142,6 +150,7 @@ class TargetManager:
         self._call_ms_max = call_ms_max
         self._open: dict[bytes, _Open] = {}
         self._every: set[_Open] = set()  # also those that are not open yet, or not any more
+        self._hangs: dict[bytes, tuple[float, float]] = {}  # when each was last reopened, and the next calm period
         self._ending = False
         self._changing = trio.Lock()  # held while a target is opened or closed, and the list is written
 
@@ -191,12 +200,15 @@ class TargetManager:
         except UserError as error:
             if start.is_late or isinstance(error, TargetInUse):
                 self._leave_out(options.path, str(error))
+                if _may_pass(error):
+                    self._nursery.start_soon(self._search, start)
             else:
                 start.mistake = error
         except (TargetDown, OSError, IndexDamaged) as error:
             self._leave_out(options.path, str(error))
             if _may_pass(error):
-                start.is_missed = True
+                start.hanging = error.watch if isinstance(error, DiskHangs) else None
+                start.is_missed = start.hanging is None
                 self._nursery.start_soon(self._search, start)
         else:
             if start.is_late:
@@ -249,6 +261,8 @@ class TargetManager:
             self._searches.add(scope)
             while path in self.targets.dead and not self._ending:
                 await trio.sleep(_SEARCH_S)
+                if start.hanging is not None and start.hanging.under_way:
+                    continue  # another attempt would only leave another thread behind
                 where = start.options.objects
                 if where is not None and (reason := await self._buckets.is_free(path, where)):
                     self.targets.dead[path] = reason
@@ -268,8 +282,9 @@ class TargetManager:
         except (UserError, ShoalError, OSError, IndexDamaged) as error:
             if str(error) != self.targets.dead[path]:
                 self._leave_out(path, str(error))
+            start.hanging = error.watch if isinstance(error, DiskHangs) else None
             return _may_pass(error)
-        _log.info("%s is mounted again and served", path)
+        _log.info("%s is there again and served", path)
         return True
 
     def _leave_out(self, path: str, reason: str) -> None:
@@ -371,6 +386,39 @@ class TargetManager:
         if _name(options.path) not in self._configured:  # a configured path has its entry there
             self._added.put(AddedTarget(options.path, uuid.hex(), options.size_limit_bytes, options.objects))
 
+    # --- after a hang ------------------------------------------------------------------------------------------------
+
+    def may_reopen(self, target: Target) -> bool:
+        """Whether its disk hung, and has answered for long enough since, without an error."""
+        if not target.failed.startswith(NO_ANSWER) or target.is_stalled:
+            return False
+        return trio.current_time() - target.hung_s >= self._calm_s(target.uuid)
+
+    def _calm_s(self, uuid: bytes) -> float:
+        reopened_s, calm_s = self._hangs.get(uuid, (-math.inf, _CALM_S))
+        return calm_s if trio.current_time() - reopened_s < _FORGET_HANG_S else _CALM_S
+
+    def reopen(self, uuid: bytes) -> None:
+        """Stop serving the target now, and serve it again when it is open."""
+        self._hangs[uuid] = trio.current_time(), min(2 * self._calm_s(uuid), _CALM_S_MAX)
+        target, options = self.targets.living.pop(uuid), self._open[uuid].options
+        _log.warning("%s: its disk answers again: reopening the target", target.path)
+        self.targets.dead[options.path], self.targets.last[options.path] = BEING_OPENED, uuid
+        self.targets.note_change()
+        self._nursery.start_soon(self._reopen, target, options)
+
+    async def _reopen(self, target: Target, options: TargetOptions) -> None:
+        with trio.CancelScope(shield=True):
+            while not await target.stop() and not self._ending:  # it hangs again; closed now, it would stay locked
+                self.targets.dead[options.path] = target.failed
+                await trio.sleep(target.watch.look_s)
+            await self._close(target)
+        if options.objects is None and not target.failed.startswith(NO_ANSWER):
+            self._leave_out(options.path, target.failed)  # one of its last calls has failed
+            return
+        same = AddedTarget(options.path, target.uuid.hex(), options.size_limit_bytes, options.objects)
+        await self._search(_Start(options, same, hanging=target.watch))
+
     # --- deregistering -----------------------------------------------------------------------------------------------
 
     def withdraw(self, uuid: bytes) -> None:
@@ -451,8 +499,7 @@ class TargetManager:
         return target
 
     def _serve(self, target: Target) -> None:
-        """Put a target into service: from now on it registers and gets requests. Only :meth:`let_go` takes it out
-        again."""
+        """Put a target into service: from now on it registers and gets requests."""
         self.targets.living[target.uuid] = target
         self.targets.dead.pop(target.path, None)
         self.targets.last.pop(target.path, None)
@@ -498,8 +545,10 @@ def _name(path: str) -> str:
 
 
 def _may_pass(error: Exception) -> bool:
-    """Whether a target that cannot be opened now may open later, without an operator."""
-    return isinstance(error, TargetMissing | StoreAway) or faults.meaning(error) is faults.Meaning.SHORTAGE
+    """Whether a target that cannot be opened now may open later, without an operator. One that is in use may be locked
+    by an earlier server, whose process lasts until the disk answers."""
+    is_waiting = isinstance(error, TargetMissing | StoreAway | DiskHangs | TargetInUse)
+    return is_waiting or faults.meaning(error) is faults.Meaning.SHORTAGE
 
 
 @asynccontextmanager

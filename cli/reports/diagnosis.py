@@ -52,7 +52,9 @@ def _replaced(absence: Absence | None, failed: str) -> str:
     if absence is None:
         return why
     since = f" for {duration(absence.away_ms)}{why}"
-    if not any(words in failed for words in _REMEDIES):
+    if "its disk does not answer" in failed:
+        since += ": check its disk; the target returns once that answers"
+    elif not any(words in failed for words in _REMEDIES):
         since += ": check its disk, and restart its chunkserver" if failed else ": start its chunkserver"
     if absence.kept:
         return f"{since}; its data is not re-replicated: {absence.kept}"

@@ -1,6 +1,7 @@
 """A server one of whose disks hangs: the other targets are reported, stored to, read, verified, copied to and deleted
 from as if nothing were the matter, and the server starts and ends in bounded time."""
 
+import errno
 from contextlib import asynccontextmanager
 from itertools import pairwise
 
@@ -17,6 +18,7 @@ from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import agent, report_state
 from shoalfs.chunkserver.store.disk import RealDisk
+from shoalfs.chunkserver.target import target_manager
 from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
@@ -234,6 +236,63 @@ async def test_a_server_ends_and_starts_while_a_disk_hangs(tmp_path, monkeypatch
         await cluster.mds.wait_beats(1)
         assert await cluster.get(HUNG, 10, content(10, 1000)) == content(10, 1000)
         assert (await cluster.put(HUNG, 10, content(10, 1000), durable=True)).target_epoch == 2
+
+
+@asynccontextmanager
+async def quickly_healing(tmp_path, monkeypatch):
+    monkeypatch.setattr(target_manager, "_CALM_S", 0.1)
+    monkeypatch.setattr(target_manager, "_SEARCH_S", 0.05)
+    monkeypatch.setattr(target_manager, "OPEN_TIMEOUT_MS", 300)
+    async with shaky(tmp_path, monkeypatch) as cluster:
+        await use(cluster, HUNG, 10)
+        yield cluster
+
+
+async def hang_in_a_put(cluster: Shaky, operation: str, chunk: int) -> None:
+    cluster.hang(operation)
+    with pytest.raises(TargetDown):
+        await cluster.put(HUNG, chunk, content(chunk, 1000), durable=True)
+
+
+async def wait_for_failure(cluster: Shaky, words: str) -> None:
+    with trio.fail_after(SOON_S):
+        while words not in (await cluster.failed())["a"]:
+            await trio.sleep(0.05)
+
+
+async def check_healed(cluster: Shaky, epoch: int, chunk: int) -> None:
+    await cluster.until(lambda: cluster.mds.target(HUNG).epoch == epoch)
+    await cluster.mds.wait_beats(1)
+    assert await cluster.get(HUNG, 10, content(10, 1000)) == content(10, 1000)
+    await use(cluster, HUNG, chunk)
+
+
+@pytest.mark.long
+async def test_target_returns_after_each_hang_until_a_sync_fails(tmp_path, monkeypatch):
+    async with quickly_healing(tmp_path, monkeypatch) as cluster:
+        for epoch, operation in enumerate(("pwritev", "fdatasync"), 2):
+            await hang_in_a_put(cluster, operation, 100 * epoch)
+            cluster.disk.come_back()
+            await check_healed(cluster, epoch, 100 * epoch)
+        await hang_in_a_put(cluster, "fdatasync", 900)
+        cluster.disk.raises = OSError(errno.EIO, "Input/output error")
+        cluster.disk.come_back()
+        await wait_for_failure(cluster, "Input/output error")
+        await cluster.mds.wait_beats(5)
+        assert (cluster.mds.target(HUNG).epoch, cluster.mds.target(WELL).epoch) == (3, 1)
+
+
+@pytest.mark.long
+async def test_target_that_hung_at_the_start_returns(tmp_path, monkeypatch):
+    async with quickly_healing(tmp_path, monkeypatch) as cluster:
+        await cluster.stop_server()
+        cluster.hang("fdatasync")
+        await cluster.start_server()
+        await wait_for_failure(cluster, "does not answer")
+        await cluster.mds.wait_beats(2)
+        assert cluster.disk.hung == 1
+        cluster.disk.come_back()
+        await check_healed(cluster, 2, 200)
 
 
 async def test_a_target_that_opens_late_is_served_then(tmp_path, monkeypatch):

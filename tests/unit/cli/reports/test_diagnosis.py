@@ -46,7 +46,7 @@ def test_target_with_a_failed_disk_is_shown_with_the_reason():
     (line,) = targets_away(found)
     assert line == (
         f"target 1 on n1 is down for 90 s: {said[0].failed}: "
-        "check its disk, and restart its chunkserver, or its data is re-replicated in 8 min"
+        "check its disk; the target returns once that answers, or its data is re-replicated in 8 min"
     )
     assert describe(found)[0]["failed"] == said[0].failed
     assert targets_away(status(TargetState.UP, usage=said)) == [], "it is back"
