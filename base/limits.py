@@ -159,6 +159,7 @@ DISK_RESERVE_SHARE: Final = 10  # on a small disk the reserve is only a tenth of
 GARBAGE_GRACE_MS_DEFAULT: Final = 900_000  # more than 2 session TTLs: readers with an old extent map find their chunks
 
 # --- chunkserver -----------------------------------------------------------------------------------------------------
+STATFS_ABOVE_MAX: Final = 64  # uncommitted directories that a STATFS names
 TARGET_FULL_PERCENT: Final = 98  # PUT is refused beyond; the rest is for the reserve, deletions and the index
 QUOTA_CREDIT_BYTES: Final = 128 * MIB  # that one client may have uncommitted while any quota is set
 TARGETS_PER_SERVER_MAX: Final = 64

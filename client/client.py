@@ -163,10 +163,10 @@ class AsyncClient:
         """The same text for all clients of one cluster with the same root, and another for all others."""
         return f"{self.shared.metadata.map.cluster_id.hex()}-{self.shared.walker.root}"
 
-    async def statfs(self) -> m.FsStat:
-        """The capacity of the cluster."""
-        with os_errors():
-            return await self._vfs.statfs()
+    async def statfs(self, path: Path = "/") -> m.FsStat:
+        """What df(1) shows for the path: the space of its pool, within the quotas above it."""
+        with os_errors(path):
+            return await self._vfs.statfs((await self.shared.walker.inode(self.user, path, follow=True)).ino)
 
     # --- files -------------------------------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -131,7 +132,7 @@ async def _shared(cluster: Cluster, parts: Parts, root: str, background: trio.Nu
     if root.strip("/"):
         top = await walker.inode(ROOT_CREDENTIALS, root)
         walker = Walker(vfs, core, watch, top.ino, MountPaths(mounts, cluster.nodes, root))
-    ranges = FileRanges(core.handles, vfs.statfs, vfs.attributes.getattr)
+    ranges = FileRanges(core.handles, partial(vfs.statfs, only_pool=True), vfs.attributes.getattr)
     return Shared(
         vfs,
         core.metadata,

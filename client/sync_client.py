@@ -128,8 +128,8 @@ class Client:
     def filesystem_id(self) -> str:
         return self._call(AsyncClient.filesystem_id)
 
-    def statfs(self) -> FsStat:
-        return self._call(AsyncClient.statfs)
+    def statfs(self, path: Path = "/") -> FsStat:
+        return self._call(AsyncClient.statfs, path)
 
     # --- files -------------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from shoalfs.csi.snapshots import Snapshots
 from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.csi.volumes import VolumeRecord, Volumes
 from shoalfs.host.operator_calls import ask_status
-from shoalfs.mds.messages import TargetState
+from shoalfs.mds.messages.pool_space import space_of
 
 log: Final = logging.getLogger("shoal.csi")
 
@@ -235,9 +235,8 @@ class Controller:
             pool = next((pool for pool in status.map.pools if pool.name == name), None)
             if pool is None:
                 return 0
-            usable = {t.id for t in status.map.targets if pool.uses(t) and t.state is not TargetState.OUT}
-            free_bytes = sum(max(0, u.capacity_bytes - u.used_bytes) for u in status.usage if u.target in usable)
-            return min(free_bytes * pool.data // pool.replicas, await volumes.room_bytes())
+            space = space_of(pool, status.map.targets, {usage.target: usage for usage in status.usage}.get)
+            return min(space.available_bytes, await volumes.room_bytes())
 
         return m.Capacity(self._with_volumes(work))
 

@@ -16,6 +16,7 @@ import os
 import secrets
 import stat
 from contextlib import suppress
+from pathlib import PurePosixPath
 from typing import Final
 
 import msgspec
@@ -187,12 +188,14 @@ class Volumes:
         await self._quotas.set(os.fsencode(volume_id), limits)
 
     async def room_bytes(self) -> int:
-        """What a quota of the directory of all volumes leaves."""
-        if not await self._files.exists(self._root):
-            return LIMIT_MAX
-        status = await self._quotas.get(os.fsencode(self._root))
-        limit_bytes = None if status.quota is None else status.quota.limits.size_bytes
-        return LIMIT_MAX if limit_bytes is None else max(0, limit_bytes - status.usage.size_bytes)
+        """What the quotas at and above the directory of all volumes leave."""
+        room_bytes, root = LIMIT_MAX, PurePosixPath(self._root)
+        for path in map(os.fsencode, (root, *root.parents)):
+            if await self._files.exists(path):
+                status = await self._quotas.get(path)
+                if status.quota is not None and (limit_bytes := status.quota.limits.size_bytes) is not None:
+                    room_bytes = min(room_bytes, max(0, limit_bytes - status.usage.size_bytes))
+        return room_bytes
 
     async def delete(self, volume_id: str, record: VolumeRecord) -> None:
         """Take the volume away; :meth:`sweep` removes its files. Its new name differs from those of earlier volumes of

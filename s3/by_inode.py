@@ -87,7 +87,7 @@ async def upwards(files: AsyncClient, directory: int) -> list[int]:
 
 
 async def free_bytes(files: AsyncClient, directory: int) -> int:
-    """The least that the cluster, or a quota at or above the directory, has left. Raises OSError."""
+    """The least that its pool, or a quota at or above the directory, has left. Raises OSError."""
     with os_errors():
         return (await files.shared.vfs.statfs(InodeId(directory))).free_bytes
 

@@ -137,9 +137,10 @@ class MountClient(AsyncClient):
             raise OSError(errno.EOPNOTSUPP, "the mount runs an older release: mount it again") from None
         return f"{found.cluster_id.hex()}-{ROOT_INODE if top else found.inode.ino}"
 
-    async def statfs(self) -> m.FsStat:
-        """What df(1) shows for the root of the client."""
-        found = await self._at(b"/" + b"/".join(self._tree.branches[0].prefix), os.statvfs)
+    async def statfs(self, path: Path = "/") -> m.FsStat:
+        """The root of the client may lie above its mounts. Then the first of them answers for it."""
+        is_root = os.fsencode(path) == b"/"
+        found = await self._at(b"/" + b"/".join(self._tree.branches[0].prefix) if is_root else path, os.statvfs)
         return m.FsStat(
             capacity_bytes=found.f_blocks * found.f_frsize,
             free_bytes=found.f_bavail * found.f_frsize,

@@ -386,7 +386,7 @@ def _handlers(
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks
-    ranges = FileRanges(mount.handles, vfs.statfs, vfs.attributes.getattr, mapped)
+    ranges = FileRanges(mount.handles, partial(vfs.statfs, only_pool=True), vfs.attributes.getattr, mapped)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always

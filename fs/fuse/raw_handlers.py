@@ -211,7 +211,7 @@ class NativeOps:
         return wire.statx(self._vfs.outsiders.shown(seen, request.uid), min(self._timeouts.attr_s, left_s))
 
     async def _statfs(self, request: wire.Request) -> bytes:
-        """pyfuse3 does not say for which inode, and that decides which quotas apply."""
+        """pyfuse3 does not say for which inode, and that decides which pool and quotas apply."""
         return wire.statfs(await self._vfs.statfs(self._ino(request.ino)))
 
     # --- directories -------------------------------------------------------------------------------------------------

@@ -16,14 +16,14 @@ _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
 
 
 class FileRanges:
-    """``usage`` returns the free space of the pool. ``look`` requests the attributes of a file, so that writes of other
+    """``usage`` returns the space of a file's pool. ``look`` requests the attributes of a file, so that writes of other
     clients are committed and known. The kernel does that before a read, but not before these calls. ``mapped`` None:
     this client has no kernel."""
 
     def __init__(
         self,
         handles: OpenHandles,
-        usage: Callable[[], Awaitable[FsStat]],
+        usage: Callable[[InodeId], Awaitable[FsStat]],
         look: Callable[[InodeId], Awaitable[Inode]],
         mapped: MappedPages | None = None,
     ) -> None:
@@ -39,7 +39,7 @@ class FileRanges:
         if mode & ~_KNOWN:
             raise PosixError(errno.EOPNOTSUPP)
         if not mode & _HOLE:
-            usage = await self._usage()
+            usage = await self._usage(handle.file.ino)
             if usage.capacity_bytes and length_bytes > usage.free_bytes:
                 raise PosixError(errno.ENOSPC)
         handle.check_locks()

@@ -13,8 +13,11 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from stat import S_ISDIR
 
+import trio
+
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import HEARTBEAT_MS, STATFS_ABOVE_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
@@ -218,9 +221,19 @@ class Vfs:
             return False
         return True
 
-    async def statfs(self, ino: InodeId | None = None) -> m.FsStat:
-        """The space of the cluster, or what the quotas above ``ino`` leave of it."""
-        return (await self._metadata.read(m.STATFS, m.StatFs(ino or InodeId(0)))).body
+    async def statfs(self, ino: InodeId, *, only_pool: bool = False) -> m.FsStat:
+        """The space of its pool, within the quotas above it. This waits for no commit: a new inode has the pool and
+        the quotas of its directory."""
+        path = [ino]
+        while (path[-1] in self._pending or self._pending.has_changed(path[-1])) and len(path) <= STATFS_ABOVE_MAX:
+            if (inode := self._metadata.known(path[-1])) is None or inode.parent in path:
+                break
+            path.append(inode.parent)
+        # A leader of 0.6.0 applies the quotas of ``ino`` in any case, and ignores ``above``.
+        request = m.StatFs(InodeId(0), tuple(path), only_pool) if only_pool else m.StatFs(ino, tuple(path[1:]))
+        while (found := (await self._metadata.read(m.STATFS, request)).body).is_early:  # noqa: ASYNC110 - it polls
+            await trio.sleep(HEARTBEAT_MS / 4000)
+        return found
 
     # --- directories -------------------------------------------------------------------------------------------------
 

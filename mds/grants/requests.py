@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX, TIME_NS_MAX
+from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX, STATFS_ABOVE_MAX, TIME_NS_MAX
 from shoalfs.base.method import AnyMethod, Message
 from shoalfs.base.snapshot_numbers import original
 from shoalfs.mds import messages as m
@@ -215,7 +215,8 @@ def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
 
 
 def _statfs(reach: Reach, request: m.StatFs) -> m.StatFs:
-    return request if reach.covering(reach.find(request.ino)) else m.StatFs()
+    covered = (ino for ino in (request.ino, *request.above[:STATFS_ABOVE_MAX]) if reach.covering(reach.find(ino)))
+    return replace(request, ino=next(covered, _NO_INODE), above=())
 
 
 def _get_usage(reach: Reach, request: m.GetUsage) -> Any:

@@ -57,7 +57,7 @@ from shoalfs.mds.query.stored_replies import (
     StoredListings,
     StoredMutated,
 )
-from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, within_quotas
+from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, statfs
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -676,9 +676,8 @@ class MdsService:
     # --- operators ---------------------------------------------------------------------------------------------------
 
     def _statfs(self, txn: ReadTxn, request: m.StatFs) -> m.FsStat:
-        index = self._state.map_index(txn)
-        whole = reads.statfs(txn, lambda pool: self._state.targets.space(index, pool, self._now_ms()))
-        return within_quotas(txn, request.ino, whole, time.time_ns())
+        space_of = partial(self._state.targets.space, self._state.map_index(txn), now_ms=self._now_ms())
+        return statfs(txn, request, space_of, time.time_ns(), is_store_full=self._batcher.is_full())
 
     def status_if_leading(self) -> m.MdsStatus | None:
         """The answer to STATUS without waiting, so also of a leader that is about to learn that it was replaced."""

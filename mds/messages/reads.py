@@ -284,9 +284,12 @@ class XattrNames(Message, frozen=True):
 
 
 class StatFs(Message, frozen=True):
-    """The capacity of the root's pool, after its redundancy; or that of the quotas of the directories above ``ino``."""
+    """The space of the pool of ``ino``, after its redundancy, within the quotas above it. ``above``: directories to
+    take its place if it is not committed yet, the nearest first. Without any of them: the root's pool."""
 
     ino: InodeId = InodeId(0)
+    above: tuple[InodeId, ...] = ()
+    only_pool: bool = False  # quotas do not count
 
 
 class FsStat(Message, frozen=True):
@@ -294,7 +297,8 @@ class FsStat(Message, frozen=True):
     free_bytes: int
     inodes: int
     inodes_free: int
-    withheld_bytes: int = 0  # of a quota: not used, and yet not free, because an outer quota or the pool has less
+    withheld_bytes: int = 0  # not used, and yet not free: reserves, or what an outer quota or the pool lacks
+    is_early: bool = False  # the leader is new, and counts targets as full that have yet to report
 
 
 class GetMap(Message, frozen=True):

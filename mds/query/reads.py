@@ -30,7 +30,7 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.history.view import WithSnapshots
-from shoalfs.mds.query import listings, scans
+from shoalfs.mds.query import listings
 from shoalfs.mds.query import usage as usages
 from shoalfs.mds.query.stored_replies import (
     StoredFetched,
@@ -44,7 +44,6 @@ from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 LOOKUP_BATCH_MAX: Final = 1_000
 
-INODES_MAX = 1 << 48  # of one shard
 _ITEM_BYTES = 32  # of an encoded inode in a list, besides its name
 _EXTENT_BYTES = 80
 _EXTENTS_MAX = LISTING_BYTES_MAX // _EXTENT_BYTES
@@ -379,15 +378,6 @@ def takes_commit_times(txn: ReadTxn) -> bool:
 
 def takes_promises(txn: ReadTxn) -> bool:
     return PROMISES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsStat:
-    """Space in the root's pool. ``space_of``: capacity and free bytes of a pool's targets."""
-    pool = records.POOL.require(txn, keys.pool(inodes.load(txn, ROOT_INODE).pool))
-    capacity_bytes, free_bytes = space_of(pool)
-    count = scans.counts(txn).inodes
-    fits = (pool.data * capacity_bytes // pool.replicas, pool.data * free_bytes // pool.replicas)
-    return m.FsStat(*fits, count, INODES_MAX - count)
 
 
 def pool_users(txn: ReadTxn, request: m.ListPoolUsers) -> m.PoolUsers:

@@ -1,19 +1,25 @@
 """Reads of usage and quotas. Each takes a few rows, whatever is below a directory. Pure."""
 
 import errno
+from collections.abc import Callable
 from itertools import islice
 
 import msgspec
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import NAME_BYTES_MAX
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX, STATFS_ABOVE_MAX
+from shoalfs.base.snapshot_numbers import original
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.insight import USAGES_LISTED_MAX, EntryUsage, ListUsage, UsageListing
+from shoalfs.mds.messages.pool_space import Space
 from shoalfs.mds.model import inline, permission, quota, usage
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+
+INODES_MAX = 1 << 48  # of one shard
 
 
 def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
@@ -94,15 +100,28 @@ def _exists(txn: ReadTxn, account: m.Account) -> bool:
     return inode is not None and inode.nlink > 0
 
 
-def within_quotas(txn: ReadTxn, ino: InodeId, whole: m.FsStat, now_ns: int) -> m.FsStat:
-    """What statfs(2) says at this inode; ``whole``: where no quota applies. Size and use are those of the nearest
-    directory with a limit, a hard one if it has both. Free is the least that any directory above, or the pool, has
-    left."""
-    inode = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX and usage.has_quotas(txn) else None
-    if inode is None:
+def statfs(
+    txn: ReadTxn, request: m.StatFs, space_of: Callable[[m.Pool], Space], now_ns: int, *, is_store_full: bool = False
+) -> m.FsStat:
+    """What statfs(2) says at an inode: the space of its pool, within the quotas above it."""
+    inos = (original(ino) for ino in (request.ino, *request.above[:STATFS_ABOVE_MAX]) if 0 < ino <= keys.U64_MAX)
+    inode = next(filter(None, (records.INODE.load(txn, keys.inode(ino)) for ino in inos)), None)
+    pool = None if inode is None else records.POOL.load(txn, keys.pool(inode.pool))
+    space = space_of(pool or records.POOL.require(txn, keys.pool(inodes.load(txn, ROOT_INODE).pool)))
+    count = scans.counts(txn).inodes
+    free_bytes, inodes_free = (0, 0) if is_store_full else (space.available_bytes, INODES_MAX - count)
+    withheld_bytes = space.unused_bytes - free_bytes
+    whole = m.FsStat(space.capacity_bytes, free_bytes, count, inodes_free, withheld_bytes, space.lacks_reports)
+    if inode is None or request.only_pool or not usage.has_quotas(txn):
         return whole
+    return _within_quotas(txn, inode, whole, now_ns)
+
+
+def _within_quotas(txn: ReadTxn, inode: m.Inode, whole: m.FsStat, now_ns: int) -> m.FsStat:
+    """Size and use are those of the nearest directory with a limit, a hard one if it has both. Free is the least that
+    any directory above, or the pool, has left."""
     found, limits_files = whole, False
-    for key in reversed(usage.upwards(txn, ino if inode.is_dir else inode.parent)):
+    for key in reversed(usage.upwards(txn, inode.ino if inode.is_dir else inode.parent)):
         if (limited := usage.quota_of(txn, key)) is None:
             continue
         used, limits = usage.load(txn, key), limited.limits

@@ -14,6 +14,7 @@ from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_pg
 from shoalfs.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ABSENCE_REPORT_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
+from shoalfs.mds.messages.pool_space import Space, space_of
 
 GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet confirmed, which takes two heartbeats
 _REWIND_CHUNKS_MAX = 1_000  # so few are looked at again in each pass
@@ -54,7 +55,7 @@ class TargetTable:
         self._failed: set[TargetId] = set()  # Invariant: those whose usage says so
         self._since_ms = 0
         self._registered_ms: dict[TargetId, int] = {}  # with this leader
-        self._spaces: dict[PoolId, tuple[int, int, tuple[int, int]]] = {}  # of which epoch, until when
+        self._spaces: dict[PoolId, tuple[int, int, Space]] = {}  # of which epoch, until when
 
     def lead(self, now_ms: int) -> None:
         """Leadership begins: no target counts as lost yet."""
@@ -104,21 +105,17 @@ class TargetTable:
         """Whether any target has reported to be so full."""
         return any(100 * usage.used_bytes >= percent * usage.capacity_bytes for usage in self._usage.values())
 
-    def space(self, index: MapIndex, pool: Pool, now_ms: int) -> tuple[int, int]:
-        """Capacity and free bytes of the targets that the pool uses, at most a heartbeat old. A target that is out does
-        not count; one that has not reported yet counts as full."""
+    def space(self, index: MapIndex, pool: Pool, now_ms: int) -> Space:
+        """At most a heartbeat old. Missing reports are expected only while the leadership is new."""
         known = self._spaces.get(pool.id)
         if known is not None and known[0] == index.epoch and now_ms < known[1]:
             return known[2]
-        capacity_bytes = free_bytes = 0
-        for target in index.targets.values():
-            if target.state is not TargetState.OUT and pool.uses(target):
-                usage = self._usage.get(target.id)
-                capacity_bytes += (usage or target).capacity_bytes
-                free_bytes += max(0, usage.capacity_bytes - usage.used_bytes) if usage else 0
+        space = space_of(pool, index.targets.values(), self._usage.get)
+        if self.led_ms(now_ms) >= TARGET_DOWN_MS:
+            space = space._replace(lacks_reports=False)
         until_ms = now_ms + min(HEARTBEAT_MS, len(index.targets) // _SUMMED_PER_MS)
-        self._spaces[pool.id] = index.epoch, until_ms, (capacity_bytes, free_bytes)
-        return capacity_bytes, free_bytes
+        self._spaces[pool.id] = index.epoch, until_ms, space
+        return space
 
     def answers(self, target: TargetId, now_ms: int) -> bool:
         """Whether the target has sent a heartbeat recently, and is in service."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import PATIENT, Cluster, require_fuse, shoal, wait_until
 from harness.users import run_as
 from harness.waits import sync
 from shoalfs.mds.leader.quota_leases import TIGHT_BYTES
@@ -129,6 +129,25 @@ def test_df_shows_the_nearest_size_and_the_least_rest(limited, top):
     assert [int(number) for number in row.split()] == [6 * MIB, MIB, 3 * MIB, 1_000, 4]
     with refused(), open(top / "inner/c", "wb") as file:
         os.posix_fallocate(file.fileno(), 0, 4 * MIB)
+
+
+def test_df_and_fallocate_go_by_the_directory_even_before_its_commit(limited, top):
+    limited.run("pool", "create", "single", "--replicas", 1, "--state", limited.state)
+    for name in ("single", "small"):
+        (top / name).mkdir()
+    limited.run("pool", "use", "single", top / "single")
+    quota(limited, "set", top / "small", "--size", "1GiB")
+    there, doubled = limited.mount("patient", program=(PATIENT,)) / top.name, shutil.disk_usage(top)
+    for number in range(30):  # it soon makes them without the leader
+        for name in ("single", "small"):
+            (there / f"{name}/{number}/deep").mkdir(parents=True)
+        assert shutil.disk_usage(there / f"single/{number}/deep").total > 1.5 * doubled.total
+        assert shutil.disk_usage(there / f"small/{number}/deep").total == 1024 * MIB
+    limited.umount("patient")
+    with open(top / "single/file", "wb") as fits, open(top / "file", "wb") as too_large:
+        os.posix_fallocate(fits.fileno(), 0, doubled.free * 3 // 2)
+        with pytest.raises(OSError, match="No space left"):
+            os.posix_fallocate(too_large.fileno(), 0, doubled.free * 3 // 2)
 
 
 def test_tree_that_is_moved_leaves_both_right_and_is_refused_if_it_does_not_fit(limited, top):

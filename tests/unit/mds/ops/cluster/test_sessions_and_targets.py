@@ -22,7 +22,7 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.cluster.placement import PGS_PER_TARGET
 from shoalfs.mds.messages import TargetState
-from shoalfs.mds.query import reads, scans
+from shoalfs.mds.query import scans, usage
 from shoalfs.mds.redundancy.target_table import TargetTable
 
 E = errno
@@ -282,16 +282,23 @@ def test_statfs(md):
     table.report(m.TargetReport(TargetId(1), 1, 1000, 400, 0), 0)
     table.report(m.TargetReport(TargetId(2), 1, 1000, 1200, 0), 0)
 
-    def statfs():
-        return md.read(reads.statfs, lambda pool: table.space(MapIndex(md.map()), pool, 0))
+    def space_of(pool):
+        return table.space(MapIndex(md.map()), pool, 0)
+
+    def statfs(is_full=False):
+        return md.read(lambda txn, asked: usage.statfs(txn, asked, space_of, 0, is_store_full=is_full), m.StatFs())
 
     stat = statfs()
-    assert (stat.capacity_bytes, stat.free_bytes) == ((1000 + 1000 + 100) // 2, 300)
+    assert (stat.capacity_bytes, stat.free_bytes, stat.withheld_bytes) == ((1000 + 1000 + 100) // 2, 0, 300)
+    assert stat.is_early, "the third has not reported"
+    table.report(m.TargetReport(TargetId(3), 1, 100, 0, 0), 0)
+    assert (statfs().free_bytes, statfs().is_early) == (98, False)
+    assert (statfs(is_full=True).free_bytes, statfs(is_full=True).inodes_free) == (0, 0)
     assert stat.inodes == 1
     md.do(m.SetTarget(TargetId(2), "object"), session=0)
     assert statfs().capacity_bytes == (1000 + 100) // 2, "no file of the root begins in an object store"
     state(md, 1, TargetState.OUT)
-    assert statfs().free_bytes == 0
+    assert statfs().capacity_bytes == 100 // 2
 
 
 # --- groups -------------------------------------------------------------------------------------------------
