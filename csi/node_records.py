@@ -50,7 +50,7 @@ class NodeRecords:
             return msgspec.json.decode(path.read_bytes(), type=NodeRecord)
         except FileNotFoundError:
             return NodeRecord()
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             log.warning(
                 "%s: damaged, so the arguments of existing mounts of %s are not checked: %s", path, volume_id, error
             )

@@ -120,7 +120,8 @@ file; [the set-up by hand](../operations/own_pki.md#configuration) has an exampl
 
 One TOML file can serve all machines: each process reads the tables that it needs. An option of a command wins over the
 file, the file over the default. `--config FILE` or the variable `SHOAL_CONFIG` names the file. Unknown keys and wrong
-values are refused. `shoal config check FILE` finds mistakes without starting anything; `shoal config show --origin`
+values are refused, as are files beyond 1 MiB, keys of more than 16 dotted parts, and deeper nesting than that.
+`shoal config check FILE` finds mistakes without starting anything; `shoal config show --origin`
 prints every value, and where it comes from.
 
 - A size is a number of bytes, or text: `"64KiB"`, `"4MiB"`, `"1GiB"`.

@@ -204,7 +204,7 @@ class StateDir:
             return None if may_be_blank and not content.strip(b"\0") else msgspec.json.decode(content, type=kind)
         except FileNotFoundError:
             return None
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             raise UserError(f"state: {path}: damaged ({error}): remove it") from error
 
     def _write(self, path: str, value: msgspec.Struct) -> None:

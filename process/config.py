@@ -43,6 +43,7 @@ from shoalfs.base.limits import (
     TARGETS_PER_SERVER_MAX,
 )
 from shoalfs.base.user_files import read_text
+from shoalfs.process import toml_limits
 from shoalfs.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
 from shoalfs.process.config_values import Address as Address
 from shoalfs.process.config_values import ByteSize as ByteSize
@@ -439,12 +440,12 @@ def _with_known_nodes(config: Config) -> Config:
 def parse(tables: Mapping[str, Any], origin: str) -> Config:
     """The configuration in ``tables``. Raises UserError: ``origin``, the path in it, the remedy."""
     for wrong, known in _unknown_keys(tables, inspect.type_info(Config), ""):
-        raise UserError(f"configuration: {origin}: {wrong}: unknown key{_suggestion(wrong, known)}")
+        raise UserError(f"configuration: {origin}: {_short(wrong)}: unknown key{_suggestion(_short(wrong), known)}")
     try:
         chosen = _with_choices(tables, inspect.type_info(Config), "")
         return msgspec.convert(chosen, Config, dec_hook=_decode_custom, str_keys=True)
     except msgspec.ValidationError as error:
-        raise UserError(f"configuration: {origin}: {_explain(str(error))}") from error
+        raise UserError(f"configuration: {origin}: {_explain(_short(str(error)))}") from error
 
 
 def by_key(config: Config) -> dict[str, Any]:
@@ -466,13 +467,14 @@ def render(tables: Mapping[str, Mapping[str, object]]) -> str:
 def read_tables(path: str) -> dict[str, Any]:
     """The contents of the file, not validated. Raises UserError."""
     try:
-        return tomllib.loads(read_text(path))
+        toml_limits.check(text := read_text(path))
+        return tomllib.loads(text)
     except FileNotFoundError:
         raise UserError(f"configuration: {path}: no such file: create it, or leave --config out") from None
     except OSError as error:
         raise UserError(f"configuration: {path}: {error.strerror}: make it a readable file") from error
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise UserError(f"configuration: {path}: not valid TOML: {error}") from error
+    except tomllib.TOMLDecodeError as error:
+        raise UserError(f"configuration: {path}: not valid TOML: {_short(str(error))}") from error
     except ValueError as error:
         raise UserError(f"configuration: {path}: {error}") from error
 
@@ -509,6 +511,11 @@ def _unknown_keys(value: object, kind: inspect.Type, at: str) -> Iterator[tuple[
     elif isinstance(kind, inspect.VarTupleType) and isinstance(value, list):
         for index, inner in enumerate(value):
             yield from _unknown_keys(inner, kind.item_type, f"{at}[{index}]")
+
+
+def _short(text: str) -> str:
+    """For a message that quotes a key or value of any length."""
+    return text if len(text) <= 600 else f"{text[:400]}...{text[-100:]}"
 
 
 def _suggestion(wrong: str, siblings: list[str]) -> str:

@@ -15,6 +15,7 @@ name. Secrets are handed to the client of the store only; no error text has one 
 import configparser
 import http.client
 import os
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -26,6 +27,8 @@ import msgspec
 from shoalfs.base.user_files import read_text
 from shoalfs.chunkserver.objects.bucket import StoreAway
 
+_INI_LINES_MAX: Final = 10_000
+_INI_LINE_CHARS_MAX: Final = 16_384  # a session token has a few thousand
 _ASK_S: Final = 5.0
 _AGAIN: Final = timedelta(minutes=10)  # after this time files are read again
 _ANSWER_BYTES_MAX: Final = 1 << 16
@@ -90,7 +93,7 @@ def ini_section(path: str, name: str) -> Mapping[str, str]:
     file."""
     parser = configparser.ConfigParser(interpolation=None, inline_comment_prefixes=("#", ";"))
     try:
-        parser.read_file(_unindented(read_text(path)))
+        parser.read_file(_unindented(_within_limits(read_text(path))))
     except OSError as error:
         raise StoreAway(f"{path}: the credentials cannot be read: {error.strerror}") from error
     except ValueError as error:
@@ -103,6 +106,18 @@ def ini_section(path: str, name: str) -> Mapping[str, str]:
         raise StoreAway(f"{path}: not a file of credentials: line {line}: {expected}") from None
     section: Mapping[str, str] = next((parser[one] for one in (name, f"profile {name}") if one in parser), {})
     return {key: value.strip("\"'") for key, value in section.items()}
+
+
+def _within_limits(text: str) -> str:
+    """The time of configparser grows with the square of the wrong lines, of the blanks in a row, and of the comment
+    signs in a line. Raises ValueError."""
+    lines = text.split("\n")
+    if len(lines) > _INI_LINES_MAX:
+        raise ValueError(f"more than {_INI_LINES_MAX} lines")
+    for number, line in enumerate(lines, 1):
+        if len(line) > _INI_LINE_CHARS_MAX:
+            raise ValueError(f"line {number} has more than {_INI_LINE_CHARS_MAX} characters")
+    return re.sub(r"(?<=\S)[^\S\n]{16,}", " ", text)  # such a run only aligns a value or a comment
 
 
 def _unindented(text: str) -> Iterator[str]:

@@ -60,7 +60,7 @@ class AddedTargets:
             return ()
         try:
             return msgspec.json.decode(read_file(self._disk, self.path, _FILE_BYTES_MAX), type=_Contents).targets
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             raise UserError(
                 f"{self.path}: invalid contents ({error}): correct the file, or remove it and add the targets again"
             ) from error

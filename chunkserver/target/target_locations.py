@@ -123,7 +123,7 @@ class TargetLocations:
             return ()
         try:
             return msgspec.json.decode(data, type=_Contents).places
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             raise UserError(
                 f"{self._path}: invalid contents ({error}): mount all its disks, then remove the file"
             ) from error

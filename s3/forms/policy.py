@@ -79,7 +79,7 @@ def verify(claimed: FormClaim, secret: str, fields: Mapping[str, str], now: floa
         document = msgspec.json.decode(base64.b64decode(b"".join(signed.split()), validate=True), type=_Document)
         end = datetime.fromisoformat(document.expiration)
         end_s = (end if end.tzinfo else end.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, OverflowError, msgspec.DecodeError) as error:
+    except (ValueError, OverflowError, RecursionError, msgspec.DecodeError) as error:
         raise S3Error(Code.InvalidPolicyDocument, f"The policy cannot be read: {error}.") from error
     if end_s < now:
         raise S3Error(Code.AccessDenied, "The policy has expired.", details=signatures.server_time(now))

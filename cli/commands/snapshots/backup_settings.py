@@ -46,7 +46,7 @@ def decode(data: bytes) -> Settings:
     """Raises ShoalError."""
     try:
         return msgspec.json.decode(data, type=Settings)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise ShoalError(f"backup: its {FILE} is damaged ({error}): use `restic restore`, or another --id") from error
 
 

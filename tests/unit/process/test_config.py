@@ -228,3 +228,34 @@ def test_how_copies_are_sent_is_an_option_of_the_mount():
     assert mount_options(chosen, "/mnt").of_parts.replication == "chain"
     with pytest.raises(UserError, match="replication"):
         load(None, parse_options("replication=ring"))
+
+
+DOTTED = ".".join("a" * 100_000)
+OVERSIZED = {
+    "key": (f"{DOTTED} = 1", "line 1: a key has more than 16 dotted parts"),
+    "table": (f"# it's\n[{DOTTED}]", "line 2: a key has more"),
+    "list of tables": (f"[[{DOTTED}]]", "dotted parts"),
+    "inline table": (f'a = {{b = "#\\"", c = """\n"""", {DOTTED} = 1}}', "dotted parts"),
+    "quoted parts": ("\"=\" . ',' . " * 50_000 + "a = 1", "dotted parts"),
+    "nested lists": ("a = " + "[" * 100_000, "nested more than"),
+    "nested tables": ("a = " + "{a=" * 100_000, "nested more than"),
+    "number": ("[mount]\ndirty_bytes = 0x" + "f" * 100_000, "more than 1000 characters"),
+    "many values": ("a = [" + "1," * 400_000 + "]", "more than 100000 keys"),
+    "quoted key": (f'"{DOTTED}" = 1', "unknown key"),
+    "value": (f'[mount]\ndirty_bytes = "{DOTTED}"', "mount.dirty_bytes: expected a size"),
+}
+
+
+@pytest.mark.parametrize(("text", "words"), OVERSIZED.values(), ids=OVERSIZED)
+def test_oversized_toml_is_refused_in_a_short_line(tmp_path, text, words):
+    (path := tmp_path / "shoal.toml").write_text(text)
+    with pytest.raises(UserError, match=words) as caught:
+        load(str(path))
+    assert len(str(caught.value)) < 1000
+
+
+@pytest.mark.parametrize("quote", ['"', "'", '"""', "'''"])
+def test_strings_and_comments_count_for_no_limit(tmp_path, quote):
+    subdir = "/" + "a.[{" * 40
+    (path := tmp_path / "shoal.toml").write_text(f"mount.subdir = {quote}{subdir}{quote}  # {subdir}\n# {subdir}")
+    assert load(str(path)).mount.subdir == subdir
