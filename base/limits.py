@@ -160,6 +160,7 @@ GARBAGE_GRACE_MS_DEFAULT: Final = 900_000  # more than 2 session TTLs: readers w
 
 # --- chunkserver -----------------------------------------------------------------------------------------------------
 STATFS_ABOVE_MAX: Final = 64  # uncommitted directories that a STATFS names
+RESERVE_PARTS: Final = 1_000_000  # in half of a pool's reserves: the unit of extra shares
 TARGET_FULL_PERCENT: Final = 98  # PUT is refused beyond; the rest is for the reserve, deletions and the index
 QUOTA_CREDIT_BYTES: Final = 128 * MIB  # that one client may have uncommitted while any quota is set
 TARGETS_PER_SERVER_MAX: Final = 64

@@ -3,7 +3,7 @@
 A write that it does not cover waits for its own commit, and returns the error.
 
 * **A pool.** Each target keeps a reserve that only promised bytes may use. Half of it is divided among the sessions
-  that write; the other half is for sessions that begin, and for uneven placement. A share bounds all uncommitted bytes
+  that write; the rest is for extra shares, new sessions and uneven placement. A share bounds all uncommitted bytes
   of its client. It ends when the leader reports the pool as full, or when a chunk has found no room, until one has.
 * **The metadata store.** Nothing is covered while the leader reports it as full. It takes what was accepted before.
 * **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
@@ -21,6 +21,7 @@ from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_FILE_MAX, QUOTA_CREDIT_BYTES, reserve_bytes
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
+from shoalfs.fs.data.pool_share import PoolShare
 from shoalfs.mds import messages as m
 
 _ALL: Final = 1 << 62
@@ -34,6 +35,7 @@ class Reservation:
         self.on_shortage: Callable[[], None] = lambda: None
         self._metadata = metadata
         self._budget = budget
+        self.share: Final = PoolShare(budget)
         self._refused: set[PoolId] = set()
         self._reserves: dict[PoolId, int] = {}  # in bytes of files, for the map of ``_epoch``
         self._epoch = -1
@@ -73,7 +75,11 @@ class Reservation:
             return _ALL
         if self._epoch != map_.epoch:
             self._epoch, self._reserves = map_.epoch, {one.id: _reserve_bytes(map_, one) for one in map_.pools}
-        return self._reserves.get(pool, 0) // (2 * room.sharers)
+        return self.share.size_bytes(room, pool, self._reserves.get(pool, 0) // 2)
+
+    def report_extra(self) -> tuple[int, int]:
+        """For a renewal: the extra share that this client wants, and the one that it holds."""
+        return self.share.report(self._metadata.room, self._budget.used_bytes + self.aside_bytes)
 
     def refused(self, pool: PoolId) -> None:
         """A chunk has found no room outside of the reserves."""

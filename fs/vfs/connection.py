@@ -68,6 +68,7 @@ class Dispatcher:
             read_bytes=lambda: Sources.counted(self.parts.core.files.counters).chunk_bytes if self.parts else 0,
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
             reserves=lambda: self.parts.reserves if self.parts else False,
+            extra=lambda: self.parts.core.files.reservation.report_extra() if self.parts else (0, 0),
             lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
 
@@ -120,4 +121,5 @@ async def connect(
         cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None
         chunks = ChunkClient(network, session.permits, cache)
         calls.parts = parts = make_parts(session, chunks)
+        parts.core.files.reservation.share.on_need = session.renew_soon
         yield Connection(parts, calls)

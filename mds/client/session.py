@@ -140,6 +140,7 @@ class SessionOwner:
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
     reserves: Callable[[], bool] = bool  # likewise
     lost: Callable[[], int] = int  # likewise
+    extra: Callable[[], tuple[int, int]] = lambda: (0, 0)  # ``extra_wanted`` and ``extra_held``
 
     def report(self) -> Renew:
         """What a new leader has to know, without the session."""
@@ -183,6 +184,7 @@ class MdsClient:
         self._reopening = trio.Lock()
         self._until_close = trio.CancelScope()
         self._reserving = trio.Lock()
+        self._pause = trio.CancelScope()  # before the next renewal
         self.outages = Outages(trio.current_time, is_hard=start.is_hard)
         self.permits = Permits()
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
@@ -459,12 +461,17 @@ class MdsClient:
                     log.warning("cannot renew the session, trying again: %s", error)
                     await trio.sleep(1)
 
+    def renew_soon(self) -> None:
+        self._pause.cancel()
+
     async def _renew_until_lost(self) -> None:
         """Returns when there is a new session. Raises ShoalError."""
         session, term = self.session, 0
         report = nothing = Renew(NO_SESSION)
         while session == self.session:
             sent, period_ms = boot_time(), self.ttl_ms // SESSION_RENEWALS_PER_TTL
+            self._pause, (extra_wanted, extra_held) = trio.CancelScope(), self._owner.extra()
+            self.room = msgspec.structs.replace(self.room, extra=min(self.room.extra, extra_wanted))
             renew = msgspec.structs.replace(
                 report,
                 session=session,
@@ -477,6 +484,8 @@ class MdsClient:
                 waits=self.outages.described(),
                 reserves=self._owner.reserves(),
                 lost=self._owner.lost(),
+                extra_wanted=extra_wanted,
+                extra_held=extra_held,
                 locks_lost=self._lost_locks.count,
                 last_locks_lost=self._lost_locks.described(),
             )
@@ -509,7 +518,7 @@ class MdsClient:
             if self.ids.serials != renew.grants:
                 continue  # the leader holds leases back until it knows that
             pause_ms = reply.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
-            with trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
+            with self._pause, trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()
 
     async def close(self) -> None:

@@ -13,11 +13,13 @@ from shoalfs.base.ids import PoolId, SessionId
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, HEARTBEAT_MS, MIB, fill_bytes_max
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.leader.extra_shares import ExtraShares
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.redundancy.target_table import TargetTable
 
 FULL_STORE_BYTES_MAX: Final = 64 * MIB  # of one session's commits while the store is full, whatever they claim
 
+_ROOMY_PERCENT: Final = 10  # of a pool's capacity is available: five to ten times its reserves
 _COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
 
 
@@ -26,7 +28,28 @@ class Reservations:
         self._sharers: set[SessionId] = set()  # may have some that have ended
         self._full_pools: tuple[PoolId, ...] = ()
         self._full_until_ms = 0
+        self._extras = ExtraShares()
+        self._roomy_pools: tuple[PoolId, ...] = ()
+        self._roomy_until_ms = 0
         self._overdrawn: Counter[SessionId] = Counter()
+
+    def in_pools(
+        self, sessions: SessionTable, renewal: m.Renew, index: MapIndex, targets: TargetTable, now_ms: int
+    ) -> m.Room:
+        """The sender's room, as far as pools decide it."""
+        sharers, full = self.sharers(sessions, renewal), self.full_pools(index, targets, now_ms)
+        is_needed = renewal.extra_wanted or renewal.extra_held or self._extras.is_overbooked
+        if is_needed and now_ms >= self._roomy_until_ms:
+            self._extras.drop_ended(sessions)
+            self._roomy_until_ms = now_ms + HEARTBEAT_MS
+            spaces = ((pool.id, targets.space(index, pool, now_ms)) for pool in index.pools.values())
+            self._roomy_pools = tuple(
+                pool for pool, space in spaces if 100 * space.available_bytes > _ROOMY_PERCENT * space.capacity_bytes
+            )
+        extra = self._extras.grant(sessions, renewal, sharers)
+        if self._extras.is_overbooked:
+            full = tuple(pool for pool in index.pools if pool in full or pool not in self._roomy_pools)
+        return m.Room(sharers, full, extra=extra, roomy_pools=self._roomy_pools if extra else ())
 
     def sharers(self, sessions: SessionTable, renewal: m.Renew) -> int:
         """Among how many sessions the reserves are divided, with the sender."""

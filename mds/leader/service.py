@@ -493,12 +493,12 @@ class MdsService:
         sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
-        room = m.Room(
-            self._reservations.sharers(sessions, request),
-            self._reservations.full_pools(self._state.map_index(txn), self._state.targets, self._now_ms()),
-            self._batcher.is_full(),
-            may_have_quotas(txn),
-            self._state.setting(txn, reads.takes_promises),
+        index = self._state.map_index(txn)
+        room = msgspec.structs.replace(
+            self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms()),
+            is_store_full=self._batcher.is_full(),
+            has_quotas=may_have_quotas(txn),
+            takes_promises=self._state.setting(txn, reads.takes_promises),
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(

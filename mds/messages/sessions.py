@@ -66,6 +66,8 @@ class Renew(Message, frozen=True):
     shown_ns: tuple[tuple[InodeId, int], ...] = ()  # like ``writes``: the last running times of the newest directories
     locks_lost: int = 0  # since its start
     last_locks_lost: tuple[str, ...] = ()  # at most LOST_LOCKS_REPORTED_MAX of them, as text for operators
+    extra_wanted: int = 0  # in addition to its equal share of the reserves; see ``Room.extra``
+    extra_held: int = 0  # what it may still be using of earlier ones
 
 
 class Room(Message, frozen=True):
@@ -77,6 +79,8 @@ class Room(Message, frozen=True):
     is_store_full: bool = False
     has_quotas: bool = False
     takes_promises: bool = False  # the cluster knows ``CommitInline.is_promised``, and a step may be a COMMIT_EXTENTS
+    extra: int = 0  # a further share for this session; RESERVE_PARTS would be as much as all equal shares together
+    roomy_pools: tuple[PoolId, ...] = ()  # those in which it applies
 
 
 class Renewed(Message, frozen=True):
