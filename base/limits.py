@@ -161,6 +161,7 @@ GARBAGE_GRACE_MS_DEFAULT: Final = 900_000  # more than 2 session TTLs: readers w
 # --- chunkserver -----------------------------------------------------------------------------------------------------
 STATFS_ABOVE_MAX: Final = 64  # uncommitted directories that a STATFS names
 RESERVE_PARTS: Final = 1_000_000  # in half of a pool's reserves: the unit of extra shares
+FUSE_TIMEOUT_S_MAX: Final = 65_535  # the longest request timeout that a reply to INIT can ask for
 TARGET_FULL_PERCENT: Final = 98  # PUT is refused beyond; the rest is for the reserve, deletions and the index
 QUOTA_CREDIT_BYTES: Final = 128 * MIB  # that one client may have uncommitted while any quota is set
 TARGETS_PER_SERVER_MAX: Final = 64

@@ -33,7 +33,6 @@ from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.locked_files import LockedFiles
 from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
-from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState, ShownStore
@@ -61,6 +60,7 @@ from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, statfs
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
 

@@ -3,12 +3,14 @@
 #include <endian.h>
 #include <string.h>
 #include <sys/param.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 
 #include "transport/native/msgpack.h"
 
 #define PACKED_NIL 0xc0
 #define PACKED_MINUS_ONE 0xff
+#define FILES_PER_LOOK 16 /* at whether a fetch waits for the disk; a shorter one gets no readahead */
 #define KIND_SHIFT 12 /* from S_IFMT to d_type of readdir(3) */
 
 /* --- rows (mds/store/keys.py, mds/store/records.py) --- */
@@ -229,8 +231,19 @@ static void lookup(struct work *work, const struct request *request, size_t at)
         pack_without_content(work, &work->answer->inode);
 }
 
+static long disk_waits(void)
+{
+    struct rusage usage;
+
+    return getrusage(RUSAGE_THREAD, &usage) ? 0 : usage.ru_majflt;
+}
+
+/* A fetch reads ahead once it has waited for the disk. Lookups do not, because their names come in any order. */
 static void fetch(struct work *work, const struct request *request)
 {
+    bool may_read_ahead = request->method == FETCH && request->count >= FILES_PER_LOOK;
+    long waits = may_read_ahead ? disk_waits() : 0;
+    struct windows windows = {0};
     size_t count = 0;
 
     pack_array(&work->control, 1);
@@ -240,6 +253,8 @@ static void fetch(struct work *work, const struct request *request)
         struct packer control = work->control, payload = work->payload;
         struct inode inode;
 
+        if (may_read_ahead && !work->tree.ahead && count % FILES_PER_LOOK == 1 && disk_waits() != waits)
+            work->tree.ahead = &windows;
         if (request->method == LOOKUP_MANY)
             lookup(work, request, count);
         else if (!load_inode(work, request->inos[count], &inode) || !pack_with_content(work, &inode, inode.nlink))
@@ -250,6 +265,7 @@ static void fetch(struct work *work, const struct request *request)
             break;
         }
     }
+    work->tree.ahead = NULL;
     end_array(place, count);
 }
 

@@ -181,7 +181,7 @@ static PyObject *publish(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (slot >= READER_STATES_MAX || page_bytes < PAGE_BYTES || pages > store->map_bytes / page_bytes)
         return PyErr_Format(PyExc_ValueError, "slot %u, with %llu pages of %llu bytes", slot, pages, page_bytes);
     mutex_lock(&store->mutex);
-    store->tree = (struct tree){store->map, page_bytes, pages, root, false};
+    store->tree = (struct tree){store->map, page_bytes, pages, root, false, NULL};
     store->index = index;
     store->slot = slot;
     announce(store);

@@ -21,6 +21,8 @@ from shoalfs.mds.messages.readers import READER_FETCH, READER_LIST, READER_LOOKU
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.store import lmdb_meta
 from shoalfs.mds.store.lmdb_store import Image, LmdbStore
+from shoalfs.mds.store.map_advice import MapAdvice
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.native import loading
 from shoalfs.transport.native.serving import ServerHandle, Serving, Started
 from shoalfs.transport.rpc.connection import Connection
@@ -103,6 +105,7 @@ class NativeReaders(ReadThreads):
         try:
             async with trio.open_nursery() as nursery:
                 self._service.adopter = self
+                nursery.start_soon(self._advise_maps)
                 task_status.started()
                 await self._used.wait()
                 nursery.start_soon(self.keep_collecting)
@@ -113,6 +116,14 @@ class NativeReaders(ReadThreads):
             self.stop()  # a thread that outlasts this can send nothing any more
             for image in self._pinned.values():
                 image.release()
+
+    async def _advise_maps(self) -> None:
+        """Until the store has grown large."""
+        advice = MapAdvice(self._store.data_path)
+        advice.follow(self._store.room().used_bytes)
+        while advice.is_small:
+            await next_period(_REFRESH_S)
+            advice.follow(self._store.room().used_bytes)
 
     async def _follow_store(self, wanted_fd: int) -> Never:
         while True:

@@ -20,6 +20,7 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn
 from shoalfs.transport.rpc.service import Call, Done, Service
 
@@ -81,6 +82,7 @@ class ReaderService:
     ) -> None:
         self._contact_s = contact_s
         self._view = view
+        self._read_ahead = ReadAhead()
 
     def install(self, service: Service) -> None:
         for method, read in _READS.items():
@@ -101,4 +103,6 @@ class ReaderService:
                 raise Declined("this node is cut off from its group, or far behind")
             if not has_applied(txn, request.index):
                 raise Declined(f"this node has yet to apply entry {request.index}")
+            if read is fetch:
+                self._read_ahead.begin(txn, request.inos)
             return read(txn, request)

@@ -2,6 +2,7 @@
 
 #include <endian.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/param.h>
 #include <xxhash.h>
 
@@ -59,11 +60,29 @@ static bool node_at(struct tree *tree, const unsigned char *page, size_t at, str
     return true;
 }
 
+/* Values that were written at the same time usually lie together. */
+static void read_around(const struct tree *tree, uint64_t offset)
+{
+    uint64_t *ends = tree->ahead->ends, first = offset / STORE_WINDOW_BYTES, size = tree->pages * tree->page_bytes;
+    bool is_sequential = first && ends[(first - 1) % WINDOWS_KEPT] == first;
+
+    for (uint64_t window = first; window < first + (is_sequential ? STORE_SEQUENTIAL_WINDOWS : 1); window++) {
+        uint64_t start = window * STORE_WINDOW_BYTES;
+
+        if (start < size && ends[window % WINDOWS_KEPT] != window + 1) {
+            ends[window % WINDOWS_KEPT] = window + 1;
+            madvise((void *)(tree->map + start), MIN(STORE_WINDOW_BYTES, size - start), MADV_WILLNEED);
+        }
+    }
+}
+
 static bool value_of(struct tree *tree, const struct node *node, struct span *value)
 {
     uint64_t page;
 
     *value = (struct span){node->key.at + node->key.size, node->head.number};
+    if (!node->head.flags && tree->ahead)
+        read_around(tree, (uint64_t)(node->key.at - tree->map));
     if (!node->head.flags)
         return value->size <= node->room || fail(tree);
     if (node->head.flags != NODE_OVERFLOWS || node->room < sizeof page)
@@ -71,6 +90,8 @@ static bool value_of(struct tree *tree, const struct node *node, struct span *va
     memcpy(&page, value->at, sizeof page);
     if (page >= tree->pages || sizeof(struct page_head) + value->size > (tree->pages - page) * tree->page_bytes)
         return fail(tree);
+    if (tree->ahead)
+        read_around(tree, page * tree->page_bytes);
     value->at = tree->map + page * tree->page_bytes + sizeof(struct page_head);
     return true;
 }

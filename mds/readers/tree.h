@@ -17,11 +17,18 @@
 
 #define TREE_DEPTH_MAX 32
 #define KEY_BYTES_MAX 511
+#define WINDOWS_KEPT 64
+
+/* The windows of the file that one request has had the kernel read, as mds/store/read_around.py does. */
+struct windows {
+    uint64_t ends[WINDOWS_KEPT]; /* the number of each plus one, at that number modulo WINDOWS_KEPT */
+};
 
 struct tree {
     const unsigned char *map;
     uint64_t page_bytes, pages, root;
     bool failed;
+    struct windows *ahead; /* NULL: only the pages that are needed are read */
 };
 
 struct span {

@@ -518,7 +518,7 @@ def _open_environment(path: str, bytes_max: int) -> lmdb.Environment:
             map_size=capacity.map_bytes(bytes_max, file_bytes),
             sync=False,
             metasync=False,
-            readahead=False,  # rows are read at random: each read would bring dozens of pages
+            readahead=False,  # see map_advice.py
             max_readers=READERS_MAX,
             max_spare_txns=1,
             mode=0o600,

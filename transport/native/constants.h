@@ -24,6 +24,7 @@
 #define PAGE_BYTES 4096
 #define FUSE_IO_BYTES_MAX 1048576
 #define READAHEAD_BYTES_MAX 16777216
+#define FUSE_TIMEOUT_S_MAX 65535
 #define READAHEAD_BYTES_MIN 262144
 #define CHUNK_BYTES_DEFAULT 4194304
 #define FETCH_BATCH_MAX 256
@@ -207,6 +208,10 @@
 /* mds/store/long_values.py */
 #define STORE_PIECES "\377"
 #define STORE_PIECE_BYTES 4080
+
+/* mds/store/read_around.py */
+#define STORE_WINDOW_BYTES 131072
+#define STORE_SEQUENTIAL_WINDOWS 4
 
 /* mds/store/records.py */
 #define DENTRY_FIELD_INO 0

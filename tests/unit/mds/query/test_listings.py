@@ -14,11 +14,11 @@ from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import LISTED_KINDS
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import listings, reads
 from shoalfs.mds.store import keys, read_around, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import readable_rows
 
 
@@ -143,7 +143,7 @@ def test_long_inline_data_is_read_ahead_in_few_runs(md, tmp_path, monkeypatch):
     with md.store.write() as txn:
         for ino, data in contents.items():
             txn.put(keys.inline(ino), data)
-    monkeypatch.setattr(read_around, "_madvise", lambda at, size, _: advised.append(range(at, at + size)))
+    monkeypatch.setattr(read_around, "madvise", lambda at, size, _: advised.append(range(at, at + size)))
     with md.store.read() as txn:
         ReadAhead().begin(txn, [*contents, 999])
     assert len(advised) < 20

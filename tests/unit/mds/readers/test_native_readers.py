@@ -1,8 +1,10 @@
 """The native readers against the one in Python: with random trees, beside a writer, with damage and with bad input."""
 
 import dataclasses
+import mmap
 import os
 import random
+import resource
 from collections import Counter
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -21,7 +23,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages import readers as r
 from shoalfs.mds.readers import native
 from shoalfs.mds.readers.service import ReaderService
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.store import keys, map_advice, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.native.compile import STORE_READS
@@ -259,4 +261,62 @@ async def test_malformed_requests_are_refused_on_a_connection_that_stays(md, mon
 @pytest.mark.long
 @each_sanitizer
 def test_under_sanitizers(tmp_path_factory, sanitizer):
-    run_sanitized(sanitizer, tmp_path_factory.mktemp("san"), [STORE_READS], __file__, "-k", "not sanitizers")
+    run_sanitized(
+        sanitizer,
+        tmp_path_factory.mktemp("san"),
+        [STORE_READS],
+        __file__,
+        "-k",
+        "not sanitizers and not cold_store and not maps_are",
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reader", ["native", "python"])
+async def test_fetch_from_a_cold_store_waits_for_few_pages(tmp_path, monkeypatch, reader):
+    files = 1000
+    monkeypatch.setattr(native, "WAIT_MS", 20_000)
+    monkeypatch.setattr(map_advice, "total_bytes", lambda: 0)  # the store is larger than memory
+    with closing(LmdbStore.open(str(tmp_path / "store"), bytes_max=1 << 28)) as store:
+        md, store.commits_later = Metadata(store), True
+        inos = [md.create(b"%d" % number).ino for number in range(files)]
+        for ino in inos:
+            put(md, keys.inline(ino), bytes(8192))
+        store.commit()
+        map_advice.advise(store.data_path, mmap.MADV_DONTNEED)
+        drop_pages(store.data_path)
+        async with serving(md) as node:
+            await node.native(r.ReaderFetch(0, ()))
+            before = resource.getrusage(resource.RUSAGE_SELF)
+            while inos:
+                reply, _ = await getattr(node, reader)(r.ReaderFetch(md.machine.applied_index, tuple(inos[:256])))
+                del inos[: len(reply.items)]
+            after = resource.getrusage(resource.RUSAGE_SELF)
+    if after.ru_inblock == before.ru_inblock:
+        pytest.skip("the temporary directory is in memory")
+    print(f"{reader}: {after.ru_majflt - before.ru_majflt} major faults for {files} files")
+    assert after.ru_majflt - before.ru_majflt < files // 2, "without readahead, each file takes two"
+
+
+def drop_pages(path):
+    with open(path, "rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+@pytest.mark.long
+async def test_maps_are_random_only_while_the_store_is_large(md, monkeypatch):
+    def are_random():
+        entries = Path("/proc/self/smaps").read_text().split(md.store.data_path)[1:]
+        return ["rr" in entry.partition("VmFlags:")[2].partition("\n")[0].split() for entry in entries]
+
+    monkeypatch.setattr(map_advice, "total_bytes", lambda: 4 << 20)
+    async with serving(md) as node:
+        await node.native(r.ReaderFetch(0, ()))
+        assert are_random() == [False, False]
+        for number in range(150):
+            put(md, keys.inline(md.create(b"%d" % number).ino), bytes(8192))
+        md.store.commit()
+        with trio.fail_after(20):
+            while are_random() != [True, True]:
+                await trio.sleep(0.1)

@@ -1,6 +1,6 @@
 """ReadAhead: has the kernel read the inline data of many files at once.
 
-LMDB's map has no readahead. Where the store is not in memory, the leader would wait for the disk once for each page.
+LMDB's map has no readahead. Where the store is not in memory, a fetch would wait for the disk once for each page.
 """
 
 import resource
