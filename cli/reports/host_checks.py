@@ -20,6 +20,7 @@ from shoalfs.cli.reports.fallbacks import Fallback
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, READY_MADE, Packages, compiler
 from shoalfs.host import kernel_limits, nfs_exports
 from shoalfs.host.mountpoint import IN_CONTAINER
+from shoalfs.host.wait_settings import WaitSettings
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
@@ -58,6 +59,8 @@ class Machine(Protocol):
         """Whether this process, or a setuid fusermount3 that it starts, can have the capability to mount."""
 
     def kernel_release(self) -> str: ...
+
+    def wait_settings(self) -> WaitSettings: ...
 
     def fallbacks(self) -> Iterable[Fallback]: ...
 
@@ -143,6 +146,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     if trouble := machine.mount_right():
         yield Line(Mark.WRONG, "right to mount", trouble, IN_CONTAINER)
     yield from _kernel(machine.kernel_release())
+    yield from _waits(machine.wait_settings())
     yield from (Line(Mark.NOTE, *fallback) for fallback in machine.fallbacks())
     yield from _selinux(machine.selinux())
     yield from _nfs(machine)
@@ -170,6 +174,18 @@ def _kernel(release: str) -> Iterator[Line]:
     for limit in limits:
         remedy = "use a newer kernel, unless this one has backports of what you need" if limit is limits[-1] else ""
         yield Line(Mark.NOTE, "linux", f"before {limit.before}: {limit.cost}", remedy)
+
+
+def _waits(found: WaitSettings) -> Iterator[Line]:
+    timeouts = {"default_request_timeout": found.default_request_s, "max_request_timeout": found.max_request_s}
+    for name, value in timeouts.items():
+        if value:
+            text = f"fs.fuse.{name} is {value}: a call that waits {found.answer_s:g} s for servers or for a lock fails"
+            yield Line(Mark.NOTE, "long waits", text, f"sysctl fs.fuse.{name}=0, and mount again")
+    if found.hung_task_panic and found.hung_task_s:
+        text = f"kernel.hung_task_panic is set: an outage of {found.hung_task_s} s can panic a machine with a mount"
+        remedy = f"sysctl kernel.hung_task_panic=0, or mount with -o outage_limit_ms={found.hung_task_s * 1000 // 4}"
+        yield Line(Mark.NOTE, "long waits", text, remedy)
 
 
 def _selinux(found: selinux.Selinux | None) -> Iterator[Line]:

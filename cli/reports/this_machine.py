@@ -17,7 +17,7 @@ from shoalfs.cli.reports import backups, selinux
 from shoalfs.cli.reports.fallbacks import Fallback, fallbacks
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
-from shoalfs.host import mount_helper_link, nfs_exports
+from shoalfs.host import mount_helper_link, nfs_exports, wait_settings
 from shoalfs.host.connection import Reach, call, carriers_of
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
@@ -51,6 +51,9 @@ class ThisMachine:
 
     def kernel_release(self) -> str:
         return os.uname().release
+
+    def wait_settings(self) -> wait_settings.WaitSettings:
+        return wait_settings.read()
 
     def fallbacks(self) -> Iterable[Fallback]:
         return fallbacks()

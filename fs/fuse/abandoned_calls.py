@@ -218,6 +218,8 @@ class AbandonedCalls:
         return is_any_ending
 
     def _abandon(self, name: str, key: _Key, failure: int) -> None:
+        if key in self._abandoned:
+            return
         request = _request(key)
         is_change = _is_change(name, request)
         self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_change or name in _LOCKING, trio.Event())
@@ -227,3 +229,17 @@ class AbandonedCalls:
             self._shim.reply(request.unique, failure, b"")
         except OSError as error:
             log.warning("cannot reply to FUSE request %d: %s", request.unique, error.strerror)
+
+    async def answer_within(self, limit_s: float) -> Never:
+        """Abandon every request that has waited this long, for any reason: a little later the kernel would abort the
+        connection. Runs until cancelled."""
+        self._limit_s = min(self._limit_s, 2 * limit_s)  # never reached, but with a limit ABANDONED_MAX applies
+        since_s: dict[_Key, float] = {}
+        while True:
+            await next_period(_LOOK_S)
+            now_s = trio.current_time()
+            since_s = {key: since_s.get(key, now_s) for key in self._calls if key not in self._abandoned}
+            for key in [key for key in since_s if now_s - since_s[key] >= limit_s]:
+                name = self._calls[key]
+                log.warning("%s fails before the kernel's request timeout, and may still be applied", name)
+                self._abandon(name, key, errno.ENOLCK if name == "setlkw" else errno.EIO)

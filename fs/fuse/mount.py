@@ -18,7 +18,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Final, Literal
 
@@ -56,6 +56,7 @@ from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Suc
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.native.protocol import InitFlags
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
@@ -65,7 +66,7 @@ from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.fs.vfs.write_gathering import WriteGathering
-from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting
+from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
@@ -112,6 +113,7 @@ class MountOptions:
     session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
     is_held: bool = False  # a successor must be able to take over: nothing is acknowledged that only this process knows
+    waits: wait_settings.WaitSettings = field(default_factory=wait_settings.read)
 
     @property
     def metadata(self) -> tuple[str, ...]:
@@ -397,6 +399,10 @@ def _handlers(
     )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
+    if options.waits.abort_s:
+        log.warning("Linux limits requests to %d s, so longer calls fail: see `shoal doctor`", options.waits.abort_s)
+        native.flags |= InitFlags.REQUEST_TIMEOUT
+        nursery.start_soon(abandoned.answer_within, options.waits.answer_s)
     if mount.held is not None:
         takeover.record_requests(mount.held, operations, native, vfs.listings)
     elif known is None:

@@ -38,6 +38,7 @@ log = logging.getLogger("shoal.fs.raw_handlers")
 
 _FLAGS: Final = (
     InitFlags.READDIRPLUS_AUTO  # after the first part of a listing, attributes only for programs that use them
+    | InitFlags.AUTO_INVAL_DATA  # a read checks the attributes, which fencing needs; libfuse's default may change
     | InitFlags.HANDLE_KILLPRIV_V2
     | InitFlags.DONT_MASK  # the umask is separate from the mode, because a default access control list replaces it
     | InitFlags.DIRECT_IO_ALLOW_MMAP  # for files that are open with O_APPEND (Linux 6.6)
@@ -103,6 +104,7 @@ class NativeOps:
         if locks is not None:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
         self.run_next: Callable[[Callable[[], Awaitable[None]]], None] | None = None  # of the RequestWaiter
+        self.flags = _FLAGS if locks is None else _FLAGS | _LOCK_FLAGS  # for the reply to INIT
         self.prompt: PromptOps | None = None  # tried first
         self._nursery: trio.Nursery | None = None
         # Requests that are not answered yet. Invariant: a request is in here until its answer.
@@ -124,8 +126,7 @@ class NativeOps:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 opcodes = bytes([*self._handlers, Opcode.INTERRUPT, *(self.prompt.opcodes if self.prompt else ())])
-                flags = _FLAGS if self._locks is None else _FLAGS | _LOCK_FLAGS
-                self._shim.install(self._take, opcodes, flags, _BACKGROUND_MAX)
+                self._shim.install(self._take, opcodes, self.flags, _BACKGROUND_MAX)
                 try:
                     yield
                 finally:

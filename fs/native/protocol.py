@@ -51,10 +51,12 @@ class InitFlags(enum.IntFlag):
     POSIX_LOCKS = 1 << 1
     DONT_MASK = 1 << 6
     FLOCK_LOCKS = 1 << 10
+    AUTO_INVAL_DATA = 1 << 12
     READDIRPLUS_AUTO = 1 << 14
     PARALLEL_DIROPS = 1 << 18
     HANDLE_KILLPRIV_V2 = 1 << 28
     DIRECT_IO_ALLOW_MMAP = 1 << 36
+    REQUEST_TIMEOUT = 1 << 42  # the extension asks for FUSE_TIMEOUT_S_MAX
 
 
 class Request(NamedTuple):

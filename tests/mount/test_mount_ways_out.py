@@ -1,5 +1,6 @@
 """Every way to end a mount saves its changes, refuses, or reports their loss."""
 
+import fcntl
 import mmap
 import random
 import signal
@@ -27,6 +28,13 @@ from shoalfs.__main__ import main
 from shoalfs.fs.fuse import mount
 from shoalfs.fs.vfs import last_commit
 mount._DRAIN_S = last_commit.STALL_S = 0.2
+sys.exit(main(sys.argv[1:]))
+"""
+LIMITED = """
+import sys
+from shoalfs.__main__ import main
+from shoalfs.host.wait_settings import WaitSettings
+WaitSettings.abort_s = 6
 sys.exit(main(sys.argv[1:]))
 """
 WRITER = """
@@ -144,3 +152,16 @@ def test_sigterm_saves_stores_to_a_mapped_file(cluster: Cluster, mnt: Path):
     with start(MAPPER, cluster.mount("mapping") / mnt.name / "file"):
         assert cluster.terminate("mapping") == 0
     assert (mnt / "file").read_bytes()[:6] == b"stored"
+
+
+def test_wait_fails_before_the_kernel_would_abort(cluster: Cluster, mnt: Path):
+    (mnt / "lock").touch()
+    there = cluster.mount("limited", program=("-c", LIMITED)) / mnt.name
+    with open(there / "lock", "rb") as waiter:
+        with open(mnt / "lock", "rb") as holder:
+            fcntl.flock(holder, fcntl.LOCK_EX)
+            with pytest.raises(OSError, match="No locks available"):
+                fcntl.flock(waiter, fcntl.LOCK_EX)
+            fcntl.flock(holder, fcntl.LOCK_UN)
+        fcntl.flock(waiter, fcntl.LOCK_EX)
+    cluster.umount("limited")

@@ -14,6 +14,8 @@
 /* The upper half of the flags has no name in the headers of older distributions. */
 #define FLAGS2_ASKED 16 /* offset in struct fuse_init_in */
 #define FLAGS2_ANSWERED 32 /* in struct fuse_init_out */
+#define TIMEOUT_ANSWERED 40 /* request_timeout, also there */
+#define HAS_TIMEOUT (1ULL << 42) /* FUSE_REQUEST_TIMEOUT */
 #define UPPER_HALF (1U << 30) /* FUSE_INIT_EXT: the upper half is present */
 
 /* The flags of an INIT, of which ``size`` bytes are there. */
@@ -56,6 +58,8 @@ static void edit_init(struct handshake *terms, uint64_t offered, unsigned char *
     body.flags |= (uint32_t)terms->granted;
     if (terms->granted >> 32)
         add_upper_half(&body, (uint32_t)(terms->granted >> 32));
+    if (terms->granted & HAS_TIMEOUT)
+        memcpy((char *)&body + TIMEOUT_ANSWERED, &(uint16_t){FUSE_TIMEOUT_S_MAX}, sizeof(uint16_t));
     if (terms->background) {
         body.max_background = terms->background;
         body.congestion_threshold = terms->background / 4 * 3;

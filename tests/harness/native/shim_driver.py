@@ -269,11 +269,14 @@ def main(path: str) -> None:
         raise SystemExit("200 is no operation")
     except ValueError:
         pass
-    shim.install(take, bytes([LSEEK, STATX]), KILLPRIV_V2 | 1 << 2 | ALLOW_MMAP | 1 << 40, 64)
+    timeout = 1 << 42  # FUSE_REQUEST_TIMEOUT
+    shim.install(take, bytes([LSEEK, STATX]), KILLPRIV_V2 | 1 << 2 | ALLOW_MMAP | 1 << 40 | timeout, 64)
 
     # Before INIT nothing is taken; INIT's reply gets what is wanted and offered.
     session.ask(
-        INIT, 2, struct.pack("=IIIII", 7, 38, 1 << 17, KILLPRIV_V2 | UPPER_HALF | 1, ALLOW_MMAP >> 32) + bytes(44)
+        INIT,
+        2,
+        struct.pack("=IIIII", 7, 38, 1 << 17, KILLPRIV_V2 | UPPER_HALF | 1, (ALLOW_MMAP | timeout) >> 32) + bytes(44),
     )
     unique, error, body = session.answer()
     major, minor, _, flags, background, threshold = struct.unpack_from("=IIIIHH", body)
@@ -284,7 +287,8 @@ def main(path: str) -> None:
     assert flags & UPPER_HALF
     (upper,) = struct.unpack_from("=I", body, 32)
     assert upper & 0x110 == ALLOW_MMAP >> 32, "the other one is not offered"
-    assert shim.granted() == KILLPRIV_V2 | ALLOW_MMAP
+    assert shim.granted() == KILLPRIV_V2 | ALLOW_MMAP | timeout
+    assert (upper & timeout >> 32, *struct.unpack_from("=H", body, 40)) == (timeout >> 32, 65_535)
 
     # Taken, and answered later, once.
     session.ask(LSEEK, 4, b"body")

@@ -16,6 +16,7 @@ from shoalfs.cli.reports import selinux
 from shoalfs.cli.reports.host_checks import Mark, examine
 from shoalfs.cli.reports.selinux import Selinux, Started
 from shoalfs.fs.native.packages import install_command
+from shoalfs.host import wait_settings
 from shoalfs.host.kernel_limits import LIMITS
 from shoalfs.host.nfs_exports import Export
 from shoalfs.process.config import Address, Config, MountTable, NetTable, TlsTable
@@ -41,6 +42,7 @@ class Fake:
 
     fuse: str = ""
     right: str = ""
+    sysctls: str = "/no/such"
     release: str = "6.18.0"
     exported: tuple[Export, ...] | OSError = (Export("/mnt", has_delegations=False),)
     programs: tuple[str, ...] = ("fusermount3",)
@@ -71,6 +73,9 @@ class Fake:
 
     def kernel_release(self):
         return self.release
+
+    def wait_settings(self):
+        return wait_settings.read(self.sysctls)
 
     def fallbacks(self):
         return ()
@@ -156,6 +161,24 @@ def _or_raise(value):
     if isinstance(value, Exception):
         raise value
     return value
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ({"fs/fuse/default_request_timeout": 60}, ["waits 65505 s"]),
+        ({"fs/fuse/max_request_timeout": 600}, ["waits 570 s"]),
+        ({"fs/fuse/max_request_timeout": 1}, ["waits 7.5 s"]),
+        ({"kernel/hung_task_panic": 1, "kernel/hung_task_timeout_secs": 120}, ["outage_limit_ms=30000"]),
+        ({"kernel/hung_task_panic": 1, "kernel/hung_task_timeout_secs": 0}, []),
+    ],
+)
+def test_settings_that_end_long_waits_are_named(tmp_path, values, words):
+    for name, value in values.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{value}\n")
+    lines = [line for line in examine(Fake(sysctls=str(tmp_path)), CONFIG) if line.topic == "long waits"]
+    assert all(one in line.text + line.next for one, line in zip(words, lines, strict=True))
 
 
 def test_a_machine_on_which_all_is_well():
