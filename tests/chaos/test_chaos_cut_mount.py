@@ -133,7 +133,8 @@ def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
         for program in programs:
             program.end()
     subprocess.run(["umount", there], check=True)
-    assert cluster.others[there].wait(60.0) == 0, cluster.log(f"mount-{host.number}")
+    assert cluster.others[there].wait(60.0) == 1
+    assert "changes were lost earlier" in cluster.log(f"mount-{host.number}")
     found = json.loads(cluster.command("fsck", "-o", "json", check=False))
     assert found["clean"], found
 
