@@ -1,6 +1,6 @@
 """Stands in for the kernel where there is none: nothing is cached above the client, so there is nothing to forget."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Container, Sequence
 
 import trio
 
@@ -44,8 +44,8 @@ class NoKernel:
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
         pass
 
-    def thread_state(self, thread: int) -> ThreadState:
-        return ENDED
+    async def thread_states(self, threads: Collection[int]) -> dict[int, ThreadState]:
+        return dict.fromkeys(threads, ENDED)
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         pass

@@ -6,7 +6,7 @@ implement them over a dictionary and over the real state machine. Both interface
 """
 
 from collections import Counter
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -216,8 +216,8 @@ class Kernel(Protocol):
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
         """As :meth:`extend`, for a file that no program has open."""
 
-    def thread_state(self, thread: int) -> ThreadState:
-        """Of a thread that has sent a request."""
+    async def thread_states(self, threads: Collection[int]) -> dict[int, ThreadState]:
+        """Of threads that have sent requests."""
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here."""

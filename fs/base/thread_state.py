@@ -1,20 +1,28 @@
 """What /proc says about a thread: whether it can run, how long it has run, and whether it is ending
 (proc_pid_stat(5), proc_pid_status(5), proc_pid_io(5)).
 
-The files `io` and, on some kernels, `stat` wait for an execve(2), which may wait for this mount to close a file (until
-Linux's commit e780259b54e6). So the event loop does not read them of a thread that could make that call.
+**The event loop reads no file of another process there**, because that read may wait for this very mount:
+
+* `status` and `stat` hold on to the program's memory. If the program exits meanwhile, their reader has to unmap its
+  files, and waits until the mount has taken their dirty pages (fuse_vma_close() in Linux's fs/fuse/file.c).
+* `io` and, on some kernels, `stat` wait for an execve(2), which may wait for the mount to close a file.
+
+A ``thread`` is its id in this process's PID namespace.
 """
 
 import enum
 import os
 import re
 import signal
+from collections.abc import Callable, Collection
 from operator import itemgetter
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
 from shoalfs.fs.base.interfaces import ThreadState
+
+T = TypeVar("T")
 
 ENDED: Final = ThreadState("X", 0)
 UNKNOWN: Final = ThreadState("?", 0)
@@ -27,12 +35,39 @@ _HARMLESS: Final = sum(
     for name in ("CHLD", "CONT", "URG", "WINCH", "STOP", "TSTP", "TTIN", "TTOU")
 )
 """Signals whose default action does not end a process (signal(7))."""
+_KILL: Final = 1 << (signal.SIGKILL - 1)
 
 
 class Fate(enum.Enum):
     RUNS = enum.auto()  # or that is unknown; or it exits with 0, on which its parent will rely
     EXITS = enum.auto()  # with a failure
     KILLED = enum.auto()  # a signal is ending it, or will as soon as its system call returns
+
+
+async def off_loop(read: Callable[[], T]) -> T:
+    """Call a function that reads /proc in another thread. It has a limiter of its own, because it must not use up the
+    threads of the requests for which it may wait. Cancelled: that thread is left to end by itself."""
+    return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+
+
+async def states_of(threads: Collection[int]) -> dict[int, ThreadState]:
+    """UNKNOWN for a thread that /proc hides, and for all if it is of another namespace."""
+    return await off_loop(lambda: {thread: _state(thread) for thread in threads})
+
+
+def state_of_own(thread: int) -> ThreadState:
+    """Of a thread of this process, whose memory outlives the read."""
+    return _state(thread)
+
+
+async def reads_of(thread: int, states: str) -> tuple[ThreadState, int] | None:
+    """The thread's state, and how many reads and page faults it has completed. None if it is in none of these states,
+    or without the right to trace it."""
+    return await off_loop(lambda: _reads(thread, states))
+
+
+async def fates_of(threads: Collection[int]) -> dict[int, Fate]:
+    return await off_loop(lambda: {thread: _fate(thread) for thread in threads})
 
 
 def _read(thread: int, name: str) -> bytes:
@@ -48,8 +83,7 @@ def _stat(thread: int) -> list[bytes]:
     return _read(thread, "stat").rpartition(b") ")[2].split()
 
 
-def thread_state(thread: int) -> ThreadState:
-    """``thread``: its id in this process's PID namespace. UNKNOWN if /proc hides it, or is of another namespace."""
+def _state(thread: int) -> ThreadState:
     try:
         os.sched_getscheduler(thread)
         state = _read(thread, "status").partition(b"\nState:\t")[2][:1].decode()
@@ -63,22 +97,18 @@ def thread_state(thread: int) -> ThreadState:
         return ThreadState(state, 0)
 
 
-async def reads_of(thread: int) -> int | None:
-    """How many reads and page faults the thread has completed. None without the right to trace it."""
-
-    def count() -> int:
-        fields = _stat(thread)
-        return int(_read(thread, "io").partition(b"syscr:")[2].split()[0]) + int(fields[7]) + int(fields[9])
-
+def _reads(thread: int, states: str) -> tuple[ThreadState, int] | None:
+    if _state(thread).state not in states:
+        return None
     try:
-        # A limiter of its own: it must not take the thread that the close in an execve(2) needs.
-        return await trio.to_thread.run_sync(count, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+        fields = _stat(thread)
+        count = int(_read(thread, "io").partition(b"syscr:")[2].split()[0]) + int(fields[7]) + int(fields[9])
     except OSError:
         return None
+    return (seen, count) if (seen := _state(thread)).state in states else None
 
 
-def fate_of(thread: int) -> Fate:
-    """``thread``: as for :func:`thread_state`."""
+def _fate(thread: int) -> Fate:
     try:
         status = _read(thread, "status")
         is_ending = b"\nVmSize:" not in status or b"\nCoreDumping:\t1" in status  # its memory goes before its files
@@ -91,6 +121,8 @@ def fate_of(thread: int) -> Fate:
     masks = {name: int(digits, 16) for name, digits in _MASKS.findall(status)}
     pending = masks.get(b"SigPnd", 0) | masks.get(b"ShdPnd", 0)
     survived = masks.get(b"SigBlk", 0) | masks.get(b"SigIgn", 0) | masks.get(b"SigCgt", 0) | _HARMLESS
+    if b"\nTracerPid:\t0\n" not in status:
+        survived = ~_KILL  # a debugger sees any other signal first, and may discard it (ptrace(2))
     if flags & _PF_SIGNALED or pending & ~survived:
         return Fate.KILLED
     return Fate.EXITS if flags & _PF_EXITING else Fate.RUNS

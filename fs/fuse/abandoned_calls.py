@@ -1,8 +1,8 @@
 """AbandonedCalls: ends a program's wait for a request, without ending the request.
 
 Once a FUSE request has been read, only its reply wakes the caller, even after SIGKILL. So a program could not be killed
-while the mount waits for a server. Here a request that waits is **abandoned**: answered with EINTR if its caller is
-being killed, or with EIO once it has waited out the user's limit during an outage.
+while the mount waits for a server. Here a request that waits is **abandoned**: answered with an error if its caller is
+being killed, or once it has waited out the user's limit during an outage.
 
 Its handler goes on, and the kernel ignores the second reply. Cancelling it instead would leave the outcome of a commit
 unknown, and that commit may have the writes of other programs. So an abandoned call is applied once, later. Then:
@@ -12,14 +12,15 @@ unknown, and that commit may have the writes of other programs. So an abandoned 
 * after a change the kernel's caches are dropped, because the kernel took it for failed.
 
 Callers are found by looking at /proc. FUSE_INTERRUPT would not do: it comes for any signal, only for the first one, and
-not for the FLUSH with which a killed process closes its files.
+not for the FLUSH with which a killed process closes its files. A caller may outlive a signal that looked fatal. So a
+change is answered with EIO, never with EINTR, after which programs repeat a call.
 """
 
 import errno
 import logging
 import os
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from math import inf
 from typing import Any, Final, NamedTuple, Never
@@ -27,7 +28,7 @@ from typing import Any, Final, NamedTuple, Never
 import trio
 
 from shoalfs.base.errors import PosixError
-from shoalfs.fs.base.thread_state import Fate, fate_of
+from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.fuse.raw_handlers import Handler
 from shoalfs.fs.native import protocol as wire
@@ -43,6 +44,7 @@ ABANDONED_MAX: Final = 1_024  # each keeps a worker; with a limit, further calls
 _LOOK_S: Final = 0.5
 _HURRIED_LOOK_S: Final = 0.005  # a killed process closes its files one after the other
 _HURRY_S: Final = 1.0
+_PROC_S: Final = 2.0  # a read of /proc may wait for the same outage
 
 _HEADER: Final = struct.Struct("=IIQQIII4x")  # struct fuse_in_header
 _RELEASE_BODY: Final = bytes(24)  # struct fuse_release_in, without a flock to release
@@ -104,14 +106,14 @@ class AbandonedCalls:
         limit_s: float,
         drop_caches: Callable[[], object],
         interrupt: Callable[[int], object],
-        fate: Callable[[int], Fate] = fate_of,
+        fates: Callable[[Collection[int]], Awaitable[Mapping[int, Fate]]] = fates_of,
     ) -> None:
         self._shim = shim
         self._outages = outages
         self._limit_s = limit_s or inf
         self._drop_caches = drop_caches
         self._interrupt = interrupt
-        self._fate = fate
+        self._fates = fates
         self._calls: dict[_Key, str] = {}  # all that are in a handler, with its name
         self._seen: dict[_Key, tuple[float, float]] = {}  # of those that wait: since when, and the last look at /proc
         self._abandoned: dict[_Key, _Abandoned] = {}
@@ -187,7 +189,7 @@ class AbandonedCalls:
                     await next_period(_LOOK_S)
                 while self._orphans:
                     nursery.start_soon(self._close, self._orphans.pop())
-                if self._look():
+                if await self._look():
                     hurry_until_s = trio.current_time() + _HURRY_S
         raise AssertionError
 
@@ -196,21 +198,30 @@ class AbandonedCalls:
         with suppress(pyfuse3.FUSEError):  # the handler has logged it
             await self._release(struct.unpack_from("=Q", release, _HEADER.size)[0])
 
-    def _look(self) -> bool:
-        """Abandon requests that were there at the last look, too. Returns whether a caller was ending."""
-        now_s, before, self._seen = trio.current_time(), self._seen, {}
-        is_outage, is_any_ending = bool(self._outages.lasting()), False
+    def _due(self, now_s: float) -> dict[_Key, int]:
+        """The requests that were there at the last look, too, each with its thread."""
+        before, self._seen, due = self._seen, {}, {}
         for key, name in self._calls.items():
             if key in self._abandoned or name in _LAST_CLOSES:
                 continue
             since_s, looked_s = self._seen[key] = before.get(key, (now_s, -inf))
-            if key not in before or now_s - looked_s < _LOOK_S / 2:
-                continue
-            self._seen[key], request = (since_s, now_s), _request(key)
-            fate = self._fate(request.pid) if request.pid else Fate.RUNS
+            if key in before and now_s - looked_s >= _LOOK_S / 2:
+                self._seen[key], due[key] = (since_s, now_s), _request(key).pid
+        return due
+
+    async def _look(self) -> bool:
+        """Abandon the requests whose callers are ending, or have waited too long. Returns whether one was ending."""
+        due = self._due(now_s := trio.current_time())
+        fates: Mapping[int, Fate] = {}
+        if threads := set(filter(None, due.values())):
+            with trio.move_on_after(_PROC_S):
+                fates = await self._fates(threads)
+        is_outage, is_any_ending = bool(self._outages.lasting()), False
+        for key in filter(self._calls.__contains__, due):
+            name, since_s, fate = self._calls[key], self._seen[key][0], fates.get(due[key])
             # A process that exits ignores signals from then on, and the results of its closes.
             if fate is Fate.KILLED or (fate is Fate.EXITS and is_outage):
-                self._abandon(name, key, errno.EINTR)
+                self._abandon(name, key, errno.EIO if _is_change(name, _request(key)) else errno.EINTR)
                 is_any_ending = True
             elif now_s - since_s >= self._limit_s and (self._outages.is_leader_away if name == "setlkw" else is_outage):
                 log.warning("%s fails with EIO after mount.outage_limit_ms, and may still be applied", name)

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.mds.messages import Credentials
 
 GROUPS_MAX: Final = 1024  # supplementary groups in one request; Linux allows 65,536, NFS sends 16
@@ -23,8 +24,8 @@ _ENTRIES_MAX = 4_096
 class CredentialsCache:
     """Makes :class:`Credentials` from the uid, gid and pid of a FUSE request.
 
-    ``groups_of(pid)`` returns the supplementary groups, and raises OSError if the process has ended; ``clock`` returns
-    seconds.
+    ``groups_of(pid)`` returns the supplementary groups, and raises OSError if the process has ended; it is called in
+    another thread. ``clock`` returns seconds.
     """
 
     def __init__(self, groups_of: Callable[[int], set[int]], clock: Callable[[], float]) -> None:
@@ -33,7 +34,8 @@ class CredentialsCache:
         self._known: OrderedDict[tuple[int, int, int], tuple[float, Credentials]] = OrderedDict()
         self._roots: dict[int, Credentials] = {}
 
-    def of(self, pid: int, uid: int, gid: int) -> Credentials:
+    def cached(self, pid: int, uid: int, gid: int) -> Credentials | None:
+        """None: that needs :meth:`of`."""
         if uid == 0:
             who = self._roots.get(gid)
             if who is None:
@@ -42,13 +44,15 @@ class CredentialsCache:
             return who
         if pid == 0:  # the process is not in the mount's container, so its groups are unknown
             return Credentials(uid, gid, is_checked=True)
-        key = (pid, uid, gid)
-        now = self._clock()
-        known = self._known.get(key)
-        if known is not None and now - known[0] < _KEEP_S:
-            return known[1]
+        known = self._known.get((pid, uid, gid))
+        return known[1] if known is not None and self._clock() - known[0] < _KEEP_S else None
+
+    async def of(self, pid: int, uid: int, gid: int) -> Credentials:
+        if (who := self.cached(pid, uid, gid)) is not None:
+            return who
+        key, now = (pid, uid, gid), self._clock()
         try:
-            groups = tuple(sorted(self._groups_of(pid)))[:GROUPS_MAX]
+            groups = tuple(sorted(await off_loop(lambda: self._groups_of(pid))))[:GROUPS_MAX]
         except OSError:
             groups = ()  # the process has ended; uid and gid decide
         who = Credentials(uid, gid, groups, is_checked=True)

@@ -7,7 +7,7 @@ reached pyfuse3 would end the mount. The requests that have no method here are i
 import errno
 import functools
 import mmap
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
@@ -119,7 +119,7 @@ class Operations(pyfuse3.Operations):
 
     # --- packing -----------------------------------------------------------------------------------------------------
 
-    def _who(self, ctx: pyfuse3.RequestContext) -> Credentials:
+    def _who(self, ctx: pyfuse3.RequestContext) -> Awaitable[Credentials]:
         return self._credentials.of(ctx.pid, ctx.uid, ctx.gid)
 
     def _add_reference(self, inode: Inode) -> None:
@@ -189,7 +189,7 @@ class Operations(pyfuse3.Operations):
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         if name in _DOTS:
             return await self._by_handle(ctx, self._ino(parent), name)
-        inode = await self._vfs.lookup_or_none(self._who(ctx), self._ino(parent), name)
+        inode = await self._vfs.lookup_or_none(await self._who(ctx), self._ino(parent), name)
         if inode is None:
             return self._absent(parent, name)
         self._add_reference(inode)
@@ -249,7 +249,7 @@ class Operations(pyfuse3.Operations):
             return self._packed(ctx, self._written.answer(self._ino(inode)), 0.0, 0.0)
         atime_now, mtime_now = wire.present_times(_current()[3])
         request = SetAttr(
-            who=self._who(ctx),
+            who=await self._who(ctx),
             ino=self._ino(inode),
             mode=attr.st_mode & 0o7777 if fields.update_mode else None,
             uid=attr.st_uid if fields.update_uid else None,
@@ -274,26 +274,26 @@ class Operations(pyfuse3.Operations):
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        inode = await self._vfs.mknod(self._who(ctx), self._ino(parent), name, mode, rdev, umask=ctx.umask)
+        inode = await self._vfs.mknod(await self._who(ctx), self._ino(parent), name, mode, rdev, umask=ctx.umask)
         return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
-        inode = await self._vfs.mkdir(self._who(ctx), self._ino(parent), name, mode & 0o7777, umask=ctx.umask)
+        inode = await self._vfs.mkdir(await self._who(ctx), self._ino(parent), name, mode & 0o7777, umask=ctx.umask)
         return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def symlink(
         self, parent: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        inode = await self._vfs.symlink(self._who(ctx), self._ino(parent), name, target)
+        inode = await self._vfs.symlink(await self._who(ctx), self._ino(parent), name, target)
         return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def link(
         self, inode: int, new_parent: int, new_name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
-        linked = await self._vfs.link(self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
+        linked = await self._vfs.link(await self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
         await self._vfs.attributes.before_unconditional_reply(linked.ino)
         attributes = self._pack_new_entry(ctx, new_parent, new_name, linked)
         attributes.attr_timeout = 0.0  # the kernel would cache them even after a later change on this mount
@@ -301,12 +301,12 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def unlink(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        await self._vfs.unlink(self._who(ctx), self._ino(parent), name)
+        await self._vfs.unlink(await self._who(ctx), self._ino(parent), name)
         self._vfs.changed(self._ino(parent))
 
     @_handler
     async def rmdir(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        await self._vfs.rmdir(self._who(ctx), self._ino(parent), name)
+        await self._vfs.rmdir(await self._who(ctx), self._ino(parent), name)
         self._vfs.changed(self._ino(parent))
 
     @_handler
@@ -320,7 +320,7 @@ class Operations(pyfuse3.Operations):
         ctx: pyfuse3.RequestContext,
     ) -> None:
         old, new = (self._ino(parent_old), name_old), (self._ino(parent_new), name_new)
-        moved = await self._vfs.rename(self._who(ctx), *old, *new, flags)
+        moved = await self._vfs.rename(await self._who(ctx), *old, *new, flags)
         if (expiring := self._vfs.replies.names).timeout_s:
             if flags & pyfuse3.RENAME_EXCHANGE:
                 await expiring.wait_out([old, new], _MOVED_S)
@@ -336,14 +336,14 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
         inode, number, caching = await self._vfs.create(
-            self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
+            await self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
         )
         return _file_info(number, caching), self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
         ino = self._ino(inode)
-        number, caching = await self._vfs.files.open(self._who(ctx), ino, flags | self._always)
+        number, caching = await self._vfs.files.open(await self._who(ctx), ino, flags | self._always)
         self._vfs.attributes.opened(ino, flags, keeps_pages=caching.keep)
         self._mapped.note_cached(number)
         return _file_info(number, caching)
@@ -419,7 +419,7 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def opendir(self, inode: int, ctx: pyfuse3.RequestContext) -> int:
         flags = wire.open_flags(_current()[3])
-        return self._vfs.opendir(self._who(ctx), self._ino(inode), flags, ctx.pid)
+        return self._vfs.opendir(await self._who(ctx), self._ino(inode), flags, ctx.pid)
 
     @_handler
     async def releasedir(self, fh: int) -> None:
@@ -433,17 +433,17 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def access(self, inode: int, mode: int, ctx: pyfuse3.RequestContext) -> bool:
-        return await self._vfs.access(self._who(ctx), self._ino(inode), mode)
+        return await self._vfs.access(await self._who(ctx), self._ino(inode), mode)
 
     @_handler
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
-        return await self._vfs.xattrs.get(self._who(ctx), self._ino(inode), name)
+        return await self._vfs.xattrs.get(await self._who(ctx), self._ino(inode), name)
 
     @_handler
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        await self._vfs.xattrs.remove(self._who(ctx), self._ino(inode), name)
+        await self._vfs.xattrs.remove(await self._who(ctx), self._ino(inode), name)
         self._vfs.changed(self._ino(inode))
 
     @_handler
     async def listxattr(self, inode: int, ctx: pyfuse3.RequestContext) -> tuple[bytes, ...]:
-        return await self._vfs.xattrs.list(self._who(ctx), self._ino(inode))
+        return await self._vfs.xattrs.list(await self._who(ctx), self._ino(inode))

@@ -34,7 +34,7 @@ import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
-from shoalfs.fs.base.thread_state import reads_of, thread_state
+from shoalfs.fs.base.thread_state import reads_of, state_of_own, states_of
 from shoalfs.fs.fuse import reads_in_progress
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
@@ -70,7 +70,8 @@ class KernelCache:
     ``is_read_natively``: whether the native extension is answering a READ of the file. ``reports_opens``: whether the
     kernel reports when files are opened and closed."""
 
-    thread_state = staticmethod(thread_state)
+    thread_states = staticmethod(states_of)
+    state_of_own = staticmethod(state_of_own)
     reads_of = staticmethod(reads_of)
 
     def __init__(
@@ -83,7 +84,7 @@ class KernelCache:
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
-        self.last_pages = LastPages(self.thread_state, self.reads_of)
+        self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
         self._threads = trio.CapacityLimiter(math.inf)  # counts them; their callers are bounded
@@ -204,7 +205,7 @@ class KernelCache:
             polls = 0
             while polls < _BLOCKED_POLLS:
                 await trio.sleep(_POLL_S)
-                polls = polls + 1 if started and self.thread_state(started[0]).state in "D?" else 0
+                polls = polls + 1 if started and self.state_of_own(started[0]).state in "D?" else 0
             scope.cancel()
 
         async with trio.open_nursery() as nursery:

@@ -41,21 +41,15 @@ class Reader(NamedTuple):
 class LastPages:
     """``reads_of``: as :func:`~shoalfs.fs.base.thread_state.reads_of`."""
 
-    def __init__(
-        self, state_of: Callable[[int], ThreadState], reads_of: Callable[[int], Awaitable[int | None]]
-    ) -> None:
-        self._state_of = state_of
+    def __init__(self, reads_of: Callable[[int, str], Awaitable[tuple[ThreadState, int] | None]]) -> None:
         self._reads_of = reads_of
         self._readers: dict[int, Reader] = {}
 
     async def reader(self, thread: int, ino: InodeId) -> Reader | None:
         """Call this before the bytes are read. None: the thread waits for readahead, or is hidden from this process."""
-        if not thread or self._state_of(thread).state not in "RS":
-            return None
         with trio.move_on_after(WAIT_S):  # it may have begun a readahead, and be in execve(2) by now
-            reads, seen = await self._reads_of(thread), self._state_of(thread)
-            if reads is not None and seen.state in "RS":
-                return Reader(thread, ino, seen, reads)
+            if thread and (found := await self._reads_of(thread, "RS")) is not None:
+                return Reader(thread, ino, *found)
         return None
 
     def sent(self, reader: Reader) -> None:
@@ -84,9 +78,7 @@ class LastPages:
 
     async def _may_copy(self, reader: Reader) -> bool:
         """The reply has made the thread runnable. One that was not seen to sleep for it may wait for any page now."""
-        now = self._state_of(reader.thread)
-        if now.state not in ("RD" if reader.seen.state == "S" else "R"):
+        if (found := await self._reads_of(reader.thread, "RD" if reader.seen.state == "S" else "R")) is None:
             return False
-        if now.cpu_ticks >= reader.seen.cpu_ticks + _COPY_TICKS:
-            return False
-        return await self._reads_of(reader.thread) == reader.reads
+        now, reads = found
+        return now.cpu_ticks < reader.seen.cpu_ticks + _COPY_TICKS and reads == reader.reads

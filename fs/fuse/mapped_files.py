@@ -21,6 +21,7 @@ import trio
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.base.machine_memory import room_bytes
+from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.fs.fuse import page_helper as page_helper
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -105,7 +106,7 @@ class MappedFiles:
 
     async def _run(self, ino: InodeId, pid: int) -> int:
         """The exit code. Cancelled: the process is not waited for, because it may wait for this mount."""
-        mounted = mountinfo.mounted_at(self._mountpoint, mountinfo.mounts())
+        mounted = mountinfo.mounted_at(self._mountpoint, await off_loop(mountinfo.mounts))
         device = "0:0" if mounted is None else mounted.device
         command = page_helper.command("load", self._mountpoint, device, ino, pid, room_bytes())
         process = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL, cwd="/")

@@ -199,6 +199,8 @@ class Profiler:
     async def _report(self, running: _Running, *, with_files: bool, is_owner: bool) -> bytes:
         running.until_s = monotonic() + LEASE_S
         self._take_trace(LEASE_S)
+        if running.job is not None:
+            await running.job.settle()
         now, began, recording = _Totals.now(self._core), running.began, running.recording
         before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
         slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
@@ -307,22 +309,35 @@ class Profiler:
             took_s = monotonic() - began_s
             del self._unanswered[work]
             self._expire()
-            for recording in self._recordings_of(origin):
+            is_refused = result is None
+            read_bytes = len(result) if kind == "read" and result is not None else None
+
+            def add(recording: Recording) -> None:
                 recording.add(kind, ino, took_s)
-                if kind == "read" and result is not None:
-                    recording.add_read(ino, origin, len(result))
+                if read_bytes is not None:
+                    recording.add_read(ino, origin, read_bytes)
                 elif kind == "setlk":
-                    recording.add_lock_attempt(ino, began_s, took_s, is_refused=result is None)
+                    recording.add_lock_attempt(ino, began_s, took_s, is_refused=is_refused)
+
+            self._record(origin, add)
 
     def _take_trace(self, for_s: float) -> None:
         """Record what the native extension has answered, and have it trace for so much longer."""
         records, weight = loader.shim.take_trace(for_s)
+
+        def add(kind: str, ino: InodeId, origin: Origin, took_s: float, size_bytes: int, recording: Recording) -> None:
+            recording.add_native(kind, ino, took_s, weight)
+            if kind == "read":
+                recording.add_read(ino, origin, size_bytes, weight)
+
         for node, offset_bytes, took_s, opcode, uid, thread, size_bytes in TRACED.iter_unpack(records):
             kind, ino, origin = _KINDS.get(opcode, "other"), self._root.inode(node), Origin(uid, thread, offset_bytes)
-            for recording in self._recordings_of(origin):
-                recording.add_native(kind, ino, took_s, weight)
-                if kind == "read":
-                    recording.add_read(ino, origin, size_bytes, weight)
+            self._record(origin, partial(add, kind, ino, origin, took_s, size_bytes))
 
-    def _recordings_of(self, origin: Origin) -> list[Recording]:
-        return [one.recording for one in self._running.values() if one.job is None or one.job.has_sent(origin)]
+    def _record(self, origin: Origin, add: Callable[[Recording], None]) -> None:
+        """Add a request to the recordings to which it belongs."""
+        for running in self._running.values():
+            if running.job is None:
+                add(running.recording)
+            else:
+                running.job.if_sent(origin, partial(add, running.recording))

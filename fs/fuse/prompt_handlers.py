@@ -48,7 +48,7 @@ class PromptOps:
     ) -> None:
         self._shim = shim
         self._vfs = vfs
-        self._who = credentials.of
+        self._who = credentials.cached
         self._pages = pages
         self._ino = root.inode
         self._timed = timed
@@ -95,7 +95,8 @@ class PromptOps:
         """As :meth:`_one`, with those that follow in the same directory."""
         _, _, node, uid, gid, pid, _ = first
         self._listed = None
-        if (run := self._vfs.begin_unlinks(self._who(pid, uid, gid), self._ino(node))) is None:
+        who = self._who(pid, uid, gid)
+        if who is None or (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
             return first
         request: RawRequest | None = first
         unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:5]
@@ -111,9 +112,11 @@ class PromptOps:
             self._vfs.files.forget_removed(*run.end())
         return request
 
-    def _opendir(self, request: RawRequest) -> bytes:
+    def _opendir(self, request: RawRequest) -> bytes | None:
         _, _, node, uid, gid, pid, body = request
-        return wire.opened(self._vfs.opendir(self._who(pid, uid, gid), self._ino(node), wire.open_flags(body), pid))
+        if (who := self._who(pid, uid, gid)) is None:
+            return None
+        return wire.opened(self._vfs.opendir(who, self._ino(node), wire.open_flags(body), pid))
 
     def _releasedir(self, request: RawRequest) -> bytes:
         self._vfs.releasedir(wire.handle(request[-1]))
@@ -122,7 +125,8 @@ class PromptOps:
     def _rmdir(self, request: RawRequest) -> bytes | None:
         _, _, node, uid, gid, pid, body = request
         self._listed = None
-        return b"" if self._vfs.rmdir_now(self._who(pid, uid, gid), self._ino(node), body[:-1]) else None
+        who = self._who(pid, uid, gid)
+        return b"" if who is not None and self._vfs.rmdir_now(who, self._ino(node), body[:-1]) else None
 
     def _readdirplus(self, request: RawRequest) -> bytes | None:
         thread, (handle, cookie, size_bytes) = request[-2], wire.readdirplus(request[-1])

@@ -199,7 +199,7 @@ class NativeOps:
         elif not self._vfs.files.has_handle(handle):
             await self._vfs.files.adopt(handle, InodeId(request.ino))
 
-    def _who(self, request: wire.Request) -> Credentials:
+    def _who(self, request: wire.Request) -> Awaitable[Credentials]:
         return self._credentials.of(request.pid, request.uid, request.gid)
 
     # --- attributes --------------------------------------------------------------------------------------------------
@@ -264,7 +264,7 @@ class NativeOps:
     async def _tmpfile(self, request: wire.Request) -> bytes:
         asked = wire.tmpfile(request.body)
         inode, handle, caching = await self._vfs.tmpfile(
-            self._who(request), self._ino(request.ino), asked.mode, asked.flags | self._always, asked.umask
+            await self._who(request), self._ino(request.ino), asked.mode, asked.flags | self._always, asked.umask
         )
         return wire.created(
             self._vfs.outsiders.shown(inode, request.uid, is_new=True),
@@ -277,14 +277,14 @@ class NativeOps:
 
     async def _setxattr(self, request: wire.Request) -> bytes:
         asked = wire.setxattr(request.body)
-        await self._vfs.xattrs.set(self._who(request), self._ino(request.ino), *asked)
+        await self._vfs.xattrs.set(await self._who(request), self._ino(request.ino), *asked)
         self._vfs.attributes_changed(self._ino(request.ino))
         return b""
 
     async def _fetch(self, request: wire.Request) -> bytes:
         """The only ioctl that the native extension passes on."""
         paths = fetch_ioctl.paths_of(wire.ioctl_argument(request.body))
-        await self._vfs.fetch_named(self._who(request), self._ino(request.ino), paths)
+        await self._vfs.fetch_named(await self._who(request), self._ino(request.ino), paths)
         return wire.IOCTL_DONE
 
     # --- locks -------------------------------------------------------------------------------------------------------

@@ -290,9 +290,8 @@ class ChangingFiles:
         inode = self._observe(ino)
         within_s = math.inf if is_for_read else 0.0 if self._handles.has_waiting_write(ino) else _PAGES_S
         if await self._wait_for_pages(ino, within_s) and inode is not None:
-            deadline_s = trio.current_time() + _REPLIES_S
-            while self._is_held_back(inode) and trio.current_time() < deadline_s:  # noqa: ASYNC110 - there is no event
-                await trio.sleep(_POLL_S)
+            if self._is_held_back(inode):
+                await self._wait_for_replies(inode)
             await self._extend(inode, is_needed=is_for_read)
 
     async def before_unconditional_reply(self, ino: InodeId) -> None:
@@ -301,6 +300,13 @@ class ChangingFiles:
             while (inode := self._observe(ino)) is not None and not self._is_up_to_date(inode):
                 await self.update_kernel(ino, is_for_read=True)
 
+    async def _wait_for_replies(self, inode: Inode) -> None:
+        with trio.move_on_after(_REPLIES_S):
+            await self.replies.look_at_sizes(inode.ino)
+            while self._is_held_back(inode):
+                await trio.sleep(_POLL_S)
+                await self.replies.look_at_sizes(inode.ino)
+
     def _is_held_back(self, inode: Inode) -> bool:
         state = self._files.get(inode.ino)
         grows = state is not None and inode.size_bytes > state.size_bytes_min
@@ -308,6 +314,9 @@ class ChangingFiles:
 
     async def before_read_reply(self, ino: InodeId) -> None:
         """splice(2) and page faults request no attributes, so a READ may be the first to find a larger size."""
+        if (inode := self._observe(ino)) is not None and self._is_held_back(inode):
+            with trio.move_on_after(_REPLIES_S):
+                await self.replies.look_at_sizes(ino)
         if (inode := self._observe(ino)) is not None and not self._is_dropping(ino) and not self._is_held_back(inode):
             await self._extend(inode, is_needed=True)
 

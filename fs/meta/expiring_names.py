@@ -13,7 +13,7 @@ The kernel counts a timeout from when it installs the reply. So a wait begins wh
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -51,12 +51,15 @@ class _Pause:
 
 class ExpiringNames:
     """Does nothing before :meth:`start`. :meth:`tick` must be called at most ten times a second. ``follow`` returns a
-    function that says whether the thread has installed its last reply."""
+    function that says whether the thread has installed its last reply, as far as ``look`` has found."""
 
-    def __init__(self, native: Expiring, follow: Callable[[int], Callable[[], bool]]) -> None:
+    def __init__(
+        self, native: Expiring, follow: Callable[[int], Callable[[], bool]], look: Callable[[], Awaitable[None]]
+    ) -> None:
         self.timeout_s = 0.0
         self._native = native
         self._follow = follow
+        self._look = look
         self._node_of: Callable[[InodeId], int] = int
         self._after: Countdown = after_kernel_timeout
         self._paused: dict[int, _Pause] = {}
@@ -109,6 +112,9 @@ class ExpiringNames:
         pauses.update(filter(None, (self._paused.get(_ALL), self._inherited)))
         limit_s = trio.current_time() + within_s
         while pauses:
+            if any(pause.left_s is None for pause in pauses):
+                with trio.move_on_at(limit_s):
+                    await self._look()
             if (left_s := max([self._left_s(pause, limit_s) for pause in pauses])) <= 0:
                 return
             await trio.sleep(max(left_s, _POLL_S))

@@ -155,7 +155,7 @@ class MetadataCache:
             elif self._valid:
                 log.warning("leases expired without contact to the metadata service: all caches are dropped")
                 self.drop_everything()
-            has_work = self.replies.repeat_invalidations() or self.replies.names.timeout_s
+            has_work = await self.replies.repeat_invalidations(_LOOK_S) or self.replies.names.timeout_s
             self.replies.names.tick()
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
             with trio.move_on_after(min(left_s, pause_s) or _LOOK_S) as pause:

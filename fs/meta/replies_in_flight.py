@@ -14,7 +14,7 @@ repeated, and a recall waits for that. A reply that cannot be tracked must not b
 
 import struct
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -71,7 +71,8 @@ class RepliesInFlight:
         self._listings: dict[int, _Reply] = {}  # by the handle of an open directory
         self._overtaken: list[Overtaken] = []
         self.on_overtaken: Callable[[], None] = lambda: None
-        self.names = ExpiringNames(threads, self._follow)
+        self._followed: list[_Reply] = []  # for expiring names, until they are installed
+        self.names = ExpiringNames(threads, self._follow, lambda: self._look_at(self._followed))
 
     def can_track(self, thread: int) -> bool:
         """Threads outside the mount's PID namespace all have the number 0."""
@@ -142,23 +143,35 @@ class RepliesInFlight:
         if not overtaken:
             return
         with trio.move_on_after(within_s):
-            while overtaken := self._repeat(overtaken):  # noqa: ASYNC110 - no event says that a thread has run
+            while overtaken := await self._repeat(overtaken):  # noqa: ASYNC110 - there is no event for that
                 await trio.sleep(_POLL_S)
 
     def may_set_size(self, ino: InodeId, below_bytes: int) -> bool:
-        """Whether an unconditional reply about the inode is in flight, with a size below this."""
+        """Whether an unconditional reply about the inode is in flight, with a size below this, as far as
+        :meth:`look_at_sizes` has found."""
         return any(one.size_bytes < below_bytes and not self._has_run(one) for one in self._unconditional.get(ino, ()))
 
-    def repeat_invalidations(self) -> bool:
+    async def look_at_sizes(self, ino: InodeId) -> None:
+        """Find out whether the unconditional replies about the inode are still in flight."""
+        await self._look_at(self._unconditional.get(ino, ()))
+
+    async def repeat_invalidations(self, within_s: float) -> bool:
         """Returns whether some are left."""
-        self._overtaken = self._repeat(self._overtaken)
+        if self._overtaken or self._followed:
+            with trio.move_on_after(within_s):
+                await self._repeat(self._overtaken)
+                await self._look_at(self._followed)
+            self._overtaken = [one for one in self._overtaken if one.inodes or one.has_names]
+            self._followed = [reply for reply in self._followed if not self._has_run(reply)]
         return bool(self._overtaken)
 
     def _follow(self, thread: int) -> Callable[[], bool]:
-        return partial(self._has_run, _Reply(thread, self._clock(), self._threads.listen_to(thread), ()))
+        self._followed.append(reply := _Reply(thread, self._clock(), self._threads.listen_to(thread), ()))
+        return partial(self._has_run, reply)
 
-    def _repeat(self, overtaken: list[Overtaken]) -> list[Overtaken]:
+    async def _repeat(self, overtaken: list[Overtaken]) -> list[Overtaken]:
         """Returns those whose replies are still in flight."""
+        await self._look_at(one.reply for one in overtaken)
         for one in overtaken:
             if (one.inodes or one.has_names) and self._has_run(one.reply):
                 if one.has_names:
@@ -179,12 +192,16 @@ class RepliesInFlight:
         return reply.is_installed or self._threads.has_asked(reply.thread, reply.requests)
 
     def _has_run(self, reply: _Reply) -> bool:
+        return self._has_asked_again(reply) or self._clock() - reply.sent_s > TRACKED_S
+
+    async def _look_at(self, replies: Iterable[_Reply]) -> None:
         """Writing a reply makes its thread runnable, and it does not sleep interruptibly before the installation."""
-        if self._has_asked_again(reply) or self._clock() - reply.sent_s > TRACKED_S:
-            return True
-        if (found := self._kernel.thread_state(reply.thread)) == UNKNOWN:
-            return False
-        if reply.cpu_ticks is None:
-            reply.cpu_ticks = found.cpu_ticks
-        reply.is_installed = found.state not in "RD" or found.cpu_ticks >= reply.cpu_ticks + _INSTALL_TICKS
-        return reply.is_installed
+        if not (in_flight := [reply for reply in replies if not self._has_run(reply)]):
+            return
+        states = await self._kernel.thread_states({reply.thread for reply in in_flight})
+        for reply in in_flight:
+            if (found := states[reply.thread]) == UNKNOWN:
+                continue
+            if reply.cpu_ticks is None:
+                reply.cpu_ticks = found.cpu_ticks
+            reply.is_installed |= found.state not in "RD" or found.cpu_ticks >= reply.cpu_ticks + _INSTALL_TICKS

@@ -62,8 +62,8 @@ class Kernel(NoKernel):
         await trio.lowlevel.checkpoint()
         self.forgetting.discard(ino)
 
-    def thread_state(self, thread: int) -> ThreadState:
-        return self.threads.get(thread, ThreadState("S", 0))
+    async def thread_states(self, threads) -> dict[int, ThreadState]:
+        return {thread: self.threads.get(thread, ThreadState("S", 0)) for thread in threads}
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         self.open_recalled.append(inodes)

@@ -24,10 +24,10 @@ RECORD_BYTES = 24  # so records cross pages
 CHANGES_MIN = 3
 HANG_S = 60
 # Linux marks attributes as valid before it stores them, and stat(2) takes no lock (docs/internals/leases.md, "Limits").
-# On some processors a poller hits that once in 1,000 changes. The next stat is right unless an interrupt holds up the
+# On some processors a poller hits that once in 2,000 changes. The next stat is right unless an interrupt holds up the
 # store, whereas a reply that was installed late stays.
-TORN_STATS_FREE = 3
-CHANGES_PER_TORN_STAT = 250
+TORN_STATS_FREE = 2
+CHANGES_PER_TORN_STAT = 2_000
 TORN_PAUSES_S = (0, 0.005)
 
 
@@ -289,10 +289,12 @@ def run(race, here: Path, there: Path, seconds: float, *, starved: bool, is_exac
             step()
             low = confirmed.value
             found = race.observe(here if race.is_local else there, low, reader)
-            for pause_s in TORN_PAUSES_S if may_tear else ():
-                if found < low and torn < TORN_STATS_FREE + low // CHANGES_PER_TORN_STAT:
-                    time.sleep(pause_s)
-                    torn, found = torn + 1, race.observe(here if race.is_local else there, low, reader)
+            if may_tear and found < low and torn < TORN_STATS_FREE + low // CHANGES_PER_TORN_STAT:
+                torn += 1
+                for pause_s in TORN_PAUSES_S:
+                    if found < low:
+                        time.sleep(pause_s)
+                        found = race.observe(here if race.is_local else there, low, reader)
             assert low <= found <= announced.value, f"reader {reader} found state {found} after {low} was confirmed"
             step()
 

@@ -166,14 +166,21 @@ class _KernelCache(kernel_cache.KernelCache):
         self._device, self._inodes = device, device.inodes
         self._blocking: list[Callable[[], Awaitable[None]]] = []  # the rest of a worker's system call
 
-    def thread_state(self, thread: int) -> ThreadState:
+    def state_of_own(self, thread: int) -> ThreadState:
         self._device.flush()
         state = self._device.scheduler.threads[thread].state
         return UNKNOWN if self._device.stops and state == "S" else ThreadState(state, 0)
 
-    async def reads_of(self, thread: int) -> int:
+    async def thread_states(self, threads) -> dict[int, ThreadState]:
+        states = {thread: self.state_of_own(thread) for thread in threads}
         await self._device.scheduler.preempt()
-        return self._device.scheduler.threads[thread].reads
+        return states
+
+    async def reads_of(self, thread: int, states: str) -> tuple[ThreadState, int] | None:
+        is_in_states = self.state_of_own(thread).state in states
+        await self._device.scheduler.preempt()
+        seen = self.state_of_own(thread)
+        return (seen, self._device.scheduler.threads[thread].reads) if is_in_states and seen.state in states else None
 
     async def _in_thread(self, function: Callable[..., object], *arguments: object) -> None:
         device, ended = self._device, trio.Event()

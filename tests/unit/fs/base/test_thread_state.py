@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import wait_until
-from shoalfs.fs.base import thread_state as module
-from shoalfs.fs.base.thread_state import ENDED, Fate, fate_of, reads_of, thread_state
+from shoalfs.fs.base.thread_state import ENDED, Fate, fates_of, reads_of, state_of_own, states_of
 
 
 @pytest.fixture
@@ -18,42 +17,34 @@ def cat():
         yield program
 
 
+def is_in(program, state):
+    return f"State:\t{state}" in Path(f"/proc/{program.pid}/status").read_text()
+
+
 def echo(cat):
     cat.stdin.write(b"x")
     assert cat.stdout.read(1) == b"x"
-    wait_until(lambda: thread_state(cat.pid).state == "S", "it sleeps")
+    wait_until(lambda: is_in(cat, "S"), "it sleeps")
 
 
-def test_states(cat):
+async def test_states(cat):
     me = threading.get_native_id()
-    assert (before := thread_state(me)).state == "R"
-    assert any(thread_state(me).cpu_ticks > before.cpu_ticks for _ in range(100_000))
+    assert (before := state_of_own(me)).state == "R"
+    assert any(state_of_own(me).cpu_ticks > before.cpu_ticks for _ in range(100_000))
+    assert ((await states_of([cat.pid]))[cat.pid].state, await fates_of([cat.pid])) == ("S", {cat.pid: Fate.RUNS})
     cat.kill()
-    wait_until(lambda: thread_state(cat.pid).state == "Z", "it has ended")
-    assert fate_of(cat.pid) is Fate.KILLED
+    wait_until(lambda: is_in(cat, "Z"), "it has ended")
+    assert await fates_of([cat.pid]) == {cat.pid: Fate.KILLED}
     cat.wait()
-    assert thread_state(cat.pid) == ENDED
+    assert await states_of([cat.pid]) == {cat.pid: ENDED}
 
 
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="the kernel lacks CONFIG_TASK_IO_ACCOUNTING")
 async def test_a_read_counts_when_it_returns(cat):
-    before = await reads_of(cat.pid)
-    assert await reads_of(cat.pid) == before
+    _, before = await reads_of(cat.pid, "RS")
+    assert (await reads_of(cat.pid, "RS"))[1] == before
     echo(cat)
-    assert await reads_of(cat.pid) > before
+    assert (await reads_of(cat.pid, "RS"))[1] > before
+    assert await reads_of(cat.pid, "D") is None
     cat.communicate()
-    assert await reads_of(cat.pid) is None
-
-
-async def test_the_event_loop_reads_no_file_that_waits_for_an_execve(cat, monkeypatch):
-    names, loop, real = set(), threading.get_ident(), module._read
-
-    def read(thread, name):
-        if threading.get_ident() == loop:
-            names.add(name)
-        return real(thread, name)
-
-    monkeypatch.setattr(module, "_read", read)
-    await reads_of(cat.pid)
-    assert (thread_state(cat.pid).state, fate_of(cat.pid)) == ("S", Fate.RUNS)
-    assert names == {"status", "schedstat"}
+    assert await reads_of(cat.pid, "RSX") is None

@@ -19,6 +19,10 @@ KILLED, EXITING, LIVING = 1, 2, 3  # threads
 FATES = {KILLED: Fate.KILLED, EXITING: Fate.EXITS, LIVING: Fate.RUNS}
 
 
+async def fates(threads):
+    return FATES
+
+
 class Mount:
     """Its own shim and operations. Handlers with the argument ``True`` wait for the servers."""
 
@@ -27,7 +31,7 @@ class Mount:
         self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
         self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
         calls = AbandonedCalls(
-            self, self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, FATES.get
+            self, self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, fates
         )
         calls.watch(self, self.native)
         nursery.start_soon(calls.run)
@@ -65,7 +69,7 @@ class Mount:
 async def test_later_changes_and_the_last_close_wait_for_the_write_of_a_killed_program(nursery, autojump_clock):
     mount = Mount(nursery)
     await mount.begin("write", FILE, KILLED, True)
-    assert mount.replies == [errno.EINTR]
+    assert mount.replies == [errno.EIO], "a program that outlives its signal would repeat the write after EINTR"
     for request in (("setattr", FILE), ("release", FILE), ("getattr", FILE), ("setattr", OTHER)):
         await mount.begin(*request, LIVING)
     assert (mount.ended, mount.drops) == ([("getattr", FILE), ("setattr", OTHER)], [])

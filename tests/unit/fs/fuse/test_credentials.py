@@ -20,50 +20,50 @@ class Proc:
         return CredentialsCache(self.groups_of, lambda: self.now)
 
 
-def test_groups_are_read_once_a_second():
+async def test_groups_are_read_once_a_second():
     proc = Proc()
     cache = proc.cache()
-    assert cache.of(7, 1000, 100) == Credentials(1000, 100, (3, 4), is_checked=True)
+    assert await cache.of(7, 1000, 100) == Credentials(1000, 100, (3, 4), is_checked=True)
     proc.groups[7] = {9}
-    assert cache.of(7, 1000, 100).groups == (3, 4)
+    assert (await cache.of(7, 1000, 100)).groups == (3, 4)
     assert proc.asked == 1
     proc.now = 1.0
-    assert cache.of(7, 1000, 100).groups == (9,)
+    assert (await cache.of(7, 1000, 100)).groups == (9,)
 
 
-def test_root_and_its_groups_are_not_looked_up():
+async def test_root_and_its_groups_are_not_looked_up():
     proc = Proc()
     cache = proc.cache()
-    assert cache.of(7, 0, 0) == Credentials(0, 0)
-    assert cache.of(7, 0, 5) == Credentials(0, 5)
+    assert await cache.of(7, 0, 0) == Credentials(0, 0)
+    assert await cache.of(7, 0, 5) == Credentials(0, 5)
     assert proc.asked == 0
 
 
-def test_a_process_that_is_gone_has_no_supplementary_groups():
-    assert Proc().cache().of(99, 1000, 100) == Credentials(1000, 100, is_checked=True)
+async def test_a_process_that_is_gone_has_no_supplementary_groups():
+    assert await Proc().cache().of(99, 1000, 100) == Credentials(1000, 100, is_checked=True)
 
 
-def test_recycled_pid_of_another_user_is_not_confused():
+async def test_recycled_pid_of_another_user_is_not_confused():
     proc = Proc()
     cache = proc.cache()
-    cache.of(7, 1000, 100)
+    await cache.of(7, 1000, 100)
     proc.groups[7] = {8}
-    assert cache.of(7, 1001, 100).groups == (8,)
+    assert (await cache.of(7, 1001, 100)).groups == (8,)
 
 
-def test_the_cache_is_bounded(monkeypatch):
+async def test_the_cache_is_bounded(monkeypatch):
     monkeypatch.setattr("shoalfs.fs.fuse.credentials._ENTRIES_MAX", 2)
     proc = Proc()
     proc.groups = {pid: {pid} for pid in range(1, 6)}
     cache = proc.cache()
     for pid in range(1, 6):
-        cache.of(pid, 1000, 100)
+        await cache.of(pid, 1000, 100)
     assert proc.asked == 5
-    cache.of(1, 1000, 100)
+    await cache.of(1, 1000, 100)
     assert proc.asked == 6, "the oldest was dropped"
 
 
-def test_process_outside_the_container_was_checked_by_the_kernel():
+async def test_process_outside_the_container_was_checked_by_the_kernel():
     proc = Proc()
-    assert proc.cache().of(0, 1000, 100) == Credentials(1000, 100, is_checked=True)
+    assert await proc.cache().of(0, 1000, 100) == Credentials(1000, 100, is_checked=True)
     assert proc.asked == 0

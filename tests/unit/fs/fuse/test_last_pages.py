@@ -34,10 +34,10 @@ SLEEPS, RUNNABLE, BLOCKED = (ThreadState(state, 0) for state in "SRD")
 async def test_who_is_waited_for(autojump_clock, caplog, during_read, afterwards, reads, is_waited_for):
     program = SimpleNamespace(state=during_read, reads=0)
 
-    async def reads_of(thread):
-        return program.reads
+    async def reads_of(thread, states):
+        return (program.state, program.reads) if program.state.state in states else None
 
-    pages = LastPages(lambda thread: program.state, reads_of)
+    pages = LastPages(reads_of)
     if (reader := await pages.reader(THREAD, FILE)) is not None:
         pages.sent(reader)
     program.state, program.reads = afterwards, reads
@@ -60,5 +60,5 @@ def test_a_larger_size_is_stored_from_a_full_page_if_there_is_one(pages, rest_by
 
 
 async def test_a_read_does_not_wait_for_an_execve(autojump_clock):
-    pages = LastPages(lambda thread: SLEEPS, lambda thread: trio.Event().wait())
+    pages = LastPages(lambda thread, states: trio.Event().wait())
     assert await pages.reader(THREAD, FILE) is None

@@ -130,11 +130,11 @@ async def test_the_first_open_waits_for_a_chmod_only_if_that_sets_an_old_size(mo
     await one.write_file(b"f", b"1234")
     states, seen = list("RRRS"), []
 
-    def thread_state(thread):
+    async def thread_states(threads):
         seen.append(sizes[-1])
-        return ThreadState(states.pop(0), 0)
+        return {77: ThreadState(states.pop(0), 0)}
 
-    two.kernel.thread_state = thread_state
+    two.kernel.thread_states = thread_states
     await two.open(b"f", os.O_RDONLY)
     assert (seen, sizes[-1]) == ([0] * looks, 4)
 

@@ -15,7 +15,9 @@ HERE, THERE, THREAD = 10, 11, 77
 class Mount:
     def __init__(self, **options):
         self.runs_at = 0.0
-        self.names = ExpiringNames(ExpiringTable(), lambda thread: lambda: trio.current_time() >= self.runs_at)
+        self.names = ExpiringNames(
+            ExpiringTable(), lambda thread: lambda: trio.current_time() >= self.runs_at, trio.lowlevel.checkpoint
+        )
         self.names.start(TIMEOUT_S, int, after=self._after, **options)
 
     def _after(self, timeout_s):

@@ -30,8 +30,8 @@ class Machine(NoKernel):
         self.notified.append(ino)
         return ino == PRESENT
 
-    def thread_state(self, thread):
-        return self.state
+    async def thread_states(self, threads):
+        return dict.fromkeys(threads, self.state)
 
     def listen_to(self, thread):
         return 0
@@ -79,7 +79,7 @@ async def test_invalidation_is_repeated_when_the_thread_has_run(autojump_clock, 
     assert trio.current_time() - began_s == pytest.approx(0.1)
     machine.state, machine.asked = state, asked
     for _ in range(2):
-        machine.replies.repeat_invalidations()
+        await machine.replies.repeat_invalidations(0.1)
     assert machine.notified == [ABSENT] * (1 + has_run)
 
 
