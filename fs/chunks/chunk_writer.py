@@ -128,11 +128,14 @@ class ChunkWriter:
         self._chunks = chunks
         self._counters = counters
         self._replicator = Replicator(chunks, replication, counters)
-        self._slots = trio.CapacityLimiter(puts_max)
-        self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
+        # For each pool, because chunks keep their slots while they wait for its servers.
+        self._slots = defaultdict[PoolId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(puts_max))
+        self._small_slots = defaultdict[PoolId, trio.CapacityLimiter](
+            lambda: trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
+        )
         self._long_slots = trio.CapacityLimiter(LONG_BATCHES_IN_FLIGHT_MAX)
         self._parts_under_way = 0  # of batches
-        self._outages: dict[int, float] = {}  # by pool, until when
+        self._outages: dict[int, float] = {}  # by pool, until when; inf: a mount is waiting for its servers
         self._failed = FailedTargets()
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
@@ -151,7 +154,16 @@ class ChunkWriter:
     @property
     def is_storing(self) -> bool:
         """Whether a chunk waits for its targets."""
-        return any(slots.borrowed_tokens for slots in (self._slots, self._small_slots, self._long_slots))
+        every = (*self._slots.values(), *self._small_slots.values(), self._long_slots)
+        return any(slots.borrowed_tokens for slots in every)
+
+    def can_store(self, pool: PoolId) -> bool:
+        """False if a chunk would have to wait for servers that are away, as far as this mount knows. Other clients do
+        not wait for them."""
+        if not self._metadata.outages.is_hard:
+            return True
+        placement = self._current()
+        return self._outages.get(pool) != inf and (pool in placement.writable or not placement.knows(pool))
 
     async def min_ack(self, pool: PoolId) -> int:
         """Receipts that a commit needs for each chunk of ``pool``. Fetches the cluster map if the pool is unknown.
@@ -163,10 +175,6 @@ class ChunkWriter:
     def take_done(self) -> list[Done]:
         """What the targets have stored since the last call."""
         return [done for load in self._loads.values() for done in load.take_done()]
-
-    def holders(self, chunk: ChunkId) -> tuple[TargetId, ...]:
-        """The targets that should store the chunk with this number."""
-        return tuple(target.id for target in self._current().replicas(chunk, 0, ()))
 
     def committed(self, stored: Stored) -> None:
         """The chunk is linked. Targets of its group that did not store it are reported, so that they fetch it at once
@@ -190,7 +198,7 @@ class ChunkWriter:
         stores it for other reasons. A mount waits instead while targets are away that could store it, and raises
         SessionGone if its session ends meanwhile. Cancelled: some targets may have the chunk; no file will use it.
         """
-        slots = self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots
+        slots = (self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots)[inode.pool]
         try:
             slots.acquire_nowait()  # without a task switch
         except trio.WouldBlock:
@@ -201,14 +209,23 @@ class ChunkWriter:
             slots.release()
 
     async def _store(
-        self, write: Write, pieces: Pieces | None, begun: PartialChunk | None = None, *, durable: bool
+        self,
+        write: Write,
+        pieces: Pieces | None,
+        begun: PartialChunk | None = None,
+        *,
+        durable: bool,
+        waits: bool = True,
     ) -> Stored:
-        """The caller has a slot. ``pieces``: of the payload, if they are known. ``begun``: by an earlier attempt."""
+        """The caller has a slot. ``pieces``: of the payload, if they are known. ``begun``: by an earlier attempt.
+        ``waits`` False: it leaves an outage to the file's commit, because chunks of other pools queue behind it."""
         inode, offset_bytes, payload, _ = write
         index, session, attempts = offset_bytes // inode.chunk_bytes, self._metadata.session, 0
         errors: list[ShoalError] = []
         with Backoff(self._metadata) as pauses:
             while attempts < STORE_ATTEMPTS_MAX:
+                if not (waits or self.can_store(inode.pool)):
+                    raise TargetDown(f"pool {inode.pool} lacks servers")
                 try:
                     if pieces is None:
                         if self._was_full or not self._current().knows(inode.pool):
@@ -235,7 +252,7 @@ class ChunkWriter:
                 attempts = 0 if await self._recover(inode.pool, errors, pauses) else attempts + 1
                 if not attempts and self._metadata.session != session:
                     raise SessionGone
-                if attempts >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
+                if attempts >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf) < inf:
                     break
         if not any(isinstance(error, TargetFull) for error in errors):
             self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
@@ -316,8 +333,10 @@ class ChunkWriter:
 
     async def _store_alone(self, one: _InRound) -> None:
         try:
-            async with self._slots:
-                result: Stored | ShoalError = await self._store(one.write, one.pieces, one.begun, durable=False)
+            async with self._slots[one.write.inode.pool]:
+                result: Stored | ShoalError = await self._store(
+                    one.write, one.pieces, one.begun, durable=False, waits=False
+                )
         except ShoalError as error:
             result = error
         one.ended(result)
@@ -340,7 +359,7 @@ class ChunkWriter:
             if len(batch) > 1:
                 with suppress(ShoalError):  # each meets it again below
                     is_long = sum([len(part) for one in batch.values() for part in one.payload]) > CHUNK_BYTES_DEFAULT
-                    async with self._long_slots if is_long else self._slots:
+                    async with self._long_slots if is_long else self._slots[next(iter(batch.values())).inode.pool]:
                         await settle_all([partial(store_part, part) for part in self._parts(batch)])
                 if (first := next(iter(batch))) in results:
                     self._outages.pop(batch[first].inode.pool, None)
@@ -468,7 +487,7 @@ class ChunkWriter:
         short = {chunk: pool.data for chunk, pool in pools.items() if len(receipts[chunk]) < pool.data}
         if short:  # this client's map may be behind
             await self._metadata.refresh_map()
-            receipts |= await self.sync({chunk: self.holders(chunk) for chunk in short}, short)
+            receipts |= await self.sync({chunk: self._current().holders(chunk) for chunk in short}, short)
         if short and self._metadata.outages.is_hard:
             await self._sync_when_back(short, receipts)
         return hot - {chunk for chunk, pool in pools.items() if len(receipts[chunk]) >= pool.data}
@@ -477,7 +496,7 @@ class ChunkWriter:
         """Repeat the syncs while a chunk lacks receipts and one of its targets is away."""
         silent: Collection[TargetId] | None = None
         with Backoff(self._metadata) as pauses:
-            while short := {chunk: self.holders(chunk) for chunk in need if len(receipts[chunk]) < need[chunk]}:
+            while short := {one: self._current().holders(one) for one in need if len(receipts[one]) < need[one]}:
                 if silent is not None and not await pauses.outlast(self._current().awaited(silent)):
                     return
                 silent = await sync_once(self._chunks, self._current(), self._counters, short, receipts)
@@ -583,7 +602,10 @@ class ChunkWriter:
             await self._metadata.refresh_map()
         if self._metadata.outages.is_hard and all(isinstance(error, _AWAY) for error in errors):
             placement = self._current()
-            if await pauses.outlast(placement.awaited_by_pool(pool, self._failed.now(placement.target))):
+            failed, is_busy = self._failed.now(placement.target), all(isinstance(one, Overloaded) for one in errors)
+            if not (is_busy or placement.has_group(pool, failed)):
+                self._outages[pool] = inf
+            if await pauses.outlast(placement.awaited_by_pool(pool, failed)):
                 return True
         if all(error.retry is not Retry.REFRESH or isinstance(error, TargetDown) for error in errors):
             await pauses.next()

@@ -139,6 +139,17 @@ class Placement:
                     return group
         return None
 
+    @cached_property
+    def writable(self) -> Collection[PoolId]:
+        """The pools that have a group with ``min_ack`` targets up."""
+        return {pool for pool in self._pools if self.has_group(pool, ())}
+
+    def has_group(self, pool: PoolId, failed: Collection[TargetId]) -> bool:
+        """Whether a group of the pool has ``min_ack`` targets that are up, besides these."""
+        usable = self._up.difference(failed)
+        groups = (group for group in self._groups.values() if group.pool == pool)
+        return any(len(usable.intersection(group.targets)) >= self.min_ack(pool) for group in groups)
+
     def group_of(self, chunk: ChunkId) -> PlacementGroup | None:
         return self._groups.get(chunk_pg(chunk))
 
@@ -166,6 +177,10 @@ class Placement:
         turned = group.targets[start:] + group.targets[:start] + group.leaving
         found = [self._targets[target] for target in turned if target in self._targets]
         return sorted(found, key=lambda target: (_LAST_ASKED.get(target.state, 0), target.id in avoid))
+
+    def holders(self, chunk: ChunkId) -> tuple[TargetId, ...]:
+        """The targets that should store the chunk with this number."""
+        return tuple(target.id for target in self.replicas(chunk, 0, ()))
 
     def fragments(self, chunk: ChunkId, avoid: Collection[TargetId]) -> dict[int, list[Target]]:
         """The targets that may have each fragment of a chunk, by place, in the order in which to ask. Places whose

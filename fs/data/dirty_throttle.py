@@ -10,8 +10,8 @@ minutes. Chunks that are stored already need no link, and raise the limit until 
 one chunk at a slow server would otherwise stop the writer, and leave all other servers idle.
 
 Memory is set aside, so that other writers do not wait for it, if there is no free space for its bytes, or if their
-commit may wait for another client. At most the configured size can be set aside; what is beyond counts as usual,
-so memory stays bounded.
+commit may wait for another client or for servers. At most the configured size can be set aside; what is beyond counts
+as usual, so memory stays bounded.
 """
 
 import math

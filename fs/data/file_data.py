@@ -382,7 +382,7 @@ class FileData:
         if is_kept:
             self.kept.add()
         self._written_ns = written_ns
-        self._recharge()
+        self.recharge()
         self._services.wrote(self)
 
     def shown(self) -> Inode:
@@ -520,7 +520,7 @@ class FileData:
         """The file was created with this content."""
         try:
             self._committer.committed_whole(whole, inode)
-            self._recharge()
+            self.recharge()
         except Exception as error:
             self.break_off(error)
 
@@ -571,7 +571,7 @@ class FileData:
                 self._turn_failed(session, error, of_all=False)
             elif error is not None:  # the bytes stay in the backlog, and the next commit tries again
                 self._note_failure(error if isinstance(error, ShoalError) else self._fault(error))
-            self._recharge()
+            self.recharge()
 
         try:
             for unit in self._take(self._dirty.take_full):
@@ -670,7 +670,7 @@ class FileData:
         self._appends.clear()
         self._dirty.truncate(0)
         self.backlog.drop(self.backlog.units)
-        self._recharge()
+        self.recharge()
 
     def mark_refusal_reported(self) -> None:
         """A close has returned the error of the last commit."""
@@ -706,7 +706,7 @@ class FileData:
         self._appends.clear()
         self.foreign_writes.are_adopted = False
         self._contents.forget()
-        self._recharge()
+        self.recharge()
         return lost
 
     def lose(self, error: ShoalError) -> None:
@@ -735,12 +735,12 @@ class FileData:
             units = taken()
             for unit in units:
                 self.backlog.add(unit)
-            self._recharge()
+            self.recharge()
         except Exception as error:
             raise self.break_off(error) from error
         return units
 
-    def _recharge(self) -> None:
+    def recharge(self) -> None:
         """Report to the budget what this file holds now."""
         cost = self._cost_bytes
         if not cost:
@@ -749,7 +749,8 @@ class FileData:
             self._committer.refused.clear()
             if self._share.cost_bytes:
                 self._services.cleaned(self)
-        self._share.set(cost, self.backlog.streamed_bytes, aside=self._refused is not None or not self.kept)
+        can_drain = self.kept and self._refused is None and self._services.writer.can_store(self._contents.inode.pool)
+        self._share.set(cost, self.backlog.streamed_bytes, aside=not can_drain)
 
     def _raise_if_lost(self) -> None:
         if self._lost is not None:
@@ -768,7 +769,7 @@ class FileData:
 
         lock = trio.Semaphore(1) if is_of_close else self._lock
         closes = partial(self._services.metadata.wait_closed, self.ino)
-        return CommitLock(lock, self._raise_if_lost, begin, failed, self._fault, self._recharge, closes)
+        return CommitLock(lock, self._raise_if_lost, begin, failed, self._fault, self.recharge, closes)
 
     def _turn_failed(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
         if isinstance(error, SessionGone) and self._written_in > session:

@@ -87,7 +87,7 @@ class FileTable:
         self.pressed, self.progress = self._write_back.pressed, self._write_back.progress
         self.is_storing: Callable[[], bool] = lambda: writer.is_storing
         self.budget = self._write_back.budget
-        self.reservation = Reservation(metadata, self.budget)
+        self.reservation = Reservation(metadata, self.budget, writer.can_store)
         self._services = Services(
             metadata=metadata,
             writer=writer,

@@ -29,6 +29,9 @@ class KeptWrites:
     def add(self) -> None:
         self.count += 1
 
+    def have_ended(self, count: int) -> bool:
+        return self._committed >= count
+
     def ended(self, count: int) -> None:
         """The first ``count`` are committed, or lost."""
         self._committed = max(self._committed, count)

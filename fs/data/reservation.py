@@ -5,6 +5,7 @@ A write that it does not cover waits for its own commit, and returns the error.
 * **A pool.** Each target keeps a reserve that only promised bytes may use. Half of it is divided among the sessions
   that write; the rest is for extra shares, new sessions and uneven placement. A share bounds all uncommitted bytes
   of its client. It ends when the leader reports the pool as full, or when a chunk has found no room, until one has.
+  Nor is there one while the pool lacks servers: the close of accepted bytes would hold up all later changes.
 * **The metadata store.** Nothing is covered while the leader reports it as full. It takes what was accepted before.
 * **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
   of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
@@ -30,7 +31,8 @@ _ALL: Final = 1 << 62
 class Reservation:
     """``aside_bytes``: the part that the native extension may use. ``on_shortage`` has to lower that."""
 
-    def __init__(self, metadata: Metadata, budget: DirtyThrottle) -> None:
+    def __init__(self, metadata: Metadata, budget: DirtyThrottle, has_servers: Callable[[PoolId], bool]) -> None:
+        self._has_servers = has_servers
         self.aside_bytes = 0
         self.on_shortage: Callable[[], None] = lambda: None
         self._metadata = metadata
@@ -44,10 +46,14 @@ class Reservation:
     def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
         """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
         of its directory covers the quotas for it."""
-        fits_inode = inode.storage is m.Storage.INLINE and end_bytes <= inode.inline_bytes_max
+        fits_inode = _fits_inode(inode, end_bytes)
         if fits_inode and (is_new or not self._metadata.room.has_quotas):
             return not self._metadata.room.is_store_full
         return size_bytes <= self.room_bytes(inode, needs_pool=not fits_inode, needs_credit=not is_new)
+
+    def can_store(self, inode: m.Inode, size_bytes: int) -> bool:
+        """Whether the file can be committed with this size, without waiting for servers that are known to be away."""
+        return _fits_inode(inode, size_bytes) or self._has_servers(inode.pool)
 
     def room_bytes(self, inode: m.Inode, *, needs_pool: bool = True, needs_credit: bool = True) -> int:
         """How many more bytes may be accepted for the file."""
@@ -69,7 +75,7 @@ class Reservation:
 
     def _share_bytes(self, pool: PoolId) -> int:
         room, map_ = self._metadata.room, self._metadata.map
-        if pool in self._refused or pool in room.full_pools:
+        if pool in self._refused or pool in room.full_pools or not self._has_servers(pool):
             return 0
         if not room.sharers:
             return _ALL
@@ -109,6 +115,10 @@ class Reservation:
             self._credits.clear()
         else:
             self._credits.pop(ino, None)
+
+
+def _fits_inode(inode: m.Inode, size_bytes: int) -> bool:
+    return inode.storage is m.Storage.INLINE and size_bytes <= inode.inline_bytes_max
 
 
 def _reserve_bytes(map_: m.ClusterMap, pool: m.Pool) -> int:

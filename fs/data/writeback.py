@@ -9,10 +9,13 @@ It has three tasks:
 
 Bytes that are not kept are left to their calls, whose commits may wait for other clients (`fs/data/kept_writes.py`).
 
+A commit that waits for the servers of its pool is left to go on by itself, so that the tasks serve other pools.
+
 Each file records its own failures. If no memory could be freed, the waiting writers get the error.
 """
 
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NoReturn
 
@@ -32,6 +35,7 @@ log = logging.getLogger("shoal.fs.writeback")
 
 _PERIOD_S: Final = WRITE_BACK_MS / 1000
 _STREAMED_S: Final = 1.0  # how long a commit waits for chunks that are on their way
+_LOOK_S: Final = 0.5  # between two checks whether a commit waits for servers
 _RELIEF_PAUSE_S: Final = 0.1  # after an attempt that failed
 
 
@@ -44,6 +48,9 @@ class WriteBack:
         # The time at which each file became dirty, the oldest first.
         self._since: dict[FileData, float] = {}
         self._busy: set[FileData] = set()
+        self._can_store = writer.can_store
+        self._left_waiting: set[FileData] = set()  # their commits wait for servers
+        self._commits: trio.Nursery
         self._full: dict[FileData, None] = {}
         self._aging = trio.Event()
         self._streaming = trio.Event()
@@ -66,6 +73,7 @@ class WriteBack:
     async def run(self) -> NoReturn:
         """Work until cancelled. Bytes that are dirty then stay dirty."""
         async with trio.open_nursery() as nursery:
+            self._commits = nursery
             nursery.start_soon(self._queue.run)
             nursery.start_soon(self._stream)
             nursery.start_soon(self._age, nursery)
@@ -106,7 +114,7 @@ class WriteBack:
 
     async def _flush_aged(self, file: FileData) -> None:
         try:
-            await self._flush(file, durable=False)
+            await self._flush(file)
         except ShoalError:
             log.debug("inode %d stays dirty", file.ino)
         finally:
@@ -138,7 +146,7 @@ class WriteBack:
 
     def _stored_bytes(self) -> dict[FileData, int]:
         """Of the files whose first uncommitted bytes are stored."""
-        files = filter(_needs_write_back, self._since)
+        files = filter(self._needs_write_back, self._since)
         return {file: size for file in files if (size := sum([one.payload_bytes for one in file.backlog.stored]))}
 
     async def _relieve_once(self) -> ShoalError | None:
@@ -151,28 +159,50 @@ class WriteBack:
                 if not self.budget.is_pressed:
                     return None
                 batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
-                flush = partial(self._flush, durable=False) if whole else self._commit_backlog
+                flush = self._flush if whole else self._commit_backlog
                 for result in await settle_all([partial(flush, file) for file in batch]):
                     failure = result if isinstance(result, ShoalError) else failure
         return failure
 
-    async def _flush(self, file: FileData, *, durable: bool) -> None:
-        async with self._slots:
-            try:
-                if _needs_write_back(file):
-                    await file.flush(durable=durable)
-            finally:
-                # Bytes that are dirty now, new or left by a failure, are due after another period.
-                self._since.pop(file, None)
-                if file.is_dirty:
-                    self._since[file] = trio.current_time()
+    async def _flush(self, file: FileData) -> None:
+        try:
+            await self._commit(file, partial(file.flush, durable=False))
+        finally:
+            # Bytes that are dirty now, new or left by a failure, are due after another period.
+            self._since.pop(file, None)
+            if file.is_dirty:
+                self._since[file] = trio.current_time()
 
     async def _commit_backlog(self, file: FileData, *, is_stored: bool = False) -> None:
+        await self._commit(file, partial(file.commit_backlog, is_stored=is_stored))
+
+    async def _commit(self, file: FileData, commit: Callable[[], Awaitable[None]]) -> None:
+        """Return when it has ended, or is waiting for servers. Raises ShoalError."""
+        ended, errors = trio.Event(), list[ShoalError]()
+
+        async def run() -> None:
+            try:
+                if self._needs_write_back(file):
+                    await commit()
+            except ShoalError as error:  # the file has logged it
+                errors.append(error)
+            self._left_waiting.discard(file)
+            ended.set()
+
         async with self._slots:
-            if _needs_write_back(file):
-                await file.commit_backlog(is_stored=is_stored)
+            if not self._needs_write_back(file):
+                return
+            self._commits.start_soon(run)
+            while not ended.is_set():
+                with trio.move_on_after(_LOOK_S):
+                    await ended.wait()
+                if not (ended.is_set() or self._can_store(file.committed_inode.pool)):
+                    self._left_waiting.add(file)
+                    file.recharge()  # sets its memory aside
+                    return
+        if errors:
+            raise errors[0]
 
-
-def _needs_write_back(file: FileData) -> bool:
-    """Also the bytes of a call that was cancelled."""
-    return bool(file.kept) or not file.kept.pauses
+    def _needs_write_back(self, file: FileData) -> bool:
+        """Also the bytes of a call that was cancelled."""
+        return (bool(file.kept) or not file.kept.pauses) and file not in self._left_waiting

@@ -90,7 +90,7 @@ class KeptFile(FileData):
                 super()._truncate_later(entry.written_ns)
             elif data:
                 self._put(entry.offset_bytes, data, entry.written_ns)
-        self._recharge()
+        self.recharge()
         if entries and (last := entries[-1][0]).offset_bytes == DATED:
             dated = msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns)
             self._services.metadata.keep_times(super().attributes_set(dated, mtime=True))
@@ -143,7 +143,7 @@ class KeptFile(FileData):
         """Returns -1 if a predecessor has appended the bytes."""
         if self._kept.ledger.applied_before(requests.APPEND) is not None:
             self._doubt_durability()
-            self._recharge()
+            self.recharge()
             return -1
         await self._flush_first()
         requests.current().is_appending = lambda: self._committer.is_landing
@@ -190,8 +190,8 @@ class KeptFile(FileData):
         self._kept.handles.record_loss(self.ino, Loss.BYTES)
         return super().break_off(error)
 
-    def _recharge(self) -> None:
-        super()._recharge()
+    def recharge(self) -> None:
+        super().recharge()
         self.update_records()
 
     def update_records(self) -> None:
