@@ -207,7 +207,7 @@ class QuotaLeases:
             is_first = records.COUNTERS.require(txn, keys.COUNTERS).quotas <= len(accounts)
             takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
             recalls = [
-                coherence.recall_write(session, directory)
+                coherence.recall_write(session, directory).answered
                 for session in (coherence.table.sessions() if takes_all or tight else ())
                 for directory in self._written_directories(txn, session)
                 if takes_all or room.is_tight_in(directory)

@@ -434,6 +434,8 @@ class MdsService:
         self.counters["questions"] += 1
         inode = reads.getattr_(txn, request).inode
         session, coherence = request.session, self._coherence
+        if coherence.write_backs:
+            inode = coherence.write_backs.shown(session, inode)
         version, stats = request.answered
         coherence.conflicts.read(inode.ino, session, stats if version == inode.version else 0, is_poll=inode.is_dir)
         if self._state.sessions.unreported and inode.is_dir and self._writes.leases_partly(txn, session):

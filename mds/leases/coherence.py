@@ -12,7 +12,8 @@ The steps of a mutation, from its arrival (docs/internals/leases.md says why the
 5. **end**: grant the session that sent the mutation leases on what the reply has, remove the marks, send the reply.
 
 A read of a file, or of a name in a directory, on which another session has a write lease waits only until that session
-has committed. `mds/leases/sharing.py` has the rules for inodes that several sessions write to.
+has committed, or says that it owes other names only (`mds/leases/write_backs.py`).
+`mds/leases/sharing.py` has the rules for inodes that several sessions write to.
 
 Steps 2 to 5 belong to one leadership. If the next one begins before a mutation is proposed, it is refused with
 NotLeader, which makes the client repeat it: it was admitted against leases that do not count any more.
@@ -47,8 +48,9 @@ from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, View
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, View, alters_directory
 from shoalfs.mds.leases.signals import Signal
+from shoalfs.mds.leases.write_backs import WriteBack, WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
 from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
@@ -153,14 +155,20 @@ class Coherence:
         dating: Dating | None = None,
         tree: Tree | None = None,
     ) -> None:
+        def note_owed(session: SessionId, directory: InodeId, owed: m.OwedNames) -> None:
+            self.write_backs.note_owed(session, directory, owed)
+            if (shared := self.sharing.inodes.get(directory)) is not None and session in shared.recalling:
+                shared.stuck.add(session)
+
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX, tree)
-        self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write)
+        self.write_backs = WriteBacks()
+        self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write, note_owed)
         self.needs = sessions.needs
         self.opens_among = sessions.opens_among
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
-        self.sharing = Sharing(nursery, self, now_ms, dating or Dating())
+        self.sharing: Sharing = Sharing(nursery, self, now_ms, dating or Dating())
         self.conflicts = Conflicts(self.sharing.calm)
         self.bulk = BulkRecalls(nursery, self)
         self.looks = Looks(self)
@@ -169,8 +177,6 @@ class Coherence:
         self._is_current = is_current
         self._ended = Signal()  # is set and replaced when a change ends
         self._grace = Grace(sessions, is_current)
-        # Inodes whose write lease is being recalled. Invariant: its holder was asked, and gets no new one meanwhile.
-        self._writing_back: dict[InodeId, Signal] = {}
 
     @property
     def is_over(self) -> bool:
@@ -339,7 +345,9 @@ class Coherence:
     def must_settle(self, session: SessionId, ino: InodeId, name: bytes | None = ATTRIBUTES) -> bool:
         """Whether the stored state of ``ino``, or of a name in it (None: of any), may lack what another session has
         written: see :meth:`settle`."""
-        if self.table.writer(ino) not in (None, session) or self._sessions.in_grace(session):
+        if self.table.writer(ino) not in (None, session) and not self.write_backs.is_free(ino, name):
+            return True
+        if self._sessions.in_grace(session):
             return True
         return ino in self.sharing.inodes and bool(self.sharing.others(session, ino, name))
 
@@ -351,7 +359,9 @@ class Coherence:
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             with self.holdups.waiting(session, writer, "write", ino), self.needs.waiting(session, lambda: (writer,)):
-                await self.recall_write(writer, ino).wait()
+                await (recall := self.recall_write(writer, ino)).answered.wait()
+                if not self.write_backs.is_free(ino, name):
+                    await recall.done.wait()
         if name and (holders := self.sharing.others(session, ino, name)):
             await self.looks.for_claim(session, holders[0], ino, name)
         if holders := self.sharing.others(session, ino, name):
@@ -360,12 +370,12 @@ class Coherence:
     def may_look(self, session: SessionId, ino: InodeId) -> bool:
         """Whether all that the store may lack of ``ino`` is with a holder of its write lease that is not being
         recalled: see :class:`Looks`."""
-        is_written = self.table.writer(ino) not in (None, session) and ino not in self._writing_back
+        is_written = self.table.writer(ino) not in (None, session) and ino not in self.write_backs
         return is_written and not self._sessions.in_grace(session)
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
-        free = ino not in self._writing_back and not self.conflicts.is_contended(ino)
+        free = ino not in self.write_backs and not self.conflicts.is_contended(ino)
         return free and not self._sessions.in_grace(session) and self.table.lease_write(session, ino)
 
     def lease_free(self, request: m.LeaseFree) -> m.FreeLeased:
@@ -378,7 +388,7 @@ class Coherence:
         def grant(inos: Iterable[InodeId]) -> list[InodeId]:
             granted = []
             for ino in inos:
-                if ino in self._writing_back or self.conflicts.is_contended(ino) or not table.lease_write(session, ino):
+                if ino in self.write_backs or self.conflicts.is_contended(ino) or not table.lease_write(session, ino):
                     continue
                 if self._sessions.hold(session, ino):
                     granted.append(ino)
@@ -407,16 +417,18 @@ class Coherence:
             return m.WriteLeased(granted=False, through_ms=THROUGH_MS)
         if is_in_grace:
             return m.WriteLeased(granted=False)
-        if ino in self._writing_back:
+        if ino in self.write_backs:
             with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
-                await self._writing_back[ino].wait()
+                await self.write_backs[ino].answered.wait()
             self._check_current()
+            if self.write_backs.is_free(ino):
+                return m.WriteLeased(granted=False)
         wanted = WriteSet(inodes={ino}, directories={ino} if directory else set())
         change = self.table.begin(session, wanted)
         try:
-            await self.wait_settled(change)
+            await self.wait_settled(change, or_owed=True)
             self._check_current()
-            granted = ino not in self._writing_back and self.table.lease_write(session, ino)
+            granted = ino not in self.write_backs and self.table.lease_write(session, ino)
         finally:
             self.end(change)
         if granted and directory and not self.table.hold_names(session, ino):
@@ -425,12 +437,16 @@ class Coherence:
         return m.WriteLeased(granted)
 
     async def share_directory(self, session: SessionId, ino: InodeId) -> bool:
-        """Share it if it is contended, and wait until claims are granted. False, without a wait: it is not shared."""
+        """Share it if it is contended, and wait until claims are granted, or a stuck writer prevents that. False,
+        without a wait: it is not shared."""
         if self.conflicts.is_contended(ino) and not self._sessions.in_grace(session) and not is_shown(ino):
             self.sharing.share(ino, Claims, session)
         if (shared := self.sharing.inodes.get(ino)) is not None:
             with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
-                await shared.ready.wait()
+                if not shared.ready.is_set() and (writer := self.table.writer(ino)) is not None:
+                    await self.recall_write(writer, ino).answered.wait()
+                if not self.write_backs.is_free(ino):
+                    await shared.ready.wait()
         return shared is not None
 
     def restore_writes(self, session: SessionId, inodes: Iterable[InodeId]) -> None:
@@ -440,20 +456,20 @@ class Coherence:
             if not self.table.lease_write(session, ino):
                 log.warning("session %d has uncommitted writes to inode %d without a lease", session, ino)
 
-    def recall_write(self, writer: SessionId, ino: InodeId) -> Signal:
-        """Recall the write lease, unless that is under way; the event: it is done. The holder keeps nothing that is
-        written after the recall, so later callers need no second one."""
-        if ino not in self._writing_back:
+    def recall_write(self, writer: SessionId, ino: InodeId) -> WriteBack:
+        """Recall the write lease, unless that is under way. The holder keeps nothing that is written after the recall,
+        so later callers need no second one."""
+        if ino not in self.write_backs:
             self.recalls.write_back(writer, ino, self._begin_recall(writer, ino))
-        return self._writing_back[ino]
+        return self.write_backs[ino]
 
     def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:
         """Returns what ends it."""
-        self._writing_back[ino] = Signal()
+        self.write_backs[ino] = WriteBack(writer)
 
         def done() -> None:
             self.table.drop_write(writer, ino)
-            self._writing_back.pop(ino).set()
+            self.write_backs.end(ino)
 
         self.conflicts.recalled_write(ino, writer)
         self.contention.recalled(ino)
@@ -468,7 +484,7 @@ class Coherence:
             return Admission(self, None, commands)
         if self._sessions.in_grace(session) or self.table.blocked(touched) or self.turns.holds_back(session, touched):
             return None
-        if self.table.written_directory(session, touched) is not None or self.sharing.claimed(session, touched):
+        if self.table.written_names(session, touched) or self.sharing.claimed(session, touched):
             return None
         change = self.table.begin(session, touched)
         if change.writers or self.sharing.begin(change, commands, view) or change.recalls:
@@ -484,10 +500,11 @@ class Coherence:
             touched = _touched(view, session, commands)
             if not touched:
                 return Admission(self, None, commands)
+            written = self.table.written_names(session, touched)
             if self._sessions.in_grace(session):
                 await self._grace.wait_for_reports(session)
-            elif (directory := self.table.written_directory(session, touched)) is not None:
-                await self.settle(session, directory)
+            elif owed := [name for name in written if not self.write_backs.is_free(*name)]:
+                await self.settle(session, *owed[0])
             elif (claimed := self.sharing.claimed(session, touched)) is not None:
                 await self.settle(session, *claimed)
             elif self.table.blocked(touched) or self.turns.holds_back(session, touched):
@@ -497,6 +514,9 @@ class Coherence:
             self._check_current()
         change = self.table.begin(session, touched)
         try:
+            for directory in {directory for directory, _ in written}:
+                if not alters_directory(directory, commands, view):
+                    change.writers.pop(directory, None)
             holders = self.sharing.begin(change, commands, view)
             if change.recalls and session:
                 self.sharing.count_recalls(change)
@@ -517,12 +537,14 @@ class Coherence:
             self._ended.set()
             self._ended = Signal()
 
-    async def wait_settled(self, change: Change) -> None:
-        """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
+    async def wait_settled(self, change: Change, *, or_owed: bool = False) -> None:
+        """Return when no other session caches what ``change`` touches, or keeps written bytes of it. ``or_owed``:
+        or is stuck, and has said which names it owes."""
         if len(change.writers) > 1:
-            new = [(writer, ino) for ino, writer in change.writers.items() if ino not in self._writing_back]
+            new = [(writer, ino) for ino, writer in change.writers.items() if ino not in self.write_backs]
             self.recalls.write_back_many([(*one, self._begin_recall(*one)) for one in new])
-        pending = [(writer, ino, self.recall_write(writer, ino)) for ino, writer in change.writers.items()]
+        recalls = {ino: self.recall_write(writer, ino) for ino, writer in change.writers.items()}
+        pending = [(one.writer, ino, one.answered if or_owed else one.done) for ino, one in recalls.items()]
         with self.needs.waiting(change.session, lambda: (writer for writer, _, done in pending if not done.is_set())):
             if change.recalls:
                 await self._wait_recalled(change)

@@ -27,7 +27,7 @@ Coherence follows from these rules:
 * while one session holds the write lease on an inode, no other holds a lease on that inode, or on the names of that
   directory. So its commit needs no recall, and waits for no other session;
 * a mutation of a name waits until the write lease on its directory is recalled, *before* it marks the name
-  (:meth:`LeaseTable.written_directory`): the holder may have created a file of that very name.
+  (:meth:`LeaseTable.written_names`): the holder may have created a file of that very name.
 
 A session holds at most ``per_session_max`` leases on inodes, as many on names, and as many blocks of compact leases on
 inodes (`mds/leases/compact_leases.py`). When it comes near,
@@ -238,14 +238,10 @@ class LeaseTable:
         held = self._held.get(session)
         return set() if held is None else set(held.writes)
 
-    def written_directory(self, session: SessionId, touched: WriteSet) -> InodeId | None:
-        """A directory with a name in ``touched``, in which another session may have created files that it has not
-        committed."""
-        if self._writers:
-            for directory, _ in touched.names:
-                if self._writers.get(directory, session) != session:
-                    return directory
-        return None
+    def written_names(self, session: SessionId, touched: WriteSet) -> list[Name]:
+        """The names in ``touched`` that another session may have changed without a commit."""
+        writers = self._writers
+        return [name for name in touched.names if writers.get(name[0], session) != session] if writers else []
 
     def drop_write(self, session: SessionId, ino: InodeId) -> None:
         """End the write lease: the session keeps no written bytes of ``ino`` any more, or never had the lease."""

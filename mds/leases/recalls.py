@@ -46,6 +46,7 @@ from shoalfs.mds.messages import (
     Invalidate,
     Invalidated,
     Look,
+    OwedNames,
     WriteBack,
     WrittenBack,
 )
@@ -101,7 +102,8 @@ class _Asked(Generic[Q, A]):
 
 class Recalls:
     """``nursery`` runs them; ``sessions`` is the leader's memory. Once ``is_current`` returns False, nothing is sent
-    any more, and all callers return. ``on_released`` gets each write lease that a session gives up in a reply."""
+    any more, and all callers return. ``on_released`` gets each write lease that a session gives up in a reply,
+    and ``on_owed`` the names that it still owes in a directory."""
 
     def __init__(
         self,
@@ -109,7 +111,9 @@ class Recalls:
         sessions: SessionTable,
         is_current: Callable[[], bool],
         on_released: Callable[[SessionId, InodeId], None] = lambda *_: None,
+        on_owed: Callable[[SessionId, InodeId, OwedNames], None] = lambda *_: None,
     ) -> None:
+        self._on_owed = on_owed
         self._on_released = on_released
         self._nursery = nursery
         self._sessions = sessions
@@ -292,7 +296,13 @@ class Recalls:
 
     def _for_write_back(self, request: WriteBack, *, until_silent: bool = False) -> _Asked[WriteBack, WrittenBack]:
         session, attempt_ms = request.session, int(self._sessions.ttl_ms * WRITE_BACK_ATTEMPT_TTLS)
-        return _Asked(session, WRITE_BACK, request, attempt_ms, partial(self._release, session), until_silent)
+
+        def on_answer(reply: WrittenBack) -> None:
+            self._release(session, reply)
+            if reply.owed is not None:
+                self._on_owed(session, request.ino, reply.owed)
+
+        return _Asked(session, WRITE_BACK, request, attempt_ms, on_answer, until_silent)
 
     def _release(self, session: SessionId, reply: WrittenBack) -> None:
         """As soon as the reply arrives: the session's next request may be for a new lease."""

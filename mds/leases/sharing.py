@@ -39,6 +39,7 @@ from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.running_times import RunningTimes
 from shoalfs.mds.leases.signals import Signal
+from shoalfs.mds.leases.write_backs import WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.ops.invalidation import touched_by
@@ -73,6 +74,7 @@ class Leases(Protocol):
     table: LeaseTable
     conflicts: Conflicts
     recalls: Recalls
+    write_backs: WriteBacks
     needs: Needs
     holdups: Holdups
     contention: Contention
@@ -113,6 +115,11 @@ class Shared:
     ended: Signal = field(default_factory=Signal)
     calm: trio.Event = field(default_factory=trio.Event)
     recalling: dict[SessionId, Signal] = field(default_factory=dict)
+    stuck: set[SessionId] = field(default_factory=set)  # those of them that have said that they cannot commit
+
+    @property
+    def is_stuck(self) -> bool:
+        return self.is_ending and bool(self.stuck) and self.stuck.issuperset(self.parts.members)
 
     def may_grant(self, session: SessionId) -> bool:
         return self.ready.is_set() and not (self.altering or self.is_ending or session in self.recalling)
@@ -170,12 +177,15 @@ class Sharing:
             self.inodes[ino].calm.set()
 
     async def end_directory(self, session: SessionId, ino: InodeId) -> None:
-        """Return when the present sharing of this directory has ended, if there is one."""
+        """Return when the present sharing of this directory has ended, if there is one, or if only stuck mounts keep it
+        from ending. Its times do not run then either."""
         if (shared := self.inodes.get(ino)) is not None and isinstance(claims := shared.parts, Claims):
             shared.is_closing = True
             shared.calm.set()
             with self._leases.needs.waiting(session, lambda: {*claims.members} - {session}):
-                await shared.ended.wait()
+                while not (shared.ended.is_set() or shared.is_stuck or self._leases.write_backs.is_free(ino)):
+                    with trio.move_on_after(_LOOK_MS / 1000):
+                        await shared.ended.wait()
 
     async def _last(self, shared: Shared, change: Change) -> None:
         try:
@@ -310,6 +320,7 @@ class Sharing:
 
             def done() -> None:
                 shared.parts.drop(holder)
+                shared.stuck.discard(holder)
                 shared.recalling.pop(holder).set()
 
             self._leases.contention.recalled(shared.ino)
@@ -347,7 +358,7 @@ class Sharing:
             written = _written(ino, commands, view) if isinstance(shared.parts, ByteRanges) else None
             if isinstance(shared.parts, Claims):
                 # Also the sender: it may have yet to process the reply to a claim, with the permissions from before.
-                alters = _alters(ino, commands, view)
+                alters = alters_directory(ino, commands, view)
                 holders = set(shared.parts.members if alters else ())
             else:
                 alters = written is None
@@ -520,7 +531,7 @@ def _each_that_touches(ino: InodeId, commands: Sequence[m.Command], view: View) 
     return [(command, touched) for command, touched in each if ino in touched.inodes]
 
 
-def _alters(directory: InodeId, commands: Sequence[m.Command], view: View) -> bool:
+def alters_directory(directory: InodeId, commands: Sequence[m.Command], view: View) -> bool:
     """Other steps than new files need a write lease, which no session has of a shared directory."""
     others = [command for command in commands if command.op not in _CREATING]
     each = _each_that_touches(directory, others, view) if others else ()

@@ -1,6 +1,8 @@
 """Messages of live sessions: renewals, leases, file locks, eviction."""
 
 import enum
+import zlib
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -337,6 +339,21 @@ class WriteBack(Message, frozen=True):
 REFUSED_LISTED_MAX: Final = 1_024
 
 
+class OwedNames(Message, frozen=True):
+    """The names in one directory that a client has changed and cannot commit yet, and the time of the last change. They
+    travel as checksums, so that thousands fit into a reply; another name with the same one merely waits, too."""
+
+    checksums: frozenset[int]
+    changed_ns: int
+
+    @classmethod
+    def of(cls, names: Iterable[bytes], changed_ns: int) -> "OwedNames":
+        return cls(frozenset(map(zlib.crc32, names)), changed_ns)
+
+    def has(self, name: bytes) -> bool:
+        return zlib.crc32(name) in self.checksums
+
+
 class WrittenBack(Message, frozen=True):
     """``done``: all earlier writes are committed, or are lost and their programs get an error. False: the client is
     still at work, and has to be asked again; ``progress`` changes as long as it commits, or waits for servers.
@@ -345,7 +362,7 @@ class WrittenBack(Message, frozen=True):
     ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first
     REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space. ``released``: those of
     ``others`` that are done; and ``child`` or the files that were committed in the directory, if their write leases
-    have ended."""
+    have ended. ``owed``: the client is stuck, and has changed nothing else of the directory."""
 
     done: bool
     directory: Inode | None = None
@@ -353,6 +370,7 @@ class WrittenBack(Message, frozen=True):
     progress: int = 0
     refused: tuple[InodeId, ...] = ()
     released: tuple[InodeId, ...] = ()
+    owed: OwedNames | None = None
 
 
 class EvictSession(Message, frozen=True):

@@ -144,7 +144,8 @@ class FileRun:
             directory.limited = links.nearest_limited(txn, parent.ino)
         dentry.delete_rows(txn, parent, request.name, entry)
         directory.removed += 1
-        directory.times_ns = now_ns, now_ns
+        if not now_ns < directory.times_ns[1] <= now_ns + late_ns:  # else another client has changed it since
+            directory.times_ns = now_ns, now_ns
         self._count(file, -1)
         version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch
         file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=directory.limited, is_scratch=is_scratch)

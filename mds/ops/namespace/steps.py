@@ -21,7 +21,7 @@ from shoalfs.base.limits import STEP_OUTCOMES_BYTES_MAX
 from shoalfs.base.versions import CHANGE_TIMES, PROMISES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
-from shoalfs.mds.model.inode import load
+from shoalfs.mds.model.inode import load, store
 from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
@@ -116,12 +116,15 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
             if context.changes is not None:
                 context.changes.applied(request, (committed.inode,))
             return m.Outcome(0, "", msgspec.Raw(_encode(committed)))
+        newer = _newer_directories(txn, context, request, at_ns)
         inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns, late_ns=late_ns), step, request)
     except DamagedRecord:
         raise
     except ShoalError as error:
         assert batch.writes == writes, f"a step of operation {step.op} wrote before it was refused"
         return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
+    for one in newer:
+        store(txn, msgspec.structs.replace(load(txn, one.ino), mtime_ns=one.mtime_ns, ctime_ns=one.ctime_ns))
     if context.changes is not None:
         context.changes.applied(request, inodes)
     for directory, _ in m.names_of(request):
@@ -129,6 +132,14 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)
     return _created(inodes[0]) if step.op == _CREATE else _DONE
+
+
+def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int) -> list[m.Inode]:
+    """Those of the request that other clients have changed since, while its mount was stuck. They keep their times.
+    A CREATE has that rule itself."""
+    if type(request) is m.Create or not CHANGE_TIMES.is_in(context.cluster_version):
+        return []
+    return [one for ino, _ in m.names_of(request) if at_ns < (one := load(txn, ino)).ctime_ns <= context.now_ns]
 
 
 def _created(file: m.Inode) -> m.Outcome:

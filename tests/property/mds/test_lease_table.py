@@ -79,7 +79,8 @@ class Leases(RuleBasedStateMachine):
     @rule(session=sessions, some=st.sets(inodes, max_size=2), named=st.sets(names, max_size=2))
     def begin(self, session, some, named):
         touched = WriteSet(set(named), set(some) | {directory for directory, _ in named})
-        if (written := self.table.written_directory(session, touched)) is not None:
+        if names := self.table.written_names(session, touched):
+            written = names[0][0]
             assert any((who, written) in self.writes for who in SESSIONS if who != session)
             return
         if self.table.blocked(touched):

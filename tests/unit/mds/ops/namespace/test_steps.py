@@ -247,3 +247,19 @@ def test_random_steps_damage_nothing_and_change_only_what_is_recalled(md, seed):
         changed = {key for key, value in contents(md.store).items() if key[:1] == b"I" and before.get(key) != value}
         assert {int.from_bytes(key[1:]) for key in changed} <= touched.inodes
     assert applied > 20
+
+
+def test_late_steps_do_not_set_back_the_times_of_their_directory(md):
+    assert codes(md, create(b"old", md.first)) == [0]
+    at_ns = md.now_ns
+    md.now_ns += SECOND_NS
+    md.do(m.Mkdir(ROOT, TOP, b"of another client", 0o755))
+    before = md.read(reads.getattr_, m.GetAttr(TOP)).inode
+    for late in (
+        mkdir(b"late", md.first + 1, at_ns=at_ns),
+        step(m.Rename(ROOT, TOP, b"old", TOP, b"new", 0), md.first, at_ns=at_ns),
+        step(m.Unlink(ROOT, TOP, b"new"), md.first, at_ns=at_ns),
+    ):
+        assert codes(md, late) == [0]
+        after = md.read(reads.getattr_, m.GetAttr(TOP)).inode
+        assert (after.mtime_ns, after.ctime_ns) == (before.mtime_ns, before.ctime_ns)
