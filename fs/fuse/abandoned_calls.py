@@ -8,6 +8,7 @@ Its handler goes on, and the kernel ignores the second reply. Cancelling it inst
 unknown, and that commit may have the writes of other programs. So an abandoned call is applied once, later. Then:
 
 * a later change of the same inode waits for it, as the kernel's locks would have made it, and so does the last close;
+* after a close, all later changes wait for the file (`fs/pending/late_closes.py`). So order holds whatever /proc says;
 * a handle that it has opened is closed, because the kernel does not know it;
 * after a change the kernel's caches are dropped, because the kernel took it for failed.
 
@@ -28,12 +29,14 @@ from typing import Any, Final, NamedTuple, Never
 import trio
 
 from shoalfs.base.errors import PosixError
+from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.fuse.raw_handlers import Handler
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shim
 from shoalfs.fs.native.protocol import Opcode
+from shoalfs.fs.pending.changes import LateCloses
 from shoalfs.mds.client.outages import Outages
 from shoalfs.process.shared_timer import next_period
 
@@ -59,6 +62,7 @@ _CHANGES: Final = frozenset(
 )  # fmt: skip
 _LOCKING: Final = frozenset({"flush", "setlk", "setlkw"})  # a FLUSH releases the locks of its owner
 _IN_TURN: Final = _CHANGES | _LOCKING | {"open", "fsync", "fsyncdir"}
+_AFTER_LATE_CLOSES: Final = _IN_TURN - _LOCKING - {"write"}  # the handlers of those decide for themselves
 _LAST_CLOSES: Final = frozenset({"release", "releasedir"})  # no program waits for these
 _LOOKS: Final = frozenset({"lookup", "getattr", "readlink", "read", "access", "getxattr", "listxattr"})
 _OF_NATIVE_OPS: Final = frozenset({"setxattr", "fallocate", "copy_file_range", "copy_file_range_64", "setlk", "setlkw"})
@@ -102,6 +106,7 @@ class AbandonedCalls:
     def __init__(
         self,
         shim: Shim,
+        late: LateCloses,
         outages: Outages,
         limit_s: float,
         drop_caches: Callable[[], object],
@@ -109,6 +114,7 @@ class AbandonedCalls:
         fates: Callable[[Collection[int]], Awaitable[Mapping[int, Fate]]] = fates_of,
     ) -> None:
         self._shim = shim
+        self._late = late
         self._outages = outages
         self._limit_s = limit_s or inf
         self._drop_caches = drop_caches
@@ -133,6 +139,7 @@ class AbandonedCalls:
         self, name: str, handler: Callable[..., Awaitable[Any]], *, is_native: bool
     ) -> Callable[..., Awaitable[Any]]:
         calls, abandoned, save = self._calls, self._abandoned, self._shim.save
+        late = self._late.files if name in _AFTER_LATE_CLOSES else ()
 
         async def handle(*arguments: Any) -> Any:
             key, result = arguments[0] if is_native else save(), None
@@ -140,6 +147,8 @@ class AbandonedCalls:
             try:
                 if abandoned:
                     await self._wait_for_turn(name, key)
+                if late:
+                    await self._wait_for_late_closes(name, key)
                 result = await handler(*arguments)
             finally:
                 del calls[key]
@@ -162,6 +171,20 @@ class AbandonedCalls:
             await one.ended.wait()
         if earlier and isinstance(key, bytes):
             self._shim.resume(key)
+
+    async def _wait_for_late_closes(self, name: str, key: _Key) -> None:
+        if name == "open" and not _is_change(name, _request(key)):
+            return
+        if not isinstance(key, bytes):
+            await self._late.wait()
+            return
+        try:
+            await self._late.wait()
+        except Exception as error:  # it would end pyfuse3
+            raise pyfuse3.FUSEError(errno_of(name, _request(key).ino, error)) from None
+        except trio.Cancelled:  # as in `fs/fuse/handlers.py`
+            raise pyfuse3.FUSEError(errno.EIO) from None
+        self._shim.resume(key)
 
     def _end(self, name: str, key: _Key, result: Any) -> None:
         """The handler of an abandoned request has ended. ``result`` None: it has failed, or returns nothing."""
@@ -236,6 +259,8 @@ class AbandonedCalls:
         self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_change or name in _LOCKING, trio.Event())
         if name == "setlkw":
             self._interrupt(request.unique)  # the unlock that it waits for would wait for it
+        elif name == "flush":
+            self._late.add_abandoned(wire.handle(request.body))
         try:
             self._shim.reply(request.unique, failure, b"")
         except OSError as error:

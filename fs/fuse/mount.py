@@ -395,7 +395,7 @@ def _handlers(
     )
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
     abandoned = AbandonedCalls(
-        loader.shim, core.session.outages, limit_s, core.metadata.drop_everything, native.interrupt
+        loader.shim, parts.pending.late, core.session.outages, limit_s, core.metadata.drop_everything, native.interrupt
     )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)

@@ -49,6 +49,7 @@ class PromptOps:
         self._shim = shim
         self._vfs = vfs
         self._who = credentials.cached
+        self._late = vfs.files.late.files  # changes have to wait for these
         self._pages = pages
         self._ino = root.inode
         self._timed = timed
@@ -96,7 +97,7 @@ class PromptOps:
         _, _, node, uid, gid, pid, _ = first
         self._listed = None
         who = self._who(pid, uid, gid)
-        if who is None or (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
+        if who is None or self._late or (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
             return first
         request: RawRequest | None = first
         unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:5]
@@ -125,8 +126,9 @@ class PromptOps:
     def _rmdir(self, request: RawRequest) -> bytes | None:
         _, _, node, uid, gid, pid, body = request
         self._listed = None
-        who = self._who(pid, uid, gid)
-        return b"" if who is not None and self._vfs.rmdir_now(who, self._ino(node), body[:-1]) else None
+        if self._late or (who := self._who(pid, uid, gid)) is None:
+            return None
+        return b"" if self._vfs.rmdir_now(who, self._ino(node), body[:-1]) else None
 
     def _readdirplus(self, request: RawRequest) -> bytes | None:
         thread, (handle, cookie, size_bytes) = request[-2], wire.readdirplus(request[-1])

@@ -291,7 +291,11 @@ class ChangingFiles:
         within_s = math.inf if is_for_read else 0.0 if self._handles.has_waiting_write(ino) else _PAGES_S
         if await self._wait_for_pages(ino, within_s) and inode is not None:
             if self._is_held_back(inode):
-                await self._wait_for_replies(inode)
+                with trio.move_on_after(_REPLIES_S):
+                    await self.replies.look_at_sizes(ino)
+                    while self._is_held_back(inode):
+                        await trio.sleep(_POLL_S)
+                        await self.replies.look_at_sizes(ino)
             await self._extend(inode, is_needed=is_for_read)
 
     async def before_unconditional_reply(self, ino: InodeId) -> None:
@@ -299,13 +303,6 @@ class ChangingFiles:
         with trio.move_on_after(_PAGES_S):
             while (inode := self._observe(ino)) is not None and not self._is_up_to_date(inode):
                 await self.update_kernel(ino, is_for_read=True)
-
-    async def _wait_for_replies(self, inode: Inode) -> None:
-        with trio.move_on_after(_REPLIES_S):
-            await self.replies.look_at_sizes(inode.ino)
-            while self._is_held_back(inode):
-                await trio.sleep(_POLL_S)
-                await self.replies.look_at_sizes(inode.ino)
 
     def _is_held_back(self, inode: Inode) -> bool:
         state = self._files.get(inode.ino)

@@ -108,6 +108,8 @@ class LeaseCache:
         # Files to which programs may write without a commit each. They are not cached data, so only the leader, a new
         # leader and the end of the session remove them. Bounded by the open files.
         self.writes: Final[set[InodeId]] = set()
+        # Whether this mount cannot commit. It takes no write lease or claim then, or others would wait for those, too.
+        self.is_stuck: Callable[[], bool] = lambda: False
         # Directories under a write lease of this mount. All their names are needed (`fs/pending/directory_leases.py`),
         # so
         # they have a bound of their own.
@@ -207,7 +209,8 @@ class LeaseCache:
 
     def learn_write(self, asking: Asking, *inos: InodeId) -> None:
         """The leader has granted these write leases."""
-        self.writes.update(filter(asking.may_learn_write, inos))
+        if not self.is_stuck():
+            self.writes.update(filter(asking.may_learn_write, inos))
 
     def moved_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
         """A mutation of this mount made the name lead to ``ino``. That is cached if the names of the directory are

@@ -416,6 +416,8 @@ class MetadataCache:
             await asked.wait()  # another write has requested it; concurrent requests would disturb each other
         if self.has_write_lease(ino) or (appends and self.shared.rights_of(ino)) or self.contended.skips_request(ino):
             return
+        if self._cache.is_stuck():
+            return
         self._asking_to_write[ino] = answered = trio.Event()
         try:
             with self._cache.asking() as asking:

@@ -7,6 +7,7 @@ same inode: the service would count the file as closed, and remove it when it is
 
 import logging
 from collections.abc import Callable, Collection
+from itertools import filterfalse, islice
 
 import trio
 
@@ -38,6 +39,8 @@ class ReleaseQueue:
         self._pending: dict[InodeId, bool] = {}  # whether the leader is known to count it as open
         self._sending: set[InodeId] = set()
         self.tables = (self._pending.keys(), self._sending)  # see `Known` in fs/native/miss_interface.py
+        # Inodes with uncommitted steps. Their release waits for those, and would hold up all others in its batch.
+        self.changed: Collection[InodeId] = ()
         self._sent = trio.Event()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -84,19 +87,18 @@ class ReleaseQueue:
             with trio.move_on_after(_DELAY_S):
                 await self._hurry.wait()
             self._hurry = trio.Event()
-            await self.send_all()
+            await self.send_all(besides=self.changed)
             self._work = trio.Event()
             if self._pending:
                 self._work.set()
 
-    async def send_all(self) -> None:
+    async def send_all(self, besides: Collection[InodeId] = ()) -> None:
         """Send all queued releases. One that fails is logged and dropped: an orphan then keeps its bytes until the
         session ends."""
-        while self._pending:
+        while batch := tuple(islice(filterfalse(besides.__contains__, self._pending), _BATCH_MAX)):
             if self._sending:
                 await self._sent.wait()
                 continue
-            batch = tuple(ino for ino, _ in zip(self._pending, range(_BATCH_MAX), strict=False))
             for ino in batch:
                 del self._pending[ino]
             self._sending.update(batch)

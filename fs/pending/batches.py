@@ -52,7 +52,7 @@ class Batches:
         unchanged = {one.ino for one in named if asking.may_learn_inode(one.ino) and self._was_predicted(one)}
         self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)), unchanged=unchanged)
         self._cache.learn_inodes(asking, named)
-        if unleased := [ino for ino in changed if self._cache.inode(ino) is None]:
+        if unleased := [ino for ino in changed if self._cache.inode(ino) is None or ino in queue.opened_up]:
             self._metadata.replies.invalidate(unleased, ())  # no recall would
         if kept := self._files.kept_among(changed):
             kept -= {entry.ino for entries in batch for entry in entries if not entry.inodes}  # they get their outcomes

@@ -84,6 +84,7 @@ class ChangeQueue:
         self._changed: dict[InodeId, int] = {}
         self._shown: dict[InodeId, m.Inode] = {}
         self.inodes: Collection[InodeId] = self._shown.keys()
+        self.opened_up: set[InodeId] = set()  # of those, the directories in which other clients change other names
 
     def __contains__(self, ino: object) -> bool:
         """Whether a complete step changes the inode, or names in it."""
@@ -94,6 +95,8 @@ class ChangeQueue:
         shown = self._shown.get(inode.ino, inode)
         if shown is not inode and (file := self.files.get(inode.ino)) is not None:
             return file.with_steps(inode, shown)
+        if inode.ino in self.opened_up and inode.ctime_ns > shown.ctime_ns:
+            shown = replace(shown, mtime_ns=inode.mtime_ns, ctime_ns=inode.ctime_ns, nlink=1)  # 1: it is unknown
         return shown if shown.version >= inode.version else replace(shown, version=inode.version)
 
     def has(self, entry: Entry) -> bool:
@@ -114,6 +117,22 @@ class ChangeQueue:
         """The number of the last complete step that changes one of the inodes; 0 if there is none."""
         found = (entry for entry in reversed(self._entries.values()) for ino in entry.inodes if ino in inos)
         return next(found).number if any(ino in self._shown for ino in inos) else 0
+
+    def names_in(self, directory: InodeId) -> set[bytes] | None:
+        """Those that steps and pending files change. None: a step makes or changes the inode itself."""
+        names = {file.request.name for file in self.files.within(directory).values()}
+        for entry in self.entries if directory in self._shown else ():
+            if entry.step is not None and entry.inodes:
+                if directory in (entry.ino, entry.step.replaced):
+                    return None
+                request = msgspec.msgpack.decode(entry.step.body, type=m.FOOTPRINTS[m.Op(entry.step.op)].request)
+                names.update(name for parent, name in m.names_of(request) if parent == directory)
+        return names
+
+    def changed_ns(self, directory: InodeId) -> int:
+        """When a step or a pending file has last changed it."""
+        shown = self._shown.get(directory)
+        return max(self.files.dated_ns.get(directory, 0), 0 if shown is None else shown.ctime_ns)
 
     def needs_number_below(self, ino: int) -> bool:
         """Whether a step makes, or links, an inode with a lower number."""
@@ -253,6 +272,7 @@ class ChangeQueue:
                 self._changed[ino] = left
             else:
                 del self._shown[ino]
+                self.opened_up.discard(ino)
 
     def remove_file(self, file: NewFile) -> None:
         """It is committed, lost, or replaced by a complete step."""

@@ -12,6 +12,7 @@ bottom up:
 `leased_view`       directories and files as the queue has left them
 `native_creates`    takes over the files that the native extension has created
 `commits`           what has to be committed before a request
+`late_closes`       makes changes wait for unmapped pages, and for the closes of programs that have ended
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the queue
 `data_steps`        makes complete steps of what is written to small files
@@ -19,7 +20,7 @@ bottom up:
 `claimed_names`     puts new files there in shared directories
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        does that for many unlinks at a time
-`write_recalls`     commits when the leader recalls a write lease
+`write_recalls`     commits when the leader recalls a write lease, and gives leases back while the queue is stuck
 `cache_listener`    is how the metadata cache calls all of these
 =================== ===========================================================================================
 """
@@ -47,6 +48,7 @@ from shoalfs.fs.pending.data_steps import DataSteps
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.failed_closes import FailedCloses
+from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
@@ -59,7 +61,7 @@ from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "Modes", "PendingChanges"]
+__all__ = ["Counts", "LateCloses", "Modes", "PendingChanges"]
 
 
 class Counts(NamedTuple):
@@ -107,6 +109,7 @@ class PendingChanges:
         self._failed = FailedCloses(core, lambda file: self.commit(file, durable=False), released)
         self._closes = ClosedFiles(core, self._sender, self._failed.release)
         self._commits = Commits(core, self._sender, self._closes)
+        self.late = LateCloses(core, self._commits)
         view = LeasedView(core, queue)
         self._native: NativeCreates = NativeCreates(
             native if modes.returns_early else None,
@@ -115,6 +118,7 @@ class PendingChanges:
             self._sender,
             view,
             self._commits.prepare,
+            self.late,
             Adopters(
                 lambda some: self._names.make_closed(some),
                 lambda *one: self._creates.add(*one),
@@ -132,7 +136,7 @@ class PendingChanges:
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
         self._data_steps = DataSteps(core, queue, self._closes, self._names, self._creates, is_enabled=modes.is_eager)
         self.make_step = self._data_steps.write
-        closers = (queue, self._closes, self._failed, self._native)
+        closers = (queue, self._closes, self._failed, self._native, self.late)
         self.closing: Closing = Closing(core, modes, closers, self._creates, self._data_steps, self.commit)
         self.credits = Credits(core, queue)
         self.begin_unlinks = self._names.begin_unlinks
@@ -150,6 +154,9 @@ class PendingChanges:
         files, locks, metadata = self._queue.files, self._core.session.locks, self._core.metadata
         locks.is_pending = lambda ino: ino in files and files[ino].is_private
         locks.is_leased = lambda ino: metadata.has_write_lease(ino) and metadata.left_s() > 0
+        self._sender.on_round = self._recalls.release_if_stuck
+        self._core.cache.is_stuck = lambda: self._closes.is_held_up
+        self._core.releases.changed = self._queue.inodes
         async with trio.open_nursery() as nursery:
             for part in (self._sender, self._closes, self._failed, self._native):
                 nursery.start_soon(part.run)
@@ -258,10 +265,16 @@ class PendingChanges:
         """Bytes were written: times that were set or shown before are no longer valid."""
         self._creates.written(ino)
 
+    def pages_lost(self, file: FileData) -> None:
+        """Stores through a mapping were refused, and their program has no descriptor to get the error."""
+        self._sender.losses.add((file.ino, file.committed_inode.parent), changes=1)
+
     def forget(self, ino: InodeId) -> bool:
         """No handle on the file counts as open any more. Returns whether its write lease is kept for a while, and
         released from here."""
         self._recalls.closed(ino)
+        if self.late.files and (file := self._core.files.find(ino)) is not None:
+            self.late.discard(file)
         self._creates.forget(ino)
         self._core.files.reservation.end_credits(ino)
         return self._entries.closed(ino)
@@ -290,6 +303,7 @@ class PendingChanges:
 
     async def commit_written(self) -> None:
         """Commit the queue up to its last close of an older file, which a lock may have protected."""
+        await self.late.wait()
         await self._sender.wait_committed(self._queue.last_rewrite)
 
     def end_native_creates(self) -> None:
@@ -334,6 +348,8 @@ class PendingChanges:
                 self._closes.add_inherited(entry.ino)
         for ino in left.written:
             self._recalls.inherit(ino)
+            if self._core.handles.mappings.is_mappable(ino) and (file := self._core.files.find(ino)) is not None:
+                self.late.add(file)  # no record says whether its bytes are of unmapped pages
         self._entries.born(*left.leased)
 
     def meet_new_leader(self) -> None:

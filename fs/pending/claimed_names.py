@@ -110,6 +110,8 @@ class ClaimedNames:
         name = parent, _ = request.claimed.parent, request.claimed.name
         if name in self._queue.files.named or name in self._asked:
             return m.Claimed(None), False  # the leader would take the name from a claim that a file relies on
+        if self._cache.is_stuck():
+            return m.Claimed(None), False
         self._asked.add(name)
         sent_s = self._metadata.shared.clock()
         try:

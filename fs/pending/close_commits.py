@@ -13,7 +13,7 @@ from shoalfs.base.errors import ChunkNotReserved, DamagedRecord, PosixError, Sho
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.commit_lock import Fault
-from shoalfs.fs.data.committer import WholeFile
+from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX, WholeFile
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import ClosedBytes, Held
 from shoalfs.fs.data.plain_files import PlainFile
@@ -41,7 +41,7 @@ class Close:
     handles: int = 0  # released handles, which count as open until the commit is done
     begun_s: float | None = None
     faults: int = 0
-    is_repeated: bool = False
+    refusals: int = 0  # by the leader, in a row
     task: trio.CancelScope | None = None
     replies: list[Result] = field(default_factory=list)  # to the step for which its task waits
     is_alone: bool = False  # the leader has refused it as a step
@@ -71,9 +71,9 @@ class CloseCommits:
         assert file is not None
         assert whole is not None
         is_stale = isinstance(error, StaleReceipt | ChunkNotReserved)
-        if error is not None and (not is_stale or closed.is_repeated):
+        closed.refusals = 0 if error is None else closed.refusals + 1
+        if error is not None and (not is_stale or closed.refusals >= COMMIT_ATTEMPTS_MAX):
             await self._failed(closed, error)
-        closed.is_repeated = error is not None
         if whole.data is None:
             await self._until_done(closed, lambda: file.store_whole(whole, is_stale=is_stale))
         if closed.is_over:

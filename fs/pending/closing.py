@@ -12,6 +12,7 @@ from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.data_steps import DataSteps
 from shoalfs.fs.pending.failed_closes import FailedCloses
+from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.native_creates import NativeCreates
@@ -30,14 +31,14 @@ class Closing:
         self,
         core: Core,
         modes: Modes,
-        below: tuple[ChangeQueue, ClosedFiles, FailedCloses, NativeCreates],
+        below: tuple[ChangeQueue, ClosedFiles, FailedCloses, NativeCreates, LateCloses],
         creates: LocalCreates,
         data_steps: DataSteps,
         commit: Commit,
     ) -> None:
         self._core = core
         self._modes = modes
-        self._queue, self._closes, self._failed, self._native = below
+        self._queue, self._closes, self._failed, self._native, self._late = below
         self._creates = creates
         self._data_steps = data_steps
         self._commit = commit
@@ -57,13 +58,24 @@ class Closing:
         if not file.size_bytes and self._data_steps.takes(file):
             return  # a shell closes a duplicate before it writes, so the truncation waits for the release
         try:
+            if self._late.files:
+                await self._late.wait(besides=file)
             if self._may_return_early(file) and not (self._closes.room or file.ino in self._closes):
                 await self._closes.wait_room()
-            if not self._enqueue(file):
+            if self._enqueue(file):
+                self._late.discard(file)
+            else:
                 await self._commit(file, durable=self._modes.durable_close)
-        except PosixError:
-            file.mark_refusal_reported()
+        except ShoalError as error:
+            if isinstance(error, PosixError):
+                file.mark_refusal_reported()
+            self._keep_order(file)
             raise
+
+    def _keep_order(self, file: FileData) -> None:
+        """The file is closed without a commit. On a mount its program may not know: an exit ignores the error."""
+        if file.kept and not file.is_refused and self._core.session.outages.is_hard:
+            self._late.add(file)
 
     def _must_report(self, file: FileData) -> bool:
         return self._modes.durable_close or file.is_lost
@@ -74,6 +86,8 @@ class Closing:
         if file.ino not in writes or self._modes.committed_close or self._must_report(file):
             return False
         if file.is_refused or self._closes.is_held_up:
+            return False
+        if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
             return False
         if new is not None:
             return new.request.parent in writes or new.is_claimed
@@ -100,6 +114,7 @@ class Closing:
         try:
             if is_last:
                 file.give_up()
+                self._keep_order(file)
                 if file.committed_inode.nlink:
                     await self._commit(file, durable=False)
         except ShoalError as error:

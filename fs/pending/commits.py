@@ -5,6 +5,7 @@ It also hands out inode numbers, because an old number has to be committed befor
 
 import logging
 from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -27,6 +28,8 @@ _ALL_NUMBERS: Final = 1 << 64
 _INODE_FIELDS: Final = ("ino", "source", "parent", "new_parent")
 _CHANGES_DIRECTORY: Final = m.SetAttr | m.SetXattr | m.RemoveXattr
 """Requests that affect who may create files in a directory, or with which attributes."""
+_WALKING: Final = m.Lookup | m.GetAttr | m.GetXattr | m.Access | m.StatFs
+"""Requests that read at most one name of a directory."""
 
 
 def _listed_by(request: object) -> tuple[InodeId, ...]:
@@ -40,6 +43,7 @@ class Commits:
         self.losses = sender.losses
         self.add_file = sender.add_file
         self.is_holding_up = sender.is_holding_up
+        self.wake = sender.wake
         self.offer_empty = sender.offer_empty
         self._session = core.session
         self._cache = core.cache
@@ -53,10 +57,22 @@ class Commits:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
         if type(request) is m.Release:
             await self._session.locks.publish()
-        if self._queue.steps:
-            await self._sender.wait_committed(self._queue.last_step_on(self._read_by(request)))
+        if self._queue.steps and (last := self._queue.last_step_on(self._read_by(request))):
+            await self._sender.wait_committed(last, partial(self._may_pass, request))
         if self._new_files:
             await self.commit_these(self._files_for(request))
+
+    def _may_pass(self, request: Any) -> bool:
+        """Whether the queue is stuck, and the request only walks through directories in which it has other names."""
+        if not (isinstance(request, _WALKING) and self._closes.is_held_up):
+            return False
+        asked = (request.parent, request.name) if isinstance(request, m.Lookup) else None
+        for ino in filter(None, self._read_by(request)):
+            if ino in self._queue:
+                names = self._queue.names_in(ino)
+                if not names or any((ino, name) == asked for name in names):
+                    return False
+        return True
 
     def _files_for(self, request: Any) -> Iterator[InodeId]:
         """The pending files that matter to the request."""

@@ -262,7 +262,7 @@ class DirectoryLeases:
                 self._work.set()
 
     async def _ask(self, directory: InodeId) -> None:
-        if self.owns(directory) or directory in self._cache.shared.leased:
+        if self.owns(directory) or directory in self._cache.shared.leased or self._cache.is_stuck():
             return
         self._new.pop(directory, None)
         self._asking[directory] = trio.Event()

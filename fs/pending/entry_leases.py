@@ -151,6 +151,8 @@ class EntryLeases:
             await self._releases.settle(ino)
         if self._releases.among(inos):
             return  # the release would arrive after the request
+        if cache.is_stuck():
+            return
         self._records.leasing(inos)
         self._records.commit()
         request = m.LeaseFree(self._metadata.session, (*needed,), wanted, recalls)

@@ -1,7 +1,7 @@
 """FailedCloses: files whose last handle was released while they had bytes that could not be committed.
 
-No call has promised when these are committed: the close has returned the error, or they were written through a mapping
-after it. So they hold up no other change. Each counts as open until an attempt succeeds, so that it keeps its lease.
+The close has returned the error, or they were written through a mapping after it. Each counts as open until an attempt
+succeeds, so that it keeps its lease. `fs/pending/late_closes.py` keeps them in order.
 """
 
 import logging

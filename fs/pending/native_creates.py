@@ -11,6 +11,7 @@ one chunk, it gets no FileData (`fs/data/plain_files.py`).
 as it knows what they concern. For recalls, a new leader and a new session `fs/pending/cache_listener.py` does.
 """
 
+import errno
 import logging
 import os
 import stat
@@ -23,7 +24,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.request_errors import errno_of
@@ -33,6 +34,7 @@ from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Made, Part
 from shoalfs.fs.pending.closed_files import ClosedFiles
+from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.queue_sender import QueueSender
@@ -55,13 +57,6 @@ def _inherited(directory: m.Inode) -> tuple[int, int]:
     """The group and the permission bits for :meth:`Creates.make_in`."""
     gid = directory.gid if directory.mode & stat.S_ISGID else NOT_INHERITED
     return gid, acl.permission_bits(acl.decode(directory.default_acl)) if directory.default_acl else NOT_INHERITED
-
-
-def _log_loss(files: list[Made], error: Exception) -> None:
-    """An exception would make the native extension end the process, and all other uncommitted data would be lost."""
-    errno_of("taking over a new file", f"inode {files[0].ino}", error)
-    for made in files:
-        log.error("inode %d, created in directory %d, may be lost", made.ino, made.parent_node)
 
 
 class _MappedCreators:
@@ -128,6 +123,7 @@ class NativeCreates:
         sender: QueueSender,
         view: LeasedView,
         prepare: Callable[[], Awaitable[bool]],
+        late: LateCloses,
         adopters: Adopters,
     ) -> None:
         self._is_enabled = native is not None
@@ -137,6 +133,9 @@ class NativeCreates:
         self._handles = core.handles
         self._pages = core.pages
         self._closes = closes
+        self._late = late.files
+        self._drop_caches = core.metadata.drop_everything
+        self._has_lost = False  # files that the caches may still show
         self._sender = sender
         self._queue = sender.queue
         self._reservation = core.files.reservation
@@ -156,6 +155,7 @@ class NativeCreates:
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
+            late.on_first = lambda: self.revoke(None)
             sender.take_closed = self.take_closed
             self._reservation.on_shortage = self._limit
 
@@ -166,7 +166,7 @@ class NativeCreates:
             while True:
                 await self._work.wait()
                 self._work = trio.Event()
-                while self._granted:
+                while self._granted or self._has_lost:
                     await self._tick(wake)
         finally:
             os.close(wake)
@@ -174,7 +174,12 @@ class NativeCreates:
     async def _tick(self, wake: int) -> None:
         self._rest = trio.CancelScope()
         await trio.sleep(_TICK_S)
+        if self._has_lost:
+            self._drop_caches()
+            self._has_lost = False
         await self._give_numbers()
+        for directory in [one for one in self._granted.values() if not self._files.writer.can_store(one.pool)]:
+            self.revoke(directory.ino)
         if self._must_pause:
             self.revoke(None)
         else:
@@ -191,8 +196,9 @@ class NativeCreates:
 
     @property
     def _must_pause(self) -> bool:
-        """Whether Python has to create the files: a close has to wait, or a write has to make room."""
-        return self._closes.is_held_up or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
+        """Whether Python has to create the files: a call has to wait, or a write has to make room."""
+        must_wait = self._closes.is_held_up or bool(self._late)
+        return must_wait or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
 
     def _limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
@@ -239,6 +245,8 @@ class NativeCreates:
             return
         inode = self._view.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
+            return
+        if not self._files.writer.can_store(inode.pool):
             return
         if is_full:
             self.revoke(next(iter(self._granted.values())).ino)
@@ -365,19 +373,34 @@ class NativeCreates:
             fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
             return fits_inode and made.is_closed and made.ino != in_use
 
-        for may_be_steps, group in groupby(files, may_be_step):
-            some = list(group)
-            try:
-                del some[: self._adopt_steps(some) if may_be_steps else 0]
-            except Exception as error:
-                _log_loss(some, error)
-                continue
-            for made in some:
-                is_done = made.is_closed and made.ino != in_use
-                try:
+        adopted = 0
+        try:
+            for may_be_steps, group in groupby(files, may_be_step):
+                some = list(group)
+                steps = self._adopt_steps(some) if may_be_steps else 0
+                adopted += steps
+                for made in some[steps:]:
+                    is_done = made.is_closed and made.ino != in_use
                     self._adopt_one(made, self._granted[made.parent_node], is_done=is_done)
-                except Exception as error:
-                    _log_loss([made], error)
+                    adopted += 1
+        except Exception as error:  # the extension would end the process, with all other uncommitted data
+            errno_of("taking over a new file", f"inode {files[adopted].ino}", error)
+            self._lose(files[adopted:])
+
+    def _lose(self, files: list[Made]) -> None:
+        """Drop these files and all that were closed after them, as a crash would, and report that."""
+        later = [Made._make((*one, None)) for one in self._native.take_closed(sys.maxsize, 0)]
+        error, inodes = PosixError(errno.EIO, "a bug in shoalfs: see the mount's log"), set[InodeId]()
+        for made in (*files, *later):
+            inodes.update((made.ino, directory := self._granted[made.parent_node].ino))
+            log.error("inode %d, created in directory %d, is lost: the next fsync fails with EIO", made.ino, directory)
+            if (pending := self._queue.files.get(made.ino)) is not None and pending.entry is None:
+                self._queue.remove_file(pending)
+                self._files.refuse(made.ino, error)
+        self._sender.losses.add(inodes, len(files) + len(later))
+        self._has_lost = True
+        self._rest.cancel()
+        self._work.set()
 
     def _adopt_steps(self, files: list[Made]) -> int:
         """Returns how many of the first have become steps."""

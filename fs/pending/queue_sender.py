@@ -46,12 +46,14 @@ Listener = Callable[[Result], None]
 class QueueSender:
     """:meth:`run` must be running while anything is in the queue. ``on_created`` gets the request of each pending file
     that the leader has; :attr:`on_hurry` is called when waiting entries are needed soon. :attr:`take_closed` has to
-    add the closes that the native extension has answered, which precede any further entry."""
+    add the closes that the native extension has answered, which precede any further entry. :attr:`on_round` is
+    called regularly while the queue is not empty."""
 
     def __init__(self, core: Core, on_created: Callable[[m.Create], None]) -> None:
         self.queue = ChangeQueue(core.records, self._added)
         self.losses = LostSteps(core.records)
         self.on_hurry: Callable[[], None] = lambda: None
+        self.on_round: Callable[[], None] = lambda: None
         self.take_closed: Callable[[], None] = lambda: None
         self.listeners: dict[Entry, Listener] = {}  # their owners remove them
         self.batches = 0
@@ -141,14 +143,14 @@ class QueueSender:
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
-    async def wait_committed(self, last: int) -> None:
+    async def wait_committed(self, last: int, may_pass: Callable[[], bool] = lambda: False) -> None:
         """Return when the entries up to this number are on the disks of a quorum, or lost. Raises ShoalError if an
-        attempt to get there fails; the next one follows by itself."""
+        attempt to get there fails; the next one follows by itself. ``may_pass`` ends the wait sooner."""
         queue, failure = self.queue, self._failure
         if queue.has_up_to(last) and not (self._batch or self._is_sending or self._must_pause or self.has_ended):
             await self._send_own(last)
         if queue.has_up_to(last):
-            await self._until(lambda: not queue.has_up_to(last), last, failure)
+            await self._until(lambda: not queue.has_up_to(last) or may_pass(), last, failure)
 
     async def _send_own(self, last: int) -> None:
         """One attempt, if a batch has all entries up to this number. Failed or cancelled: :meth:`run` repeats it."""
@@ -218,6 +220,7 @@ class QueueSender:
                     if not self._hurry.is_set():
                         with trio.move_on_after(_PAUSE_S):
                             await self._hurry.wait()
+                    self.on_round()
                     now_s = trio.current_time()
                     self._add_entries([one for one in queue.files.values() if one.is_due(now_s)], NOTHING)
                     if self._hurry.is_set() or not self._is_sending:

@@ -37,6 +37,7 @@ class RangeLeases:
         self._handles = core.handles
         self._serials = count(1)
         self._held: dict[InodeId, RangeMap[bool]] = {}
+        self.files = self._held.keys()
         # Ranges that are over here, until their bytes are committed.
         self._owed: dict[InodeId, list[tuple[int, int]]] = {}
         self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # of open files
@@ -132,7 +133,8 @@ class RangeLeases:
     def meet_new_leader(self) -> None:
         """Keep only the ranges that are reported."""
         self._handles.end_gathering()
-        self._held = {ino: held for ino, held in self._held.items() if self._files.is_dirty(ino)}
+        for ino in [ino for ino in self._held if not self._files.is_dirty(ino)]:
+            del self._held[ino]
 
     def reported(self) -> list[m.LeasedRange]:
         """For a new leader."""

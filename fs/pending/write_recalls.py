@@ -5,6 +5,9 @@ The leader does that before another client accesses the file or directory (docs/
 **A recall is done only when all that was kept under the lease is committed**, or lost in a way that its programs hear
 of. It drops nothing: while chunkservers are away or have no room, the other client waits. Until then each reply says
 that the work goes on, and the leader asks again.
+
+While the queue is stuck, the mount keeps only the leases of files with uncommitted bytes. Its reply for a directory
+lists the names that it owes, so that other clients can use the rest (`mds/leases/write_backs.py`).
 """
 
 import logging
@@ -82,6 +85,7 @@ class WriteRecalls:
         self._owed: set[InodeId] = set()
         self._work: dict[tuple[InodeId, int], _Work] = {}  # in progress, by inode and serial
         self._waits = 0
+        self._was_stuck = False
         self._running = trio.Event()
         self._nursery: trio.Nursery | None = None
 
@@ -126,9 +130,12 @@ class WriteRecalls:
             self._directories.recalled(ino)
             for one in (ino, *others):
                 self._end_leases(one)
+                if self._cache.has_quotas:
+                    self._drop_born_below(one)
         made = self._queue.files.made_in(ino)
         await self._running.wait()
-        with trio.move_on_after(session.ttl_ms * WRITE_BACK_TTLS / 1000):
+        owes_names = self._cache.is_stuck() and self._queue.names_in(ino)
+        with trio.move_on_after(_AGAIN_S if owes_names else session.ttl_ms * WRITE_BACK_TTLS / 1000):
             work = self._work.get(key := (ino, request.serial))
             if work is not None and not request.serial:  # it may be that of an earlier lease
                 await work.ended.wait()
@@ -141,7 +148,29 @@ class WriteRecalls:
                     self._owed.discard(one)
                     self._ranges.committed(one)
                 return work.reply, made
-        return m.WrittenBack(done=False, progress=self._progress()), []
+        return m.WrittenBack(done=False, progress=self._progress(), owed=self._owed_names(ino)), []
+
+    def _owed_names(self, directory: InodeId) -> m.OwedNames | None:
+        """The lease has ended here, so no name is added to these."""
+        queue = self._queue
+        if not self._cache.is_stuck() or directory in self._cache.writes or not (names := queue.names_in(directory)):
+            return None
+        if directory in queue:
+            queue.opened_up.add(directory)
+        return m.OwedNames.of(names, queue.changed_ns(directory))
+
+    def release_if_stuck(self) -> None:
+        """Other clients would have to wait for each further change under these leases."""
+        was_stuck, self._was_stuck = self._was_stuck, self._cache.is_stuck()
+        if not self._was_stuck:
+            return
+        if not was_stuck:
+            self._commits.wake()  # reads may pass the queue now
+        self._native.revoke(None)
+        for ino in [*self._cache.writes, *self._ranges.files]:
+            if ino not in self._queue.files and not self._files.is_dirty(ino):
+                self._end_leases(ino)
+                self._owed.discard(ino)
 
     def _claimed(self, directory: InodeId, name: bytes | None) -> InodeId | None:
         ino = self._queue.files.named.get((directory, name or b""))
@@ -188,8 +217,6 @@ class WriteRecalls:
         self._ranges.recalled(ino)
         for file in self._queue.files.within(ino).values():
             file.is_recalled = True
-        if self._cache.has_quotas:
-            self._drop_born_below(ino)
 
     async def _start(self, key: tuple[InodeId, int], commit: Callable[[], Awaitable[m.WrittenBack]]) -> _Work:
         work = self._work[key] = _Work()
@@ -316,7 +343,7 @@ class WriteRecalls:
         self._ranges.meet_new_leader()
         kept = {*self._unwritten(), *self._cache.writes.intersection(self._queue.inodes)}
         self._cache.writes.clear()
-        self._cache.writes.update(kept)
+        self._cache.writes.update(kept - self._queue.opened_up)  # no step may build on their attributes
         self._owed.clear()
 
 

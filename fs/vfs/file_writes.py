@@ -1,6 +1,7 @@
 """FileWrites: the writes to open files: their leases, and what they mean for the kernel's pages."""
 
 import errno
+import logging
 import os
 import stat
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ from contextlib import contextmanager
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
@@ -18,6 +19,8 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.page_stores import PageStores, flush_own
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+
+log = logging.getLogger("shoal.fs.file_writes")
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 
@@ -122,6 +125,20 @@ class FileWrites:
     async def write_pages(self, number: int, offset_bytes: int, pages: Buffer) -> int:
         """The kernel writes mapped pages back. They keep their offset, even if the handle has O_APPEND."""
         handle = self._handles.file(number)
+        file, late = handle.file, self._pending.late
+        late.add(file)  # on an older kernel munmap(2) has returned already
+        try:
+            await self._write_pages(handle, offset_bytes, pages)
+        except ShoalError as error:
+            if handle.was_closed and not (handle.lost or file.is_lost):  # those losses are reported already
+                handle.was_closed = False  # one report is enough for all its pages
+                log.error("inode %d: stores through a mapping are lost: %s: write the file again", file.ino, error)
+                self._pending.pages_lost(file)
+            raise
+        late.add(file)
+        return len(pages)
+
+    async def _write_pages(self, handle: FileHandle, offset_bytes: int, pages: Buffer) -> None:
         ino = handle.file.ino
         with self._unless_fenced(ino), self._handles.waiting_write(ino):
             await self._before_write(handle, is_cached=True)
@@ -131,7 +148,6 @@ class FileWrites:
             await self._changing.written(ino, offset_bytes, offset_bytes + len(pages))
             if handle.sync:
                 await handle.file.flush(durable=True)
-        return len(pages)
 
     @contextmanager
     def _unless_fenced(self, ino: InodeId) -> Iterator[None]:
@@ -177,6 +193,8 @@ class FileWrites:
                 if is_reserved and not handle.lost and file.append_in_memory(data):
                     self._pending.written(ino)
                     return landed
+        if is_sync:
+            await self._pending.late.wait(besides=file)
         handle.check_locks()
         return await file.append(data)
 
@@ -212,6 +230,8 @@ class FileWrites:
             if file.kept:
                 await file.flush(durable=False)  # those may use the reserves, and this write may not
         with self._handles.waiting_write(ino), file.kept.paused():
+            if is_sync:
+                await self._pending.late.wait(besides=file)
             if not leases.covers(ino, offset_bytes, end_bytes):
                 await leases.give_up(ino)
             await file.wait_room()

@@ -68,6 +68,7 @@ class OpenFiles:
         self._scans = scans
         self._given = core.handles.mappings.given
         self.native = native
+        self.late = pending.late
         self._opening: Counter[InodeId] = Counter()  # opens in progress, which hold the inode already
         # Open files of which the kernel has no outdated pages from before. An opener drops these only when its thread
         # runs next, so each has to do that until a request on one of the handles has arrived.
@@ -325,6 +326,7 @@ class OpenFiles:
             return  # nothing was done with the handle
         handle = self._handles.file(number)
         if handle.write:  # the writers get the errors of their writes
+            handle.was_closed = True
             await self._pending.closing.close(handle.file)
             handle.check_locks()
 

@@ -222,7 +222,7 @@ class Vfs:
         return True
 
     async def statfs(self, ino: InodeId, *, only_pool: bool = False) -> m.FsStat:
-        """The space of its pool, within the quotas above it. This waits for no commit: a new inode has the pool and
+        """The space of its pool, within the quotas above it. An inode that is not committed yet has the pool and
         the quotas of its directory."""
         path = [ino]
         while (path[-1] in self._pending or self._pending.has_changed(path[-1])) and len(path) <= STATFS_ABOVE_MAX:

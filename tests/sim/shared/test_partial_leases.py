@@ -369,6 +369,7 @@ def test_leases_return_when_they_would_pay(is_read):
         await trio.sleep(0.2)
         for _ in range(3 * (CONTENDED_READS_MAX if is_read else CONTENDED_CHANGES_MAX)):
             await (one.stat("d") if is_read else one.put(f"d/{next(NUMBERS):06}"))
+            await trio.sleep(0.001 * is_read)  # a cached stat takes no simulated time, and the end of sharing does
         assert one.mount.metadata.known(ino) is not None
         assert is_read or one.mount.metadata.has_write_lease(ino)
 

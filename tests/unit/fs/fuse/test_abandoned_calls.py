@@ -30,8 +30,9 @@ class Mount:
         self.outages, self.back = Outages(trio.current_time, is_hard=True), trio.Event()
         self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
         self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
+        late = SimpleNamespace(files=(), add_abandoned=lambda handle: None)
         calls = AbandonedCalls(
-            self, self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, fates
+            self, late, self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, fates
         )
         calls.watch(self, self.native)
         nursery.start_soon(calls.run)

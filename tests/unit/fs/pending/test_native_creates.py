@@ -302,3 +302,20 @@ async def test_a_mode_requested_before_the_grant_ends_it(cluster):
     async with alone(cluster) as (one, directory):
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2755))
         assert directory not in one.compiled.granted
+
+
+async def test_a_fault_in_taking_over_a_file_is_reported_and_no_later_close_passes(cluster, monkeypatch):
+    async with alone(cluster) as (one, directory), cluster.client() as two:
+        handle = one.vfs.opendir(ROOT, directory)
+        real = ClosedFiles.add_plain
+        monkeypatch.setattr(ClosedFiles, "add_plain", lambda *all_: 1 / 0 if all_[-1] == b"faulty" else real(*all_))
+        names = (b"earlier", b"faulty", b"_SUCCESS")
+        for name in names:
+            make(one, directory, name, name)
+        with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
+            await one.vfs.fsyncdir(handle)
+        assert one.pending.counts.lost == 2
+        assert [name for name in names if await two.vfs.lookup_or_none(ROOT, directory, name)] == [b"earlier"]
+        with trio.fail_after(10):
+            while await one.vfs.lookup_or_none(ROOT, directory, b"faulty"):
+                await trio.sleep(0.01)

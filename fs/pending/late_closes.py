@@ -1,0 +1,85 @@
+"""LateCloses: bytes that programs have let go of without a close that has a place in the queue.
+
+A program fills a file through a mapping, unmaps it, and creates `_SUCCESS`. Or it ends while its close waits, and its
+parent creates the marker. The marker must not pass those bytes, so **later changes wait here until they are
+committed**. FUSE does not report munmap(2), so all pages count that the kernel has written back.
+
+They get no entry in the queue, because their commit may need the file's lock, and the task that has it may be waiting
+for the queue. Calls wait before they have changed or leased anything, so no other mount waits with them.
+"""
+
+import mmap
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file, is_lack_of_room
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.commits import Commits
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_POLL_S: Final = 0.002
+_QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between them
+
+
+class LateCloses:
+    """While there are ``files``, no change may be accepted without :meth:`wait`. :attr:`on_first` has to stop the
+    native extension from creating files. Bound: each file here counts as open."""
+
+    def __init__(self, core: Core, commits: Commits) -> None:
+        self._kernel = core.kernel
+        self._handles = core.handles
+        self._mappings = core.handles.mappings
+        self._commits = commits
+        self._writes: dict[FileData, int] = {}  # how many of the kept writes of each file are meant
+        self.files = self._writes.keys()
+        self.on_first: Callable[[], None] = lambda: None
+
+    def add(self, file: FileData) -> None:
+        """Later changes follow the file's creation, and all writes to it that have returned."""
+        if not self._writes:
+            self.on_first()
+        self._writes[file] = file.kept.count
+
+    def add_abandoned(self, number: int) -> None:
+        """A program goes on, or ends, although its close of this handle is still waiting."""
+        if self._handles.has(number) and (handle := self._handles.file(number)).write:
+            self.add(handle.file)
+
+    def discard(self, file: FileData) -> None:
+        """Its writes are committed or lost, or have a place in the queue."""
+        self._writes.pop(file, None)
+
+    async def wait(self, besides: FileData | None = None) -> None:
+        """Commit all that was added so far. Raises ShoalError: then the caller must not make its change."""
+        for file in [file for file in self._writes if file is not besides]:
+            if not self._kernel.is_recent() and self._mappings.is_mappable(file.ino):
+                await self._wait_for_pages(file)
+            if (count := self._writes.get(file)) is not None and file.committed_inode.nlink:
+                await self._commit(file, count)
+            if self._writes.get(file) == count and not self._mappings.is_writing(file.ino):
+                self.discard(file)
+
+    async def _commit(self, file: FileData, count: int) -> None:
+        try:
+            if not file.kept.have_ended(count):
+                await file.flush(durable=False)
+            await self._commits.commit_these((file.ino,))
+        except ShoalError as error:
+            if concerns_one_file(error) and not is_lack_of_room(error):
+                file.lose(error)  # or a bug would stop the mount for ever
+            raise HeldUp(error.errno, f"inode {file.ino} was written earlier, and is not committed: {error}") from error
+
+    async def _wait_for_pages(self, file: FileData) -> None:
+        """Before Linux 6.16, munmap(2) returns when the kernel has copied the pages, and their WRITEs follow without a
+        pause. There is at most one for each page, so a program that keeps storing cannot prolong this for ever."""
+        mappings, quiet_polls = self._mappings, 0
+        first = seen = file.kept.count
+        while quiet_polls < _QUIET_POLLS and (seen - first) * mmap.PAGESIZE <= file.size_bytes:
+            await trio.sleep(_POLL_S)
+            quiet_polls = 0 if mappings.is_writing(file.ino) or file.kept.count != seen else quiet_polls + 1
+            seen = file.kept.count
