@@ -34,10 +34,10 @@ class LossReport:
         self._noted = ""
         self._is_ending = False
 
-    def inherit(self) -> None:
+    def inherit(self, *, has_lost: bool) -> None:
         """This process takes a held mount over: with the changes that were stuck, and with the losses."""
         self._noted = unmounting.noted_loss(self._session_file)
-        self._has_inherited_loss = _EARLIER in self._noted
+        self._has_inherited_loss = has_lost
 
     def add(self, failure: str) -> None:
         """The mount will fail with this reason."""

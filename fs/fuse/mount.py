@@ -222,7 +222,7 @@ async def run(
     async with _until_cancelled(losses.raise_if_failed) as end:
         if held is not None and held.mounted is not None:
             end.defer()  # what the predecessor has left is committed first
-            losses.inherit()
+            losses.inherit(has_lost=bool(held.handles.has_lost.read()))
         elif options.session_file_path and (loss := unmounting.take_loss(options.session_file_path)):
             report(f"the previous mount at {options.mountpoint}: {loss}")
         with place as previous:

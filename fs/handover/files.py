@@ -183,6 +183,8 @@ class KeptFile(FileData):
 
     def lose(self, error: ShoalError) -> None:
         if self.is_dirty:
+            if self.kept:
+                self._kept.handles.has_lost.put(0, True)
             self._kept.handles.record_loss(self.ino, Loss.BYTES)
         super().lose(error)
 

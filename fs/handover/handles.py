@@ -88,6 +88,7 @@ class KeptHandles(OpenHandles):
         self.files = Table[int, OpenFile](records, "file", int, OpenFile)
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
         self.fenced = Table[int, None](records, "fenced", int, None)  # those of ``files`` that a lost lock has fenced
+        self.has_lost = Table[int, bool](records, "has_lost", int, bool)  # one row, once accepted changes were lost
         self.natively = NativeOpens(opens_fd)
         self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None
         self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)

@@ -86,6 +86,7 @@ class KeptSteps(StepRecords):
 
     def note_loss(self, ino: InodeId, *, is_unreported: bool) -> None:
         if is_unreported:
+            self._handles.has_lost.put(0, True)
             self._lost.put(ino, True)
         else:
             self._lost.remove(ino)

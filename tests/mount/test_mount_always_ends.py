@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster, shoal, wait_until
 from harness.faults.held import Held, needs_resend
 from harness.waits import waits_for_a_mount
 from shoalfs.base.limits import MIB
@@ -255,7 +255,8 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
             raise
         finally:
             cluster.terminate("killed")
-            cluster.run("umount", point)
+            done = shoal("umount", point)  # on a slow machine the mount has noted by now that the write is stuck
+            assert done.returncode == int("writes may be lost" in done.stderr), done
 
 
 HELPER_AFTER_THE_MAIN_THREAD = """

@@ -363,6 +363,9 @@ def test_a_loss_is_reported_also_by_the_next_successor(held: Held, mnt: Path, op
             os.fsync(fd)
         held.kill()
     assert (mnt / "f").read_bytes() == b""
+    processes.send(held.holder, signal.SIGTERM)
+    assert held.cluster._mounts[held.name].wait(60) == 1
+    assert "changes were lost earlier" in held.log.splitlines()[-1]
 
 
 def test_successors_that_keep_dying_end_in_an_error_and_a_dead_mount(held: Held, switch: Path, opened):
