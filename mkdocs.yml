@@ -47,6 +47,7 @@ nav:
       - Your own certificates: operations/own_pki.md
       - Access control: operations/access.md
       - Quotas: operations/quotas.md
+      - Sharing a cluster between teams: operations/teams.md
       - Pools and erasure coding: operations/erasure.md
       - Object stores: operations/object_store.md
       - Kubernetes: operations/kubernetes.md

@@ -1,7 +1,10 @@
 """Reads the files of this process's cgroups, of version 1 or 2. What cannot be read counts as no limit."""
 
+import os
 from collections.abc import Iterator
 from typing import Final
+
+from shoalfs.base.job_names import job_of
 
 PROC: Final = "/proc"
 CGROUPS: Final = "/sys/fs/cgroup"
@@ -15,6 +18,11 @@ def directories(controller: str, proc: str, cgroups: str) -> Iterator[str]:
             root, names = f"{cgroups}/{controller}" if controllers else cgroups, group.split("/")
             for depth in range(len(names)):
                 yield "/".join([root, *names[1 : depth + 1]])
+
+
+def own_job() -> str:
+    """The name under which this process's load is counted."""
+    return job_of("\n".join(map(" ".join, lines(f"{PROC}/self/cgroup"))).encode(), os.geteuid())
 
 
 def numbers(directory: str, *files: str) -> list[int]:

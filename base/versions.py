@@ -41,6 +41,7 @@ PARTIAL_LEASES: Final = Feature("partial-leases", 12)
 READER_NODES: Final = Feature("reader-nodes", 12)
 CHANGE_LOG: Final = Feature("change-log", 13)
 CHANGE_TIMES: Final = Feature("change-times", 13)
+LIMITS: Final = Feature("limits", 13)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -59,6 +60,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     READER_NODES,
     CHANGE_LOG,
     CHANGE_TIMES,
+    LIMITS,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

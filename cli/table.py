@@ -42,7 +42,7 @@ SECTIONS: Final = {
     "For operators, to monitor and inspect": {
         "status": ("status:status", "Show the health of the cluster."),
         "ui": ("ui:ui", "Serve a web page that shows the cluster."),
-        "top": ("operate:top", "Show the load of each server and mount, live."),
+        "top": ("operate:top", "Show the load of each server, mount or job, live."),
         "du": ("quotas.du:du", "Show the usage of directories."),
         "session": ("session:app", "List and evict client sessions."),
         "change-log": ("changes:app", "Turn the log that `changes` reads on or off."),
@@ -62,6 +62,7 @@ SECTIONS: Final = {
         "node": ("targets:node_app", "Manage chunkservers, each with all its targets."),
         "pool": ("pool:app", "Manage pools: replication and erasure coding."),
         "quota": ("quotas.quota:app", "Manage the quotas of directories, users and groups."),
+        "limit": ("limit:app", "Cap the bytes and changes a second of a job or client."),
         "scratch": ("quotas.scratch:app", "Let directories skip the trash, or evict old files."),
         "rebalance": ("targets:rebalance_app", "Control the rebalancing of data between targets."),
         "gc": ("gc:app", "Control the deletion of chunks that no file uses."),

@@ -25,6 +25,7 @@ from shoalfs.client import many
 from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.find_many import AT_A_TIME
+from shoalfs.client.metering import metered
 from shoalfs.client.paths import Path, ResolvedPath
 from shoalfs.client.read_many import held, prefetch, read_many
 from shoalfs.client.shared import Shared
@@ -51,6 +52,7 @@ class AsyncClient:
         self.umask = umask
         self.shared = shared
         self._vfs = shared.vfs
+        self._meter = shared.meter
 
     def as_user(self, uid: int, gid: int, groups: Iterable[int] = ()) -> "AsyncClient":
         """The same client with the rights of another user."""
@@ -66,10 +68,12 @@ class AsyncClient:
 
     # --- looking -----------------------------------------------------------------------------------------------------
 
+    @metered()
     async def stat(self, path: Path, *, follow_symlinks: bool = True) -> FileStatus:
         with os_errors(path):
             return FileStatus.of(await self.shared.walker.current(self.user, path, follow=follow_symlinks))
 
+    @metered()
     async def check_access(self, path: Path, mode: int) -> FileStatus:
         """The status, if this user may do what ``mode`` says: os.R_OK, W_OK and X_OK. Raises PermissionError."""
         with os_errors(path):
@@ -103,7 +107,7 @@ class AsyncClient:
             directory = await self.shared.walker.inode(self.user, path)
             request = m.ReadDir(self.user, directory.ino, 0, READDIR_ENTRIES_MAX, is_uncached=not caches)
             while True:
-                page = await self.shared.metadata.readdir(request)
+                page = await _page(self, request)
                 attributes, found = self._vfs.attributes, [(entry.name, entry.inode) for entry in page.entries]
                 changing = set(page.unleased)  # another client may have written to these
                 outdated = changing | attributes.changed_here([inode.ino for _, inode in found])
@@ -123,7 +127,7 @@ class AsyncClient:
             directory = await self.shared.walker.inode(self.user, path)
             request = m.ReadDir(self.user, directory.ino, 0, READDIR_ENTRIES_MAX)
             while True:
-                page = await self.shared.metadata.readdir(request)
+                page = await _page(self, request)
                 yield [(entry.name, entry.inode.mode) for entry in page.entries]
                 if page.eof or not page.entries:
                     return
@@ -155,6 +159,7 @@ class AsyncClient:
                 inode = parent
             return b"/" + b"/".join(reversed(names))
 
+    @metered()
     async def readlink(self, path: Path) -> bytes:
         with os_errors(path):
             return await self._vfs.readlink((await self.shared.walker.inode(self.user, path, follow=False)).ino)
@@ -163,6 +168,7 @@ class AsyncClient:
         """The same text for all clients of one cluster with the same root, and another for all others."""
         return f"{self.shared.metadata.map.cluster_id.hex()}-{self.shared.walker.root}"
 
+    @metered()
     async def statfs(self, path: Path = "/") -> m.FsStat:
         """What df(1) shows for the path: the space of its pool, within the quotas above it."""
         with os_errors(path):
@@ -170,6 +176,7 @@ class AsyncClient:
 
     # --- files -------------------------------------------------------------------------------------------------------
 
+    @metered()
     async def open(
         self, path: Path, flags: int = os.O_RDONLY, mode: int = 0o666, *, commit_at_close: bool = False
     ) -> AsyncFile:
@@ -177,6 +184,8 @@ class AsyncClient:
 
         ``commit_at_close`` takes fewer requests, but until the close the file's creation and its writes are lost if
         this process is killed or its session ends; in the second case the close raises OSError."""
+        if flags & (os.O_CREAT | os.O_TRUNC):
+            await self._meter.use(changes=1)
         with os_errors(path):
             is_new_only = flags & (os.O_CREAT | os.O_EXCL) == os.O_CREAT | os.O_EXCL
             follow = not (is_new_only or flags & os.O_NOFOLLOW)
@@ -203,6 +212,7 @@ class AsyncClient:
                     raise
             return file
 
+    @metered(changes=1)
     async def open_unnamed(self, directory: Path, mode: int = 0o666) -> AsyncFile:
         """A new file that has no name until :meth:`AsyncFile.link`, and vanishes if it is closed before. It has what a
         file made in ``directory`` would have: pool, group and access control list. As open(2) with O_TMPFILE."""
@@ -265,16 +275,19 @@ class AsyncClient:
 
     # --- many files at once ------------------------------------------------------------------------------------------
 
+    @metered()
     async def stat_many(self, paths: Sequence[Path], *, follow_symlinks: bool = True) -> list[FileStatus | OSError]:
         """The status of each, or its error, in their order."""
         with os_errors():
             return await many.stat_many(self.shared, self.user, paths, follow=follow_symlinks)
 
+    @metered()
     async def get_xattr_many(self, found: Sequence[FileStatus], name: str) -> list[bytes | OSError | None]:
         """This extended attribute of each file, in their order: None where there is none."""
         with os_errors():
             return await many.get_xattr_many(self.shared, self.user, found, os.fsencode(name))
 
+    @metered()
     async def read_many(self, paths: Sequence[Path]) -> list[bytes | OSError]:
         """All bytes of each file, or its error, in their order: with one request for many files to each server."""
         with os_errors():
@@ -284,6 +297,7 @@ class AsyncClient:
         """All bytes of a small file, if they are in memory, are those of this status, and the user may read them."""
         return held(self, status)
 
+    @metered()
     async def prefetch(self, paths: Sequence[Path]) -> int:
         """Bring files that will be read soon into the cache. Returns their size together. Missing ones are left out."""
         with os_errors():
@@ -301,6 +315,7 @@ class AsyncClient:
 
     # --- names -------------------------------------------------------------------------------------------------------
 
+    @metered(changes=1)
     async def mkdir(self, path: Path, mode: int = 0o777) -> None:
         with os_errors(path):
             place = await self._new_name(path)
@@ -323,11 +338,13 @@ class AsyncClient:
             if not (await self.stat(path)).is_dir:
                 raise
 
+    @metered(changes=1)
     async def symlink(self, target: Path, path: Path) -> None:
         with os_errors(path):
             place = await self._new_name(path)
             await self._vfs.symlink(self.user, place.parent.ino, place.name, os.fsencode(target))
 
+    @metered(changes=1)
     async def link(self, path: Path, new_path: Path) -> None:
         """Give a file one more name."""
         with os_errors(path, new_path):
@@ -335,11 +352,13 @@ class AsyncClient:
             place = await self._new_name(new_path)
             await self._vfs.link(self.user, inode.ino, place.parent.ino, place.name)
 
+    @metered(changes=1)
     async def unlink(self, path: Path) -> None:
         with os_errors(path):
             place = await self._old_name(path)
             await self._vfs.unlink(self.user, place.parent.ino, place.name)
 
+    @metered(changes=1)
     async def rmdir(self, path: Path) -> None:
         with os_errors(path):
             place = await self._old_name(path)
@@ -360,6 +379,7 @@ class AsyncClient:
         for directory in reversed(directories):
             await self.rmdir(directory)
 
+    @metered(changes=1)
     async def rename(self, path: Path, new_path: Path, *, replace: bool = True) -> None:
         """As rename(2). ``replace`` False: raise FileExistsError if there is something with the new name."""
         with os_errors(path, new_path):
@@ -403,28 +423,33 @@ class AsyncClient:
             atime_ns = mtime_ns = m.NOW
         await self._set(path, atime_ns=atime_ns, mtime_ns=mtime_ns)
 
+    @metered(changes=1)
     async def _set(self, path: Path, **changes: int | None) -> None:
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             request = msgspec.structs.replace(m.SetAttr(self.user, inode.ino), **changes)
             await self._vfs.attributes.setattr(request)
 
+    @metered()
     async def get_xattr(self, path: Path, name: str) -> bytes:
         """Raises OSError(ENODATA) if there is no such attribute."""
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             return await self._vfs.xattrs.get(self.user, inode.ino, os.fsencode(name))
 
+    @metered()
     async def list_xattrs(self, path: Path) -> list[str]:
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             return [os.fsdecode(name) for name in await self._vfs.xattrs.list(self.user, inode.ino)]
 
+    @metered(changes=1)
     async def set_xattr(self, path: Path, name: str, value: bytes) -> None:
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             await self._vfs.xattrs.set(self.user, inode.ino, os.fsencode(name), value)
 
+    @metered(changes=1)
     async def remove_xattr(self, path: Path, name: str) -> None:
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
@@ -436,6 +461,11 @@ def rooted(files: AsyncClient, ino: int) -> AsyncClient:
     walker = copy.copy(files.shared.walker)
     walker.root = InodeId(ino)
     return AsyncClient(dataclasses.replace(files.shared, walker=walker), files.user, files.umask)
+
+
+@metered()
+async def _page(client: AsyncClient, request: m.ReadDir) -> m.Listing:
+    return await client.shared.metadata.readdir(request)
 
 
 def _process_umask() -> int:

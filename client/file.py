@@ -17,10 +17,12 @@ from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.client.errors import os_errors
+from shoalfs.client.metering import metered
 from shoalfs.client.paths import Path
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import FileStatus
 from shoalfs.fs.chunks.chunk_reader import GET_BYTES_MAX
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 
 if TYPE_CHECKING:
@@ -62,6 +64,7 @@ class AsyncFile:
     ) -> None:
         self.path = path
         self._shared = shared
+        self._meter = shared.meter
         self._who = who
         self.ino = ino
         self._number = number
@@ -81,11 +84,14 @@ class AsyncFile:
         with os_errors(self.path):
             return FileStatus.of(await self._shared.vfs.attributes.getattr(self.ino))
 
+    @metered()
     async def read_at(self, offset_bytes: int, size_bytes: int) -> Buffer:
         """At most ``size_bytes`` from this offset, fewer only at the end of the file."""
         self._check_open()
         with os_errors(self.path):
-            return await self._shared.vfs.files.read(self._number, offset_bytes, size_bytes)
+            data = await self._shared.vfs.files.read(self._number, offset_bytes, size_bytes)
+        await self._meter.use(read_bytes=len(data))
+        return data
 
     async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
         """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
@@ -101,13 +107,20 @@ class AsyncFile:
             if file.is_dirty:
                 piece = await self.read_at(start, stop - start)
             else:
-                with os_errors(self.path):
-                    await file.read_ahead(start, stop, end)
-                    piece = await file.committed.read(start, stop)
+                piece = await self._read_committed(file, start, stop, end)
             if piece:
                 yield piece
                 start += len(piece)
 
+    @metered()
+    async def _read_committed(self, file: FileData, start: int, stop: int, end: int) -> Buffer:
+        with os_errors(self.path):
+            await file.read_ahead(start, stop, end)
+            piece = await file.committed.read(start, stop)
+        await self._meter.use(read_bytes=len(piece))
+        return piece
+
+    @metered()
     async def write_at(self, offset_bytes: int, data: Buffer) -> None:
         """Write all of ``data``, at the end of the file if it was opened with O_APPEND."""
         self._check_open()
@@ -116,10 +129,12 @@ class AsyncFile:
             await self._shared.watch.confirm()
             for start in range(0, len(view), _WRITE_BYTES):
                 part = as_bytes(view[start : start + _WRITE_BYTES])  # the caller may change its buffer afterwards
+                await self._meter.use(written_bytes=len(part))
                 await self._shared.vfs.files.write(self._number, offset_bytes + start, part)
             if not self._commit_at_close:
                 await self._shared.vfs.files.commit(self.ino)
 
+    @metered(changes=1)
     async def truncate(self, size_bytes: int) -> None:
         self._check_open()
         with os_errors(self.path):
@@ -127,6 +142,7 @@ class AsyncFile:
             request = SetAttr(self._who, self.ino, size_bytes=size_bytes, by_handle=True)
             await self._shared.vfs.attributes.setattr(request, self._number)
 
+    @metered()
     async def sync(self) -> None:
         """As fsync(2): what was written is on the disks of enough servers when this returns."""
         self._check_open()
@@ -134,22 +150,26 @@ class AsyncFile:
             await self._shared.watch.confirm()
             await self._shared.vfs.files.fsync(self._number)
 
+    @metered(changes=1)
     async def chmod(self, mode: int) -> None:
         with os_errors(self.path):
             await self._shared.watch.confirm()
             request = SetAttr(self._who, self.ino, mode=stat.S_IMODE(mode))
             await self._shared.vfs.attributes.setattr(request)
 
+    @metered()
     async def get_xattr(self, name: str) -> bytes:
         """Raises OSError(ENODATA) if there is no such attribute."""
         with os_errors(self.path):
             return await self._shared.vfs.xattrs.get(self._who, self.ino, os.fsencode(name))
 
+    @metered(changes=1)
     async def set_xattr(self, name: str, value: bytes) -> None:
         with os_errors(self.path):
             await self._shared.watch.confirm()
             await self._shared.vfs.xattrs.set(self._who, self.ino, os.fsencode(name), value)
 
+    @metered(changes=1)
     async def link(self, path: Path) -> None:
         """Give the file a name, which must be free: its first one after :meth:`AsyncClient.open_unnamed`."""
         with os_errors(path):
@@ -191,6 +211,7 @@ class AsyncFile:
         if self._is_open:
             self._shared.vfs.files.check_locks(self._number)
 
+    @metered(changes=1)
     async def copy_range(
         self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, length_bytes: int
     ) -> int:
@@ -231,6 +252,7 @@ class AsyncFile:
                 with trio.CancelScope(shield=True):
                     await self._shared.vfs.files.release(self._number)
 
+    @metered()
     async def _commit_closed(self) -> None:
         """Files that tasks close at the same time share one request. Raises ShoalError."""
         await self._shared.vfs.files.flush(self._number)

@@ -47,6 +47,7 @@ async def read_many(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes 
 async def _read(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes | OSError]:
     found = await find_many(client.shared, client.user, paths, follow=True, with_data=True)
     contents = await _bytes_of(client.shared, await _locate(client, found))
+    await client.shared.meter.use(read_bytes=sum(map(len, contents.values())))
     results = [
         contents.get(one.ino) if isinstance(one, m.Inode) else as_os_error(one, path)
         for one, path in zip(found, paths, strict=True)

@@ -11,6 +11,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.cgroups import own_job
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
@@ -31,6 +32,7 @@ from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.file_locks import Locks
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.last_commit import STALLED, commit_until_stalled
+from shoalfs.fs.vfs.meters import Meter, Meters
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import mountinfo
@@ -68,6 +70,8 @@ class Shared:
     locks: Locks
     fetched: FetchedFiles
     background: trio.Nursery
+    meters: Meters
+    meter: Meter  # of this process's job
 
 
 @asynccontextmanager
@@ -103,13 +107,15 @@ async def share(
         ):
             parts = connection.parts
             nursery.start_soon(parts.run)
+            nursery.start_soon(connection.meters.run)
             if places:
                 nursery.start_soon(end_left, places, parts.core.session)
             try:
-                yield await _shared(cluster, parts, root, nursery)
+                yield await _shared(cluster, parts, connection.meters, root, nursery)
             finally:
                 with trio.CancelScope(shield=True):
                     await _commit_last(parts)
+                    await connection.meters.report_last()
             nursery.cancel_scope.cancel()
 
 
@@ -121,11 +127,12 @@ async def _commit_last(parts: Parts) -> None:
         await parts.report_all()
 
 
-async def _shared(cluster: Cluster, parts: Parts, root: str, background: trio.Nursery) -> Shared:
+async def _shared(cluster: Cluster, parts: Parts, meters: Meters, root: str, background: trio.Nursery) -> Shared:
     core, vfs = parts.core, parts.vfs
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
         while not core.metadata.left_s():  # noqa: ASYNC110 - there is no event for it
             await trio.sleep(0.001)
+        await meters.has_asked.wait()
     watch, mounts = SessionWatch(core.session, cluster.nodes), mountinfo.mounts()
     background.start_soon(watch.warn_of_silence)
     walker = Walker(vfs, core, watch, ROOT_INODE, MountPaths(mounts, cluster.nodes))
@@ -144,4 +151,6 @@ async def _shared(cluster: Cluster, parts: Parts, root: str, background: trio.Nu
         core.session.locks,
         core.fetched,
         background,
+        meters,
+        meters.of(own_job(), os.geteuid()),
     )

@@ -31,6 +31,7 @@ def of_node(
     voters = group.members.voters
     yield gauge("raft_voters_missing", "Voting nodes that do not answer the leader.", len(voters - raft.alive()))
     yield from _of_cluster(status)
+    yield from service.jobs.metrics()
     yield from _of_snapshots(status.snapshots)
     yield from _of_targets(status)
     yield from _of_repair(status.repair)

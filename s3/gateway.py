@@ -17,6 +17,7 @@ from shoalfs.s3.forms.form import Form
 from shoalfs.s3.http.head import Head
 from shoalfs.s3.http.incoming import Incoming
 from shoalfs.s3.messages import XML, Caller, Request, Response
+from shoalfs.s3.metering import run_metered
 from shoalfs.s3.operations import options
 from shoalfs.s3.operations.bucket_cors import rules_of
 from shoalfs.s3.request_body import RequestBody
@@ -44,6 +45,7 @@ class Gateway:
     ) -> None:
         """``master`` is the master key of the access keys; ``domains`` have buckets as their subdomains."""
         self._files = files
+        files.shared.meter.is_muted = True
         self._confined = files.confined()  # for callers with one bucket: no symlink leads them out of it
         self._master = master
         self._routes = Routes(operations)
@@ -111,7 +113,8 @@ class Gateway:
         caller = request.caller
         log.debug("%s: %s %s/%s by %s", request.id, operation.name, request.bucket, request.key, caller.user)
         files = (self._confined if caller.bucket else self._files).as_user(caller.uid, caller.gid, caller.groups)
-        return await operation.run(request, files)
+        meter = files.shared.meters.of(f"s3:{caller.key_id}", caller.uid)
+        return await run_metered(lambda one: operation.run(one, files), request, meter, writes=operation.writes)
 
     async def _identify(
         self,
@@ -151,7 +154,7 @@ class Gateway:
         except KeyError as error:
             log.warning("the access key %s acts as %s, who is unknown on this machine", key.id, key.user)
             raise S3Error(Code.AccessDenied, "The user of this access key is unknown.") from error
-        return Caller(key.user, *account, bucket=key.bucket, read_only=key.read_only)
+        return Caller(key.user, *account, bucket=key.bucket, read_only=key.read_only, key_id=key.id)
 
     async def _anonymous(self, bucket: str) -> Caller:
         if not bucket or not await keys.allows_anonymous(self._files, bucket):

@@ -51,6 +51,7 @@ class Caller(NamedTuple):
     bucket: str = ""  # the only bucket that the key may use; empty: any
     read_only: bool = False
     is_anonymous: bool = False
+    key_id: str = "anonymous"
 
 
 class Request(NamedTuple):

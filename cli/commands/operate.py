@@ -13,6 +13,7 @@ from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports import bundle as bundling
 from shoalfs.cli.reports import config_check, origins
+from shoalfs.cli.reports import jobs as by_job
 from shoalfs.cli.reports import top as viewing
 from shoalfs.host import joined
 from shoalfs.host.connection import call, locate
@@ -71,6 +72,7 @@ def template(
 
 
 def top(
+    jobs: Annotated[bool, typer.Option("--jobs", help="Show Slurm jobs, pods, users and S3 keys instead.")] = False,
     interval_s: Annotated[
         float, typer.Option("--interval", metavar="S", min=0.1, max=3_600, help="Seconds between updates.")
     ] = 2.0,
@@ -91,7 +93,7 @@ def top(
     """Show the load of each server and mount, live."""
     if not interval_s > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--interval")
-    call(locate(mds, config, state), partial(viewing.run, interval_s, count, output))
+    call(locate(mds, config, state), partial(by_job.run if jobs else viewing.run, interval_s, count, output))
 
 
 @debug_app.command()

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from shoalfs.base.cgroups import own_job
 from shoalfs.base.errors import UserError
 from shoalfs.cli.profile import signals, threads, verdict
 from shoalfs.cli.profile.mount import read_attribute, saturation_lines
@@ -126,7 +127,7 @@ async def _run(command: Sequence[str], mounts: Sequence[Mount], watched: _Mounts
         finally:
             await watched.read_all(list(watched.profiles), LAST)
     ending = {"exit_code": code if code >= 0 else 128 - code, "troubles": list(watched.troubles.values())}
-    return verdict.report(waits, watched.profiles, is_complete=not watched.troubles) | ending
+    return verdict.report(waits, watched.profiles, is_complete=not watched.troubles, job=own_job()) | ending
 
 
 def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":

@@ -167,6 +167,7 @@ def as_json(
         "disks": [_row(*item) for item in _slowest(disks)],
         "files": file_rows(mount, profile),
         "main_threads": [mount_thread_row(mount, profile), *starmap(main_thread_row, sorted(main_percent.items()))],
+        "held_back": [{"name": name, "total_ms": _ms(held_s)} for name, held_s in sorted(profile.held_s.items())],
         "trouble": trouble,
     }
 
@@ -224,6 +225,10 @@ def show(report: Mapping[str, Any]) -> None:
     )
     for line in saturation_lines(report):
         print_line(line)
+    for row in report["held_back"]:
+        print_line(
+            f"{row['name']} was held back by its limit for {row['total_ms'] / 1000:.1f} s: see `shoal limit list`"
+        )
     if report["trouble"]:
         print_line(f"not all disks are counted: {report['trouble']}")
     for title, key in (("request", "requests"), ("answered natively", "native_requests"), ("slowest files", "files")):

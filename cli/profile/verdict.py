@@ -92,8 +92,10 @@ def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
     return found if total_s else found | Verdict("idle", "No request reached this mount.", why)._asdict()
 
 
-def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool = True) -> dict[str, Any]:
-    """The verdict is about the mount whose requests took longest. Keys are only ever added."""
+def report(
+    waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool = True, job: str = ""
+) -> dict[str, Any]:
+    """The verdict is about the mount whose requests took longest. ``job`` empty: any. Keys are only ever added."""
     used = {
         mount: msgspec.structs.replace(profile, polled_s=min(profile.polled_s, waits.idle_s))  # or it worked meanwhile
         for mount, profile in profiles.items()
@@ -108,7 +110,7 @@ def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool
     unknown = dict.fromkeys(("ino", "requests", "longest_ms", "contended"))
     files += [{"path": path, "total_ms": round(1000 * took_s), **unknown} for path, took_s in waits.frozen_s.items()]
     if used:
-        found = _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
+        found = _judge_held(waits, used, job) or _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
     elif not is_complete:
         found = _NONE if waits.percent < LIMITING_PERCENT else _UNKNOWN
     else:
@@ -162,6 +164,15 @@ def _judge_hidden(waits: Waits, used: Mapping[Mount, Profile]) -> Verdict:
     hint = _judge(Waits(waits.passed_s, 0, total_s / waits.passed_s).plus(total_s), mount, profile)
     advice = f"Its requests took {total_s:.1f} s, which suggests: {hint.finding} {hint.advice}"
     return Verdict("unknown", finding, advice, hint.command)
+
+
+def _judge_held(waits: Waits, used: Mapping[Mount, Profile], job: str) -> Verdict | None:
+    held = [(held_s, name) for profile in used.values() for name, held_s in profile.held_s.items()]
+    held_s, name = max((one for one in held if job in ("", one[1]) or one[1].startswith("client:")), default=(0, ""))
+    if waits.percent < LIMITING_PERCENT or 100 * held_s <= LIMITING_PERCENT * waits.passed_s:
+        return None
+    finding = f"The limit was set by an operator: {name} was held back for {held_s:.1f} s."
+    return Verdict("limited", finding, "An operator can see and change it:", "shoal limit list")
 
 
 def _is_contended(file: SlowFile) -> bool:

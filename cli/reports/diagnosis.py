@@ -123,7 +123,7 @@ def full_targets(found: MdsStatus) -> list[str]:
 def notes(found: MdsStatus) -> list[str]:
     """Operations that an operator has started, with what they wait for, and what a failure would lose. None of these is
     a problem yet."""
-    lines: list[str] = []
+    lines = [f"{name} is held back by its limit: see `shoal limit list`" for name in found.held_back]
     groups = groups_by_target(found.map)
     for target in found.map.targets:
         held = groups[target.id]

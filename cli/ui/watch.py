@@ -11,16 +11,18 @@ import trio
 from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.commands import status as statuses
-from shoalfs.cli.reports import certificates, top
+from shoalfs.cli.reports import certificates, jobs, top
 from shoalfs.cli.reports.rates import Sample, between
 from shoalfs.cli.ui import budget, view
 from shoalfs.cli.ui.trends import History, Point, Tasks
 from shoalfs.host.connection import Operator, Reach
 from shoalfs.mds.messages import MDS, MdsStatus
 from shoalfs.mds.messages.insight import LIST_CONTENDED, LIST_HOLDUPS
+from shoalfs.mds.messages.jobs import LIST_JOBS
 
 log: Final = logging.getLogger("shoal.ui")
 
+_JOBS_SHOWN: Final = 12
 _CERTIFICATES_S: Final = 600.0  # between two checks, which dial every server
 
 
@@ -102,9 +104,18 @@ class Watch:
             "servers": load["servers"],
             "clients": clients,
             "holdups": view.holdups(status, (await self._operator.leader.call(LIST_HOLDUPS, Nothing())).body.items),
+            "jobs": await self._jobs(),
             "contended": await self._contended(),
             "tasks": [task._asdict() for task in self._tasks.update(status)],
         }
+
+    async def _jobs(self) -> list[view.Row] | None:
+        """None: the leader's release does not count them. Names of users may come over the network."""
+        try:
+            found = (await self._operator.leader.call(LIST_JOBS, Nothing())).body
+        except UnknownMethod:
+            return None
+        return (await trio.to_thread.run_sync(jobs.as_rows, found, abandon_on_cancel=True))[:_JOBS_SHOWN]
 
     async def _contended(self) -> list[view.Row] | None:
         """None: the leader's release does not count them."""

@@ -184,6 +184,7 @@ class ClusterTree(Filesystem):
 
     async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
         files = [entry for entry in entries if entry.is_file]
+        await self._client.shared.meter.use(changes=len(entries), written_bytes=sum(one.size_bytes for one in files))
         made: dict[bytes, tuple[bytes, m.Inode]] = {}
         with suppress(ShoalError):  # a file that fails together with others is tried alone, and gets its own error
             above = {parent: await self._find(parent) for parent in {entry.parent for entry in files}}

@@ -122,6 +122,7 @@ class Profile(msgspec.Struct, frozen=True):
     delayed_s: float = 0.0  # for which the mount's main thread has waited for a processor
     polled_s: float = 0.0  # between a refused lock and the next attempt
     main_s: float = 0.0  # processor time of the mount's main thread
+    held_s: dict[str, float] = {}  # by limit: for how long it has held requests back, of any job on this mount
 
 
 class Recording:

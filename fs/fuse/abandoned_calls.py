@@ -138,7 +138,7 @@ class AbandonedCalls:
     def _watched(
         self, name: str, handler: Callable[..., Awaitable[Any]], *, is_native: bool
     ) -> Callable[..., Awaitable[Any]]:
-        calls, abandoned, save = self._calls, self._abandoned, self._shim.save
+        calls, abandoned, save, count_reply = self._calls, self._abandoned, self._shim.save, self._shim.count_reply
         late = self._late.files if name in _AFTER_LATE_CLOSES else ()
 
         async def handle(*arguments: Any) -> Any:
@@ -152,6 +152,8 @@ class AbandonedCalls:
                 result = await handler(*arguments)
             finally:
                 del calls[key]
+                if type(key) is bytes:
+                    count_reply(key, result)
                 if abandoned and key in abandoned:
                     self._end(name, key, result)
             return result

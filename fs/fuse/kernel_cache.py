@@ -28,6 +28,7 @@ import struct
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 import trio
@@ -84,6 +85,7 @@ class KernelCache:
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
+        self.spare: Callable[[int, bool], None] = lambda node, begins: None  # see :meth:`Metering.spare`
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
@@ -224,8 +226,9 @@ class KernelCache:
         if self._fd < 0 or not size_bytes:
             return
         count = min(size_bytes, size_bytes % mmap.PAGESIZE + 1)
+        node = self._node_of(ino)
         try:
-            self._notify(_STORE, _STORED.pack(self._node_of(ino), size_bytes - count, count), _UNREADABLE[:count])
+            self._notify_pages(node, _STORE, _STORED.pack(node, size_bytes - count, count), _UNREADABLE[:count])
         except OSError as error:
             if error.errno != errno.EFAULT:
                 log.debug("inode %d: the kernel did not extend it: %s", ino, error)
@@ -334,13 +337,22 @@ class KernelCache:
 
     def _forget(self, node: int, offset_bytes: int, length_bytes: int = 0) -> bool:
         """Invalidate attributes, and pages from ``offset_bytes`` on, unless that is -1. Returns whether it was done."""
+        notify = self._notify if offset_bytes < 0 else partial(self._notify_pages, node)
         try:
-            self._notify(_INVAL_INODE, _RANGE.pack(node, offset_bytes, length_bytes))
+            notify(_INVAL_INODE, _RANGE.pack(node, offset_bytes, length_bytes))
         except OSError as error:
             # ENOENT: the kernel has nothing of this inode.
             log.debug("node %d: the kernel did not invalidate it: %s", node, error)
             return False
         return True
+
+    def _notify_pages(self, node: int, code: int, *body: bytes | memoryview) -> None:
+        """A request that waits under a limit must not keep these pages locked."""
+        self.spare(node, True)
+        try:
+            self._notify(code, *body)
+        finally:
+            self.spare(node, False)
 
     def _notify(self, code: int, *body: bytes | memoryview) -> None:
         """Raises OSError."""

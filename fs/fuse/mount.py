@@ -37,6 +37,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.image_memory import ImageMemory
+from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.libraries import check_libraries
@@ -324,6 +325,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(mount.losses.watch, parts)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
+        kernel.spare = loader.shim.spare
+        nursery.start_soon(JobLoad(loader.shim, connection.meters).run)
         nursery.start_soon(outage_log.run, core.session.outages, options.mountpoint, options.session_file_path)
         nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
         if known is not None:
@@ -346,7 +349,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 kept = None if held is None else held.files
                 nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files, kept).run)
                 nursery.start_soon(NativeMisses(loader.shim, core, parts.missed_natively).run, root.ino)
-                profiler = Profiler(operations, native.handlers, root, core)
+                profiler = Profiler(operations, native.handlers, root, core, connection.meters)
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:
                     nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)

@@ -45,6 +45,7 @@ from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
+from shoalfs.fs.vfs.meters import Meters
 from shoalfs.mds.messages import OBJECT_STORE
 from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
 from shoalfs.transport.rpc.service import Call
@@ -76,18 +77,19 @@ class _Totals:
     native: int
     called: dict[str, tuple[int, float]]
     sources: Sources
+    held_s: dict[str, float]
     delayed_s: float = field(default_factory=_delayed_s)
     main_s: float = field(default_factory=thread_time)
 
     @classmethod
-    def now(cls, core: Core) -> "_Totals":
+    def now(cls, core: Core, meters: Meters) -> "_Totals":
+        meters.exchange()
         shim = loader.shim
         native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
         native += shim.loaded_counts()[0] + core.files.counters["native_writes"]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
-        return cls(
-            monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _with_misses(core, _sources(core))
-        )
+        usage, sources = resource.getrusage(resource.RUSAGE_SELF), _with_misses(core, _sources(core))
+        return cls(monotonic(), usage, native, called, sources, dict(meters.held_s))
 
 
 def _sources(core: Core) -> Sources:
@@ -120,7 +122,10 @@ class _Running:
 class Profiler:
     """``native``: the handlers of requests that pyfuse3 does not know, by opcode."""
 
-    def __init__(self, operations: Operations, native: dict[int, Handler], root: Root, core: Core) -> None:
+    def __init__(
+        self, operations: Operations, native: dict[int, Handler], root: Root, core: Core, meters: Meters
+    ) -> None:
+        self._meters = meters
         self._operations = operations
         self._native = native
         self._root = root
@@ -189,7 +194,7 @@ class Profiler:
         if not self._running:
             self._wrap()
         self._take_trace(LEASE_S)
-        self._running[key] = _Running(_Totals.now(self._core), job, until_s=monotonic() + LEASE_S)
+        self._running[key] = _Running(_Totals.now(self._core, self._meters), job, until_s=monotonic() + LEASE_S)
         return True
 
     def _end(self, key: tuple[int, object]) -> None:
@@ -201,7 +206,7 @@ class Profiler:
         self._take_trace(LEASE_S)
         if running.job is not None:
             await running.job.settle()
-        now, began, recording = _Totals.now(self._core), running.began, running.recording
+        now, began, recording = _Totals.now(self._core, self._meters), running.began, running.recording
         before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
         slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
         paths = await self._paths_for(slowest, is_owner=is_owner)
@@ -228,6 +233,7 @@ class Profiler:
             delayed_s=now.delayed_s - began.delayed_s,
             main_s=now.main_s - began.main_s,
             polled_s=recording.polled_s,
+            held_s={name: s - was for name, s in now.held_s.items() if s > (was := began.held_s.get(name, 0))},
             has_node_cache=self._core.files.reader.node_cache is not None,
         )
         return msgspec.json.encode(profile)

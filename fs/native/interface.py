@@ -8,6 +8,7 @@ from mmap import mmap
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.native.load_interface import Metering
 from shoalfs.fs.native.miss_interface import Misses, ReaderLinks
 from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
@@ -360,7 +361,7 @@ class Gathering(Protocol):
         journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end."""
 
 
-class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Protocol):
+class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Metering, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(

@@ -13,6 +13,7 @@ from shoalfs.chunkserver.client.messages import PUT, PUT_CHAIN, PUT_MANY
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
 from shoalfs.fs.base.profile import Sources
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.vfs.meters import Meters
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import Ledger
@@ -28,6 +29,7 @@ from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 class Connection:
     parts: Parts
     calls: "Dispatcher"
+    meters: Meters  # the caller runs them
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,4 +124,4 @@ async def connect(
         chunks = ChunkClient(network, session.permits, cache)
         calls.parts = parts = make_parts(session, chunks)
         parts.core.files.reservation.share.on_need = session.renew_soon
-        yield Connection(parts, calls)
+        yield Connection(parts, calls, Meters(session, name))

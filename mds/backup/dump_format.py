@@ -30,6 +30,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
+from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.model.store_format import FORMAT_VERSION, load_applied
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.store import keys, records
@@ -88,6 +89,7 @@ _SINGLE: Final = (
     _Kind("format", keys.FORMAT, "", records.FORMAT, records.Format),
     _Kind("grant_policy", keys.GRANT_POLICY, "", records.GRANT_POLICY, GrantPolicy),
     _Kind("history", keys.HISTORY, "", records.HISTORY, records.HistoryRow),
+    _Kind("limits", keys.LIMITS, "", records.LIMITS, Limits),
     _Kind("map_epoch", keys.MAP_EPOCH, "", records.MAP_EPOCH, records.MapEpoch),
     _Kind("upkeep", keys.UPKEEP, "", records.UPKEEP, Upkeep),
 )

@@ -23,6 +23,7 @@ from shoalfs.mds.grants.reach import Reach
 from shoalfs.mds.messages.change_log import READ_CHANGE_LOG, ReadChangeLog
 from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
+from shoalfs.mds.messages.jobs import REPORT_LOAD
 from shoalfs.mds.messages.membership import WHO_LEADS
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import ids
@@ -265,6 +266,6 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
 }
 """For MUTATE see :mod:`shoalfs.mds.grants.commands`."""
 
-FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS})
+FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS, REPORT_LOAD})
 """These requests reveal nothing about files, and change only the session's own state. A reported replica is
 verified."""

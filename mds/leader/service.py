@@ -31,6 +31,7 @@ from shoalfs.mds.leader.directory_grants import StoredTree, lease_directories
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
+from shoalfs.mds.leader.job_service import JobService
 from shoalfs.mds.leader.locked_files import LockedFiles
 from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
 from shoalfs.mds.leader.reservations import Reservations
@@ -185,6 +186,7 @@ class MdsService:
         self._turns = Turns()
         self._taskless = Taskless()
         self._reservations = Reservations()
+        self.jobs = JobService(store, state, self.leading, now_ms)
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
@@ -236,6 +238,7 @@ class MdsService:
             self.leads,
         )
         locks.install(service)
+        self.jobs.install(service)
         InsightService(self._state, locks.holdups, self.leading).install(service)
         TierService(self._store, self._state, self.leading, self._hear, self._now_ms).install(service)
         service.add(m.LEASE_WRITE, self._writes.lease_write, partial(self._without_task, self._writes.lease_write))
@@ -724,6 +727,7 @@ class MdsService:
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),
             deletions_delayed=self._state.garbage.delay_reason,
+            held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),
         )
 

@@ -142,6 +142,7 @@ class MdsStatus(Message, frozen=True):
     store: StoreRoom = StoreRoom()
     deletions_delayed: str = ""  # why the mass-deletion limit delays deletion; empty: it does not
     snapshots: SnapshotStatus = SnapshotStatus()
+    held_back: tuple[str, ...] = ()  # the limits that make calls wait now
 
 
 class ListPoolUsers(Message, frozen=True):

@@ -77,6 +77,7 @@ class Op(enum.IntEnum):
     SET_CHANGE_LOG = 90
     TEND_CHANGE_LOG = 91
     FINISH_WRITES = 92
+    SET_LIMIT = 93
 
 
 STEPS_TOGETHER_MAX: Final = 256

@@ -19,7 +19,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 13     snapshots of directories; a commit may replace the inline bytes; a create may date its directory
 14     a commit may have the file's ctime; a step may set an extended attribute
 15     promised commits; steps that link chunks; no step after a refused one; marks of silent sessions
-16     the change log; a shared directory keeps the mtime of its last change; a step may be a day old
+16     limits; the change log; a shared directory keeps the mtime of its last change; a step may be a day old
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

@@ -10,10 +10,20 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import CHANGE_LOG, PARTIAL_LEASES, SCRATCH, SILENT_SESSIONS, SNAPSHOTS, WHOLE_FILES, Feature
+from shoalfs.base.versions import (
+    CHANGE_LOG,
+    LIMITS,
+    PARTIAL_LEASES,
+    SCRATCH,
+    SILENT_SESSIONS,
+    SNAPSHOTS,
+    WHOLE_FILES,
+    Feature,
+)
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
+from shoalfs.mds.messages.jobs import Limit
 from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
@@ -59,6 +69,7 @@ from shoalfs.mds.ops.namespace.tmpfile import tmpfile
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.ops.quota.count_open import count_open
 from shoalfs.mds.ops.quota.remove_quota import remove_quota
+from shoalfs.mds.ops.quota.set_limit import set_limit
 from shoalfs.mds.ops.quota.set_quota import set_quota
 from shoalfs.mds.ops.quota.set_scratch import set_scratch
 from shoalfs.mds.ops.session.end_session import end_session
@@ -156,6 +167,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.SWEEP_SNAPSHOT: Row(m.SweepSnapshot, m.Swept, sweep_snapshot, LEADER_ONLY, NEVER, SNAPSHOTS),
     m.Op.SET_SCHEDULE: Row(m.Schedule, Nothing, set_schedule, m.OPERATORS, NEVER, SNAPSHOTS),
     m.Op.NOTE_BACKUP: Row(m.OffSiteBackup, Nothing, note_backup, m.OPERATORS, NEVER, SNAPSHOTS),
+    m.Op.SET_LIMIT: Row(Limit, Nothing, set_limit, m.OPERATORS, NEVER, LIMITS),
     m.Op.SET_CHANGE_LOG: Row(SetChangeLog, Nothing, set_change_log, m.OPERATORS, NEVER, CHANGE_LOG),
     m.Op.TEND_CHANGE_LOG: Row(TendChangeLog, Nothing, tend_change_log, LEADER_ONLY, NEVER, CHANGE_LOG),
     m.Op.FINISH_WRITES: Row(FinishWrites, Nothing, finish_writes, LEADER_ONLY, NEVER, CHANGE_LOG),

@@ -41,7 +41,7 @@ key   fields (bits)                  value
 ``p`` inode (64), parent (64), name  empty: the same as ``D``, by inode, while the change log is on
 ``w`` session (64), inode (64)       Unfinished: a write that is not in the change log yet
 ``M`` name                           one row each: ``format``, ``map_epoch``, ``counters``, ``applied``,
-                                     ``members``, ``upkeep``, ``grant_policy``, ``history``, ``change_log``
+                                     ``members``, ``upkeep``, ``grant_policy``, ``history``, ``change_log``, ``limits``
 ===== ============================== ========================================================================
 """
 
@@ -70,6 +70,7 @@ UPKEEP: Final = b"Mupkeep"
 GRANT_POLICY: Final = b"Mgrant_policy"
 HISTORY: Final = b"Mhistory"
 CHANGE_LOG: Final = b"Mchange_log"
+LIMITS: Final = b"Mlimits"
 
 KEPT_TABLES: Final = frozenset(b"ADEHILX")
 """The tables of which snapshots keep rows. Each key begins with an inode, and none has a zero byte in a name."""

@@ -18,6 +18,7 @@ from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Q
 from shoalfs.mds.messages.change_log import ChangeRow, LogState, Unfinished
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
+from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -253,3 +254,4 @@ OFF_SITE: Final = Codec(OffSiteBackup)
 CHANGE_LOG: Final = Codec(LogState)
 CHANGES: Final = Codec(ChangeRow)
 UNFINISHED: Final = Codec(Unfinished)
+LIMITS: Final = Codec(Limits)

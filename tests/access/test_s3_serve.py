@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 
 import boto3
 import pytest
@@ -162,3 +163,26 @@ def test_down_ends_the_gateway(cluster):
     cluster.run("down", "--state", cluster.state)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((HOST, PORT))
+
+
+def test_access_key_is_a_job_and_can_be_limited(cluster):
+    state, data = ("--state", cluster.state), os.urandom(3 << 20)
+    key = json.loads(cluster.run("s3", "key", "create", "--user", "root", "-o", "json", *state))
+    s3, name = client(key, f"http://{HOST}:{PORT}"), f"s3:{key['access_key_id']}"
+
+    def counts():
+        rows = json.loads(cluster.run("top", "--jobs", "--json", *state))["jobs"]
+        return [
+            [row[key] for key in ("calls", "changes", "read_bytes", "written_bytes")]
+            for row in rows
+            if row["job"] == name
+        ]
+
+    cluster.run("limit", "set", name, "--bytes", "2MiB", *state)
+    s3.create_bucket(Bucket="limited")
+    wait_until(counts, "the gateway has reported, and so knows the limit")
+    began_s = time.monotonic()
+    s3.put_object(Bucket="limited", Key="a", Body=data)
+    assert s3.get_object(Bucket="limited", Key="a")["Body"].read() == data
+    assert time.monotonic() - began_s > 2
+    wait_until(lambda: counts() == [[3, 2, len(data), len(data)]], "all is counted")

@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 from harness.browser import chromium
 from harness.cluster import Cluster, require_fuse
 from harness.waits import sync
+from shoalfs.base.cgroups import own_job
 from shoalfs.base.limits import MIB
 
 SCRIPT = "<img src=x onerror=alert(1)><script>alert(`2`)"
@@ -106,6 +107,7 @@ def test_views_show_names_as_text_and_fit_a_phone():
         for point in (cluster.point, other) * 30:
             with open(point / SCRIPT / "log", "a") as log:
                 log.write("a line")
+        expect(page.locator("section", has_text="Busiest jobs").locator("td").first).to_contain_text(own_job())
         contended = page.locator("section", has_text="Contended directories and files")
         expect(contended.get_by_role("cell", name=f"/{SCRIPT}/log")).to_be_visible()
         expect(page.locator("main img, main script")).to_have_count(0)

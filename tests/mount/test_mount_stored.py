@@ -106,13 +106,15 @@ def test_a_stored_overdraft_is_still_there(fresh: Cluster):
     fresh.down()
 
 
-def test_stored_change_log_goes_on(fresh: Cluster):
+def test_stored_change_log_and_limits_go_on(fresh: Cluster):
     stored.unpack("store-4-log-16", fresh.root)
     fresh.up()
     with fresh.unhung():
         (fresh.point / "logged/b").chmod(0o600)
         found = [json.loads(line) for line in fresh.run("changes", fresh.point / "logged", "--json").splitlines()]
         assert [one["kind"] for one in found] == ["create", "create", "write", "rename", "permissions", "end"]
+    (row,) = json.loads(fresh.run("limit", "list", "--state", fresh.state, "--json"))
+    assert (row["name"], row["bytes_per_s"], row["changes_per_s"]) == ("slurm:7", 5 << 20, 9)
     fresh.down()
 
 

@@ -55,6 +55,7 @@ SHARED = {
         METHOD_READER_FETCH=READER_FETCH READER_PAYLOAD_BYTES_MAX=READER_FETCH.reply_payload_bytes_max
         READER_STATES_MAX=STATES_MAX""",
     "mds.store.lmdb_store": "STORE_VALUE_BYTES_MAX=_VALUE_BYTES_MAX",
+    "mds.messages.jobs": "LIMITS_MAX BURST_MS",
     "mds.store.long_values": "STORE_PIECES=PIECES STORE_PIECE_BYTES=PIECE_BYTES",
     "mds.store.read_around": "STORE_WINDOW_BYTES=WINDOW_BYTES STORE_SEQUENTIAL_WINDOWS=SEQUENTIAL_WINDOWS",
     "mds.store.records": "DENTRY=Dentry LISTING_ROW=ListingRow",

@@ -205,6 +205,10 @@
 /* mds/store/lmdb_store.py */
 #define STORE_VALUE_BYTES_MAX 66568
 
+/* mds/messages/jobs.py */
+#define LIMITS_MAX 64
+#define BURST_MS 250
+
 /* mds/store/long_values.py */
 #define STORE_PIECES "\377"
 #define STORE_PIECE_BYTES 4080

@@ -35,18 +35,35 @@ export function clients({ cluster }, [chosen]) {
       rows.length > ROWS_SHOWN && h("small", `${count(rows.length - ROWS_SHOWN)} more: find them by name.`)),
     picked && card("What limits this mount", h("span", name(picked.client)),
       isMount(picked) ? asked(`profile?${settings.session}`, 2, profile, "Recording its requests…") : empty("This client is no mount, so it has no profile.")),
+    card("Busiest jobs", "over all their machines", jobs(cluster.jobs)),
     card("Contended directories and files", "in the last five minutes", contended(cluster.contended)),
     card("Who holds whom up", "pairs with a wait in the last five minutes", holdups(cluster.holdups)),
   ];
 }
 
-function traffic(rows, picked) {
+function flows(rows) {
   const most = Math.max(2 ** 20, ...rows.flatMap((row) => [row.read_bytes_per_s, row.written_bytes_per_s]));
   const flow = (key, label, tone) => [label, (row) => [speed(row[key]), bar(share(row[key], most), label, tone)], "flow"];
+  return [flow("read_bytes_per_s", "Read", "c0"), flow("written_bytes_per_s", "Written", "c1")];
+}
+
+function jobs(rows) {
+  if (!rows) return empty("The leader runs an older release, which does not count jobs.");
+  if (!rows.length) return empty("No program has used the cluster in the last five minutes.");
+  return table([
+    ["Job", (row) => [h("b", row.job), " ", row.user, " ", row.held_back && h("span.pill.warn", "held back")]],
+    ...flows(rows),
+    ["Calls", (row) => rate(row.calls_per_s), "number"],
+    ["Changes", (row) => rate(row.changes_per_s), "number"],
+    ["Calls waiting", (row) => count(row.waiting), "number"],
+    ["Machines", (row) => count(row.machines), "number"],
+  ], rows);
+}
+
+function traffic(rows, picked) {
   return table([
     ["Client", (row) => h("a", { href: `#clients/${row.sessions[0]}` }, name(row.client))],
-    flow("read_bytes_per_s", "Read", "c0"),
-    flow("written_bytes_per_s", "Written", "c1"),
+    ...flows(rows),
     ["Metadata", (row) => rate(row.metadata_requests_per_s), "number"],
     ["Latency", (row) => millis(row.metadata_latency_ms), "number"],
     ["Data", (row) => rate(row.data_requests_per_s), "number"],

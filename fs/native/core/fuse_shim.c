@@ -38,9 +38,11 @@
 #include "cache/shared.h"
 #include "cache/unloaded.h"
 #include "core/askers.h"
+#include "core/caps.h"
 #include "core/current.h"
 #include "core/handshake.h"
 #include "core/lifetime.h"
+#include "core/load.h"
 #include "core/receivers.h"
 #include "core/reply.h"
 #include "core/requests.h"
@@ -371,7 +373,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,      names_methods,
         offers_methods,         opens_methods,         reads_methods,      trace_methods,      unloaded_methods,
         expiring_methods,       gathering_methods,     known_methods,      misses_methods,     reader_links_methods,
-        shared_methods,
+        shared_methods,         load_methods,          caps_methods,
     };
     PyObject *module;
 

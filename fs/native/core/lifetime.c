@@ -7,6 +7,7 @@
 #include "cache/opens.h"
 #include "cache/unloaded.h"
 #include "core/askers.h"
+#include "core/caps.h"
 #include "core/receivers.h"
 #include "core/serve.h"
 #include "create/makes.h"
@@ -21,6 +22,7 @@ void session_init(struct session *session)
     session->serving.wake = -1;
     mutex_init(&session->device.trace.lock);
     mutex_init(&session->dirents.lock);
+    caps_init(&session->device.load);
     askers_init(&session->askers);
     receivers_init(&session->receivers);
     sections_init(&session->deciding);

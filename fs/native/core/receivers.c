@@ -3,6 +3,7 @@
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 
+#include "core/caps.h"
 #include "core/reply.h"
 #include "core/requests.h"
 #include "core/session.h"
@@ -108,6 +109,10 @@ static bool receive(const struct receiver *me)
         if (size)
             deactivate(&session->receivers); /* Python's thread meets the same error, and ends the session */
         return false;
+    }
+    if (!caps_admit(session, &request)) {
+        section_leave(&session->deciding, me->deciding);
+        return true;
     }
     is_answered = request_decide(session, &request, me->replying);
     if (!is_answered)

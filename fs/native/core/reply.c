@@ -4,6 +4,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "core/load.h"
 #include "core/trace.h"
 #include "transport/native/constants.h"
 
@@ -52,6 +53,7 @@ int send_parts(struct device *device, uint64_t unique, int error, const struct i
         header.len += body[i].iov_len;
     }
     trace_reply(&device->trace, unique, header.len - sizeof header);
+    load_reply(&device->load, unique, header.len - sizeof header);
     return writev(device->fd, parts, 1 + (int)count) < 0 ? errno : 0;
 }
 

@@ -5,6 +5,7 @@
 
 #include "cache/misses.h"
 #include "cache/reader_links.h"
+#include "core/caps.h"
 #include "core/receivers.h"
 #include "core/reply.h"
 #include "core/requests.h"
@@ -27,6 +28,7 @@ void serve_end(struct session *session)
     struct serving *serving = &session->serving;
 
     receivers_end(session);
+    caps_end(&session->device);
     refuse_request(&session->device, serving->memory, serving->waiting, EIO);
     free(serving->memory);
     free(serving->spare);
@@ -57,8 +59,9 @@ static void serve_missed(struct session *session)
 static size_t serve_one(struct session *session)
 {
     struct serving *serving = &session->serving;
-    bool may_read, is_concurrent;
-    size_t queued = receivers_take(session, serving->memory, &may_read);
+    bool may_read = false, is_concurrent;
+    size_t held = caps_take(&session->device.load, serving->memory);
+    size_t queued = held ? held : receivers_take(session, serving->memory, &may_read);
     ssize_t size = !queued && may_read ? device_read(&session->device, serving->memory) : (ssize_t)queued;
     struct request request;
 
@@ -68,6 +71,8 @@ static size_t serve_one(struct session *session)
         serving->failing = true;
         return 1;
     }
+    if (!queued && !caps_admit(session, &request))
+        return (size_t)size;
     is_concurrent = answer_concurrently(session, &request); /* also if it was queued: the records may have changed */
     if (!is_concurrent && !answer_for_new_files(session, &request, serving->is_in_step) && !defer(session, &request))
         serving->waiting = (size_t)size;
@@ -167,15 +172,18 @@ enum waker {
 
 static enum waker sleep_for_both(struct session *session, int events, double left_s)
 {
-    struct pollfd all[3 + READER_LINKS_MAX] = {
+    const struct load *load = &session->device.load;
+    bool is_capped = load->cap_count || load->due_s > 0; /* only this thread sets caps */
+    struct pollfd all[4 + READER_LINKS_MAX] = {
         {.fd = events, .events = POLLIN},
+        {.fd = is_capped ? load->timer : -1, .events = POLLIN},
         {.fd = session->receivers.is_active ? -1 : session->device.fd, .events = POLLIN},
         {.fd = receivers_descriptor(&session->receivers), .events = POLLIN}};
     struct timespec left = {.tv_sec = (time_t)left_s, .tv_nsec = (long)((left_s - (double)(time_t)left_s) * 1e9)};
     bool has_work = has_ended_misses(session);
-    int ready = ppoll(all, 3 + links_watch(&session->misses, all + 3), has_work ? &(struct timespec){0} : &left, NULL);
+    int ready = ppoll(all, 4 + links_watch(&session->misses, all + 4), has_work ? &(struct timespec){0} : &left, NULL);
 
-    links_woken(&session->misses, all + 3);
+    links_woken(&session->misses, all + 4);
     if (ready <= 0 && !has_work)
         return FROM_CLOCK; /* or a signal, which the interpreter has to handle */
     return all[0].revents ? FROM_EVENTS : FROM_KERNEL;

@@ -11,6 +11,7 @@
 #include <sys/types.h>
 #include <sys/uio.h>
 
+#include "core/load_state.h"
 #include "core/request.h"
 #include "core/sections.h"
 #include "transport/native/threads.h"
@@ -42,6 +43,7 @@ struct device {
     size_t request_bytes; /* of the longest request */
     const struct mutex *forbidden; /* the records' lock, for assertions */
     struct trace trace;
+    struct load load;
 };
 
 /* --- askers.h ----------------------------------------------------------------------------------------------------- */

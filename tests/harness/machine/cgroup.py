@@ -57,6 +57,22 @@ def _parent(controller: str) -> tuple[Path, bool] | None:
 
 
 @contextmanager
+def named(path: str) -> Iterator[list[str] | None]:
+    """The words before a command that run it in a cgroup whose path ends like this. Otherwise as :func:`made`."""
+    with made("pids", f"-{path.replace('/', '-')[-100:]}") as top:
+        if top is None:
+            yield None
+            return
+        (leaf := top.path / path).mkdir(parents=True)
+        try:
+            yield ["sh", "-c", 'echo $$ > "$0" && exec "$@"', f"{leaf}/cgroup.procs"]
+        finally:
+            wait_until(lambda: not (leaf / "cgroup.procs").read_text(), "the cgroup is empty")
+            for directory in [leaf, *leaf.parents][: len(Path(path).parts)]:
+                directory.rmdir()
+
+
+@contextmanager
 def limited(size_bytes: int) -> Iterator[Cgroup | None]:
     """As :func:`made`, with this much memory."""
     with made("memory") as group:

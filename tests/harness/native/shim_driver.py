@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 
+from harness.native.shim_driver_caps import check_caps, check_load
 from harness.native.shim_driver_makes import check_makes
 from harness.native.shim_driver_names import (
     Asker,
@@ -368,6 +369,8 @@ def main(path: str) -> None:
     assert shim.serve(64) == 1
     shim.detach()
     assert session.silent(), "nobody waits for an answer to that"
+    check_load(shim, session := begun(shim, library, take))
+    check_caps(shim, session)
     print("passed")
 
 

@@ -37,6 +37,9 @@ class Mount:
         calls.watch(self, self.native)
         nursery.start_soon(calls.run)
 
+    def count_reply(self, saved, result):
+        pass
+
     def __getattr__(self, name):
         async def handle(waits):
             node = struct.unpack_from("=Q", self._current, 16)[0]

@@ -1,0 +1,113 @@
+"""`shoal limit`: caps the bytes and the changes a second of a job or a client."""
+
+import pwd
+from functools import partial
+from typing import Annotated, Final
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.job_names import NAME, client_of
+from shoalfs.cli.commands.tiers.shared import size_of
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.cli.readable import size
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.operator_calls import apply_new, ask_new, ask_status
+from shoalfs.mds.messages import Op
+from shoalfs.mds.messages.jobs import BYTES_PER_S_MIN, LIST_JOBS, RATE_MAX, JobListing, Limit
+from shoalfs.process.progress import say
+
+_KINDS: Final = "slurm:JOB, pod:UID, user:USER, s3:KEY or client:HOST"
+_TITLES: Final = {"name": "name", "bytes_per_s": "bytes", "changes_per_s": "changes/s", "held_back": "held back"}
+
+app = typer.Typer(rich_markup_mode=None)
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help=f"{_KINDS}.")]
+
+
+@app.command("set")
+def set_(
+    name: NameArgument,
+    rate: Annotated[
+        str | None, typer.Option("--bytes", metavar="SIZE", help="Bytes read and written a second; 0: any.")
+    ] = None,
+    changes: Annotated[
+        int | None,
+        typer.Option(min=0, max=10**9, metavar="N", help="Changes of names and attributes a second; 0: any."),
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Cap a job over all its machines, or all programs of one client machine. They wait, and get no error. A rate that
+    is not given stays as it is."""
+    request = Limit(_checked(name), None if rate is None else size_of(rate.removesuffix("/s")), changes)
+    if rate is None and changes is None:
+        raise UserError(f"limit set {name}: no rate is given: add --bytes or --changes")
+    if request.bytes_per_s and not BYTES_PER_S_MIN <= request.bytes_per_s <= RATE_MAX:
+        raise UserError(f"--bytes {rate}: expected 1MiB to 1PiB, or 0")
+
+    async def work(operator: Operator) -> None:
+        known = {job.name for job in (await ask_new(LIST_JOBS, operator)).jobs}
+        known |= {client_of(session.client) for session in (await ask_status(operator)).sessions}
+        await apply_new(Op.SET_LIMIT, request, operator)
+        limits = (await ask_new(LIST_JOBS, operator)).limits
+        say(described(next((one for one in limits if one.name == request.name), Limit(request.name))))
+        if request.name not in known:
+            say(f"{request.name} is not active now: check its name with `shoal top --jobs` or `shoal session list`")
+
+    call(locate(mds, config, state), work)
+
+
+@app.command()
+def remove(name: NameArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Remove a limit."""
+    request = Limit(_checked(name), 0, 0)
+
+    async def work(operator: Operator) -> None:
+        if all(one.name != request.name for one in (await ask_new(LIST_JOBS, operator)).limits):
+            raise UserError(f"limit remove {name}: there is no such limit: see `shoal limit list`")
+        await apply_new(Op.SET_LIMIT, request, operator)
+
+    call(locate(mds, config, state), work)
+    say(described(request))
+
+
+@app.command("list")
+def list_(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List the limits, and whether each makes calls wait now."""
+    print_rows(output, as_rows(call(locate(mds, config, state), partial(ask_new, LIST_JOBS))), _TITLES)
+
+
+def as_rows(found: JobListing) -> list[dict[str, object]]:
+    """Keys are only ever added."""
+    return [
+        {
+            "name": one.name,
+            "bytes_per_s": one.bytes_per_s or None,
+            "changes_per_s": one.changes_per_s or None,
+            "held_back": one.name in found.held_back,
+        }
+        for one in found.limits
+    ]
+
+
+def described(limit: Limit) -> str:
+    rates = [size(limit.bytes_per_s)] if limit.bytes_per_s else []
+    rates += [f"{limit.changes_per_s} changes"] if limit.changes_per_s else []
+    return f"{limit.name} is limited to {' and '.join(rates)} a second" if rates else f"{limit.name} has no limit"
+
+
+def _checked(name: str) -> str:
+    kind, _, user = name.partition(":")
+    if kind == "user" and not user.isdecimal():
+        try:
+            return f"user:{pwd.getpwnam(user).pw_uid}"
+        except KeyError:
+            raise UserError(f"limit: {name}: this machine has no such user: give the number") from None
+    if not NAME.fullmatch(name):
+        raise UserError(f"limit: {name}: expected {_KINDS}: see `shoal top --jobs`")
+    return name

@@ -1,0 +1,44 @@
+"""JobLoad: names the job of each cgroup that the native extension has counted, and gives it the job's limit."""
+
+import logging
+from itertools import count
+
+from shoalfs.base.job_names import OTHERS, job_of
+from shoalfs.fs.native.load_interface import Metering
+from shoalfs.fs.vfs.meters import Meters
+from shoalfs.mds.messages.jobs import Load
+
+log = logging.getLogger("shoal.fs.job_load")
+
+
+class JobLoad:
+    def __init__(self, native: Metering, meters: Meters) -> None:
+        self._native = native
+        self._meters = meters
+        self._caps = {meters.client: 0}  # the extension's numbers of the limits that concern this mount
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        try:
+            self._native.count_load()
+        except OSError as error:
+            log.error("jobs are neither counted nor limited: %s: raise the limits of this process", error.strerror)
+            return
+        self._meters.exchange = self._exchange
+        await self._meters.run()
+
+    def _exchange(self) -> None:
+        meters, jobs = self._meters, {}
+        for group, uid, cgroup, counts in self._native.take_load():
+            jobs[group] = OTHERS if cgroup is None else job_of(cgroup, uid)
+            meters.add(jobs[group], uid, Load(*counts))
+        limited = meters.rates.keys() & jobs.values()
+        for name in self._caps.keys() - limited - {meters.client}:
+            self._native.set_cap(self._caps.pop(name), 0, 0)
+        for name in limited - self._caps.keys():
+            self._caps[name] = next(number for number in count() if number not in self._caps.values())
+        for name, number in self._caps.items():
+            for resource, held_s in enumerate(self._native.set_cap(number, *meters.rates.get(name, (0, 0)))):
+                meters.add_held(name, resource, held_s)
+        for group, job in jobs.items():
+            self._native.cap_group(group, self._caps.get(job, 0))

@@ -1,0 +1,27 @@
+/*
+ * Holds back the requests of a job that is above its limit. Python sets the rates (fs/fuse/job_load.py).
+ *
+ * A request waits here before any handler has seen it, as if the kernel had sent it later. So it has no worker, no
+ * lease and no place in the queue of changes. It may have locks of the kernel, though:
+ *
+ * - A CREATE has that of its directory. So it passes on credit, and the thread waits at its close instead.
+ * - A READ or WRITE has those of its pages. It passes while the mount drops pages of that file, as for a recall.
+ */
+#pragma once
+
+#include "core/request.h"
+#include "core/state.h"
+
+void caps_init(struct load *load);
+
+/* Counts a request that was read (load.h). False: the caller is done with it. Any thread may call it. */
+bool caps_admit(struct session *session, const struct request *request);
+
+/* Moves a request that has waited enough to ``message``, and returns its size; 0: there is none. Call it when
+ * ``load->timer`` is readable. */
+size_t caps_take(struct load *load, void *message);
+
+/* Answers all that wait with EIO. Call it when the receivers have ended. */
+void caps_end(struct device *device);
+
+extern PyMethodDef caps_methods[];

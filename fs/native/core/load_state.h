@@ -1,0 +1,76 @@
+/* The part of `struct session` for load.h and caps.h. It has only types. */
+#pragma once
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/queue.h>
+
+#include "transport/native/constants.h"
+#include "transport/native/threads.h"
+
+#define LOAD_SETS 2048 /* of callers, and of requests in progress */
+#define LOAD_WAYS 4 /* in each set; then the oldest is replaced */
+#define LOAD_GROUPS 1024
+#define UNREAD_MAX 1024
+#define SPARED_MAX 64
+
+struct counts { /* as Load in mds/messages/jobs.py */
+    unsigned long long calls, changes, read_bytes, written_bytes;
+    double waited_s;
+};
+
+/* The threads of one user in one cgroup. Number 0 has all that find no room. */
+struct group {
+    char *cgroup; /* owned: the text of /proc/PID/cgroup, or "" if that is unknown; NULL: the record is free */
+    uint64_t hash;
+    uint32_t uid;
+    unsigned cap; /* of its job; 0: none */
+    double used_s;
+    struct counts counts;
+};
+
+struct caller {
+    uint32_t thread, uid;
+    struct group *group; /* NULL: its cgroup has not been read yet */
+    double used_s, asked_s; /* of its last request, 0 in a free record; when its cgroup was last asked for */
+    bool has_created; /* since its last FLUSH */
+    struct counts counts; /* while it has no group */
+};
+
+struct begun {
+    uint64_t unique;
+    double at_s; /* 0: the record is free */
+    struct caller *caller;
+    uint32_t read_bytes; /* that it asks for */
+};
+
+enum resource {
+    OF_BYTES,
+    OF_CHANGES,
+    RESOURCES
+};
+
+struct bucket { /* as Bucket in fs/vfs/meters.py */
+    double rate, balance, filled_s; /* a rate of 0 is no limit */
+    double held_s, noted_s; /* for how long it has held requests, up to when */
+};
+
+struct load {
+    struct mutex lock; /* of all but the atomics; no other lock is taken under it */
+    atomic_bool is_on;
+    struct caller callers[LOAD_SETS][LOAD_WAYS];
+    struct begun begun[LOAD_SETS][LOAD_WAYS];
+    struct group groups[LOAD_GROUPS];
+    struct caller *unread[UNREAD_MAX]; /* a stack: the newest thread is the most likely to be still there */
+    unsigned unread_count;
+    pthread_cond_t has_unread;
+
+    struct bucket caps[1 + LIMITS_MAX][RESOURCES]; /* the first is for all of the mount */
+    unsigned cap_count;
+    TAILQ_HEAD(, held) held;
+    size_t held_bytes, held_reads;
+    _Atomic double due_s; /* of the next look at ``held``; 0: it is empty */
+    int timer; /* readable from then on */
+    uint64_t spared[SPARED_MAX];
+    unsigned spared_beyond; /* that found no room: then all files are spared */
+};

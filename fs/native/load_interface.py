@@ -1,0 +1,24 @@
+"""What the native extension offers for load by job (core/load.h) and for limits (core/caps.h)."""
+
+from typing import Protocol
+
+
+class Metering(Protocol):
+    def count_load(self) -> None:
+        """Begin to count. Raises OSError."""
+
+    def count_reply(self, saved: bytes, result: object, /) -> None:
+        """libfuse is about to answer this request, with the result of its handler, or None."""
+
+    def take_load(self) -> list[tuple[int, int, bytes | None, tuple[int, int, int, int, float]]]:
+        """For each group of callers: its number, its user, its cgroup, and its Load since the last call. The group
+        without a cgroup has all that found no room."""
+
+    def set_cap(self, number: int, bytes_per_s: float, changes_per_s: float, /) -> tuple[float, float]:
+        """Number 0 is for all of the mount. Returns for how long each rate has held requests since the last call."""
+
+    def cap_group(self, group: int, number: int, /) -> None:
+        """0: it has no cap of its own."""
+
+    def spare(self, node: int, begins: bool, /) -> None:
+        """Between two such calls no request for the inode is held. Any thread may call it."""

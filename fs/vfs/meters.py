@@ -1,0 +1,172 @@
+"""Meters: counts a client's load by job, reports it to the leader, and gets the client's share of each limit back.
+
+A Python client or a gateway passes its calls through a :class:`Meter`. In a mount the native extension counts and holds
+back (`fs/fuse/job_load.py`). Without a leader the last shares stay.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import trio
+
+from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.job_names import OTHERS, client_of
+from shoalfs.mds.client.session import MdsClient
+from shoalfs.mds.messages.jobs import BURST_MS, JOBS_REPORTED_MAX, REPORT_LOAD, Load, ReportLoad
+from shoalfs.process.shared_timer import next_period
+
+log = logging.getLogger("shoal.fs.meters")
+
+BYTES: Final = 0
+CHANGES: Final = 1
+
+_LOOK_S: Final = 0.5
+_NAP_S: Final = 0.1  # then a waiting call sees a new rate
+_OLD_LEADER_S: Final = 60.0
+_LAST_REPORT_S: Final = 0.25
+
+
+class Bucket:
+    """Calls go on in their order while there is no debt. ``rate`` 0: the limit was removed."""
+
+    def __init__(self, on_held: Callable[[float], None]) -> None:
+        self.rate = 0.0
+        self._on_held = on_held
+        self._balance = 0.0
+        self._filled_s = trio.current_time()
+        self._turn = trio.StrictFIFOLock()
+
+    def _debt_s(self) -> float:
+        before_s, self._filled_s = self._filled_s, trio.current_time()
+        self._balance = min(self._balance + (self._filled_s - before_s) * self.rate, self.rate * BURST_MS / 1000)
+        return -self._balance / self.rate if self.rate else 0
+
+    async def pay(self, amount: int) -> None:
+        async with self._turn:
+            self._debt_s()
+            self._balance -= amount
+            while (debt_s := self._debt_s()) > 1e-6:
+                await trio.sleep(min(debt_s, _NAP_S))
+                self._on_held(min(debt_s, _NAP_S))
+
+
+class Meter:
+    """The counts of one job since the last report."""
+
+    __slots__ = ("_meters", "calls", "changes", "is_muted", "job", "read_bytes", "uid", "waited_s", "written_bytes")
+
+    def __init__(self, meters: "Meters", job: str, uid: int) -> None:
+        self._meters, self.job, self.uid = meters, job, uid
+        self.is_muted = False  # its calls are made for other jobs, and count for those
+        self.calls = self.changes = self.read_bytes = self.written_bytes = 0
+        self.waited_s = 0.0
+
+    async def use(self, *, changes: int = 0, read_bytes: int = 0, written_bytes: int = 0) -> None:
+        """Count these, after the wait that the limits demand. The caller must hold nothing that others may need."""
+        if (buckets := self._meters.buckets) and not self.is_muted:
+            for resource, amount in ((BYTES, read_bytes + written_bytes), (CHANGES, changes)):
+                for name in (self.job, self._meters.client) if amount else ():
+                    if (bucket := buckets.get((name, resource))) is not None:
+                        await bucket.pay(amount)
+        self.changes += changes
+        self.read_bytes += read_bytes
+        self.written_bytes += written_bytes
+
+    def take(self) -> Load:
+        load = Load(self.calls, self.changes, self.read_bytes, self.written_bytes, self.waited_s)
+        self.calls = self.changes = self.read_bytes = self.written_bytes = 0
+        self.waited_s = 0.0
+        return Load() if self.is_muted else load
+
+
+class Meters:
+    """:meth:`run` must be running. ``rates``: as in Shares. ``exchange`` is called regularly and when these change, to
+    apply them and to add what was counted elsewhere. ``held_s``: by limit, for how long it has held calls in all."""
+
+    def __init__(self, session: MdsClient, name: str) -> None:
+        self._session = session
+        self.client = client_of(name)
+        self.rates: dict[str, tuple[float, float]] = {}
+        self.buckets: dict[tuple[str, int], Bucket] = {}
+        self.exchange: Callable[[], None] = lambda: None
+        self.held_s: dict[str, float] = {}
+        self.has_asked = trio.Event()  # for the limits, at least once
+        self._meters: dict[str, Meter] = {}  # of this process, or of the access keys that were used
+        self._jobs: dict[str, tuple[int, Load]] = {}
+        self._held = defaultdict[str, list[float]](lambda: [0.0, 0.0])
+        self._serial = 0
+        self._since_s = trio.current_time()
+        self._due_s = 0.0
+
+    def of(self, job: str, uid: int) -> Meter:
+        return self._meters.get(job) or self._meters.setdefault(job, Meter(self, job, uid))
+
+    def add(self, job: str, uid: int, load: Load) -> None:
+        if load != Load():
+            name = job if job in self._jobs or len(self._jobs) < JOBS_REPORTED_MAX else OTHERS
+            known, before = self._jobs.get(name, (uid, Load()))
+            self._jobs[name] = uid or known, before.plus(load)  # root prepares the jobs of others
+
+    def add_held(self, limit: str, resource: int, held_s: float) -> None:
+        if held_s and limit in self.rates:
+            self._held[limit][resource] += held_s
+            self.held_s[limit] = self.held_s.get(limit, 0) + held_s
+
+    async def run(self) -> None:
+        """Until cancelled. An idle client sends one empty report, and then none."""
+        was_busy = True
+        while True:
+            self._collect()
+            if not (was_busy or self._jobs or self._held):
+                self._since_s = trio.current_time()
+            elif trio.current_time() >= self._due_s:
+                was_busy = bool(self._jobs or self._held)
+                await self._report()
+                self.has_asked.set()
+            await next_period(_LOOK_S)
+
+    async def report_last(self) -> None:
+        """So that a short program is counted, too. Its figures are not worth a longer wait."""
+        self._collect()
+        if self._jobs:
+            with trio.move_on_after(_LAST_REPORT_S):
+                await self._report()
+
+    def _collect(self) -> None:
+        self.exchange()
+        for meter in self._meters.values():
+            self.add(meter.job, meter.uid, meter.take())
+
+    async def _report(self) -> None:
+        now_s, held_s = trio.current_time(), {name: (both[BYTES], both[CHANGES]) for name, both in self._held.items()}
+        passed_s = max(now_s - self._since_s, _LOOK_S)
+        report = ReportLoad(self._session.session, self._serial, self.client, passed_s, self._jobs, held_s)
+        self._serial, self._since_s, self._jobs = self._serial + 1, now_s, {}
+        self._held.clear()
+        try:
+            shares = (await self._session.read(REPORT_LOAD, report)).body
+        except ShoalError as error:
+            log.debug("the leader did not get a report of the load: %s", error)
+            self._due_s = now_s + (_OLD_LEADER_S if isinstance(error, UnknownMethod) else 0)
+            return
+        self._due_s = now_s + shares.pause_s - _LOOK_S / 2
+        rates = {
+            name: two for name, two in shares.rates.items() if name == self.client or not name.startswith("client:")
+        }
+        if rates != self.rates:
+            self._apply(rates)
+
+    def _apply(self, rates: dict[str, tuple[float, float]]) -> None:
+        self.rates, before, self.buckets = rates, self.buckets, {}
+        self.held_s = {name: held_s for name, held_s in self.held_s.items() if name in rates}
+        for name, both in rates.items():
+            for resource, rate in enumerate(both):
+                if rate:
+                    bucket = before.pop((name, resource), None) or Bucket(partial(self.add_held, name, resource))
+                    self.buckets[name, resource], bucket.rate = bucket, rate
+        for bucket in before.values():
+            bucket.rate = 0
+        self.exchange()

@@ -1,0 +1,70 @@
+"""The leader's part in load by job and in limits: it takes the clients' reports, and shows their sums."""
+
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+from shoalfs.base.method import Nothing
+from shoalfs.base.metrics.families import Family, counter, gauge
+from shoalfs.mds.leader.background_plan import Readable
+from shoalfs.mds.leader.job_table import JobTable
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.messages.jobs import LIST_JOBS, REPORT_LOAD, JobListing, Limit, ReportLoad, Shares
+from shoalfs.mds.ops.quota.set_limit import load_limits
+from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.rpc.service import Call, Service
+
+_COUNTERS: Final = {
+    "calls": ("job_calls", "Calls of a job that reached a mount, a Python client or an S3 gateway."),
+    "changes": ("job_changes", "Those of them that change names or attributes."),
+    "read_bytes": ("job_read_bytes", "Bytes that they have read."),
+    "written_bytes": ("job_written_bytes", "Bytes that they have written."),
+    "waited_s": ("job_wait_seconds", "Their durations together."),
+}
+
+
+class JobService:
+    """``lead`` returns when this node may answer."""
+
+    def __init__(
+        self, store: Readable, state: LeaderState, lead: Callable[[], Awaitable[None]], now_ms: Callable[[], int]
+    ) -> None:
+        self._store = store
+        self._state = state
+        self._lead = lead
+        self._now_s: Callable[[], float] = lambda: now_ms() / 1000
+        self._table = JobTable()
+
+    def install(self, service: Service) -> None:
+        service.add(REPORT_LOAD, self._report)
+        service.add(LIST_JOBS, self._list)
+
+    def _limits(self) -> tuple[Limit, ...]:
+        with self._store.read() as txn:
+            return load_limits(txn)
+
+    async def _report(self, call: Call, request: ReportLoad, payload: memoryview) -> Shares:
+        """A report is no sign of life, and the client learns of the end of its session from other requests."""
+        await self._lead()
+        sessions = self._state.sessions
+        if sessions.accepts(request.session) and sessions.belongs(request.session, call.connection.proved):
+            self._table.add(request, self._now_s())
+        return self._table.shares(self._limits(), self._now_s())
+
+    async def _list(self, call: Call, request: Nothing, payload: memoryview) -> JobListing:
+        await self._lead()
+        return self._listing()
+
+    def _listing(self) -> JobListing:
+        with self._store.read() as txn:
+            return JobListing(self._table.jobs(self._now_s()), load_limits(txn), self.held_back(txn))
+
+    def held_back(self, txn: ReadTxn) -> tuple[str, ...]:
+        return self._table.held_back(load_limits(txn), self._now_s())
+
+    def metrics(self) -> Iterator[Family]:
+        """The label is not `job`, which Prometheus sets itself."""
+        found = self._listing()
+        for field, (name, text) in _COUNTERS.items():
+            yield counter(name, text, {job.name: getattr(job.total, field) for job in found.jobs}, "name")
+        holding = {one.name: one.name in found.held_back for one in found.limits}
+        yield gauge("limit_holding", "1 if this limit makes calls wait.", holding, "name")

@@ -1,0 +1,161 @@
+"""Load by job and limits, with real mounts and programs in cgroups. A slow machine only lowers a rate, so these tests
+bound rates from above; `python -m bench teams` measures them."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.faults.held import needs_resend
+from harness.machine import cgroup
+from shoalfs.base.limits import MIB
+
+PAGE = Path(__file__).parents[2] / "docs/operations/teams.md"
+POD = "0a1b2c3d-1111-4222-8333-444455556666"
+CREATES = "for n in range(10**5): open(f'{top}/{os.getpid()}-{n}', 'x').close(); time.sleep(0.002)"
+
+
+@pytest.fixture(scope="module")
+def teams():
+    require_fuse()
+    with Cluster() as cluster:
+        cluster.up()
+        cluster.mount("other")
+        yield cluster
+
+
+@pytest.fixture
+def tops(teams, tmp_path):
+    """One directory on both mounts."""
+    (teams.point / tmp_path.name).mkdir()
+    with teams.unhung():
+        yield teams.point / tmp_path.name, teams.root / "other" / tmp_path.name
+
+
+@contextmanager
+def job(path):
+    """Yields a function that starts Python code in this cgroup."""
+    with cgroup.named(path) as prefix, ExitStack() as stack:
+        if prefix is None:
+            pytest.skip("this user may make no cgroup")
+
+        def start(code, top, *before):
+            command = [*prefix, *before, sys.executable, "-c", f"import os, time; top = {str(top)!r}\n{code}"]
+            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def operate(cluster, *arguments):
+    return cluster.run(*arguments, "--state", cluster.state)
+
+
+def row_of(cluster, name):
+    return next(
+        (row for row in json.loads(operate(cluster, "top", "--jobs", "--json"))["jobs"] if row["job"] == name), {}
+    )
+
+
+def wait_held(cluster, name):
+    wait_until(lambda: row_of(cluster, name).get("held_back"), f"{name} is held back")
+
+
+def test_counts_equal_the_load_of_mounts_and_a_python_client(teams, tops):
+    end = "\nprint(flush=True); time.sleep(600)"
+    write = "for n in range(100): open(f'{top}/{n}', 'xb').write(bytes(1000 if n else 3 << 20))"
+    read = "for n in range(100): open(f'{top}/{n}', 'rb').read()"
+    direct = "import shoalfs\nwith shoalfs.connect(top) as fs: fs.write('/new', fs.read('/1'))"
+    with job(f"kubepods/pod{POD}/container") as start:
+        for code, top in ((write, tops[0]), (read, tops[1]), (direct, tops[0])):
+            assert start(code + end, top).stdout.readline() == b"\n"
+        expected = {"changes": 101, "read_bytes": 3 * MIB + 100_000, "written_bytes": 3 * MIB + 100_000}
+        wait_until(lambda: all(row_of(teams, f"pod:{POD}").get(key, 0) >= expected[key] for key in expected), "all")
+    row = row_of(teams, f"pod:{POD}")
+    assert {key: row[key] for key in expected} == expected
+    assert row["calls"] >= 600
+    assert row["waited_ms"] > 0
+
+
+def test_page_of_the_manual_is_true(teams, tops):
+    def pattern(line):
+        if line.startswith("slurm:4711  alice"):
+            return r"slurm:4711 +\S+( +\d+){3}( +[\d.]+ \w*B){2} +[\d.]+ +no"
+        return re.sub(r"\d+", r"\\d+", line) if "jobs:" in line else " +".join(map(re.escape, line.split()))
+
+    def prints(command, lines):
+        done = shoal(*command.split(), "--state", teams.state)
+        return all(re.search(pattern(line), done.stdout + done.stderr) for line in lines if "bob" not in line)
+
+    steps = re.findall(r"^\$ shoal (.*)\n((?:[^$`].*\n)*)", PAGE.read_text(), re.MULTILINE)
+    assert len(steps) == 5
+    with job("slurmstepd.scope/job_4711/step_0") as start:
+        flood = start(CREATES, tops[0])
+        for command, text in steps:
+            wait_until(lambda: prints(command, text.splitlines()), f"shoal {command} prints:\n{text}")  # noqa: B023 - called at once
+        wait_until(lambda: not row_of(teams, "slurm:4711")["held_back"], "it is free")
+        assert flood.poll() is None
+
+
+def test_capped_creates_hold_up_no_other_program_in_their_directory(teams, tops):
+    operate(teams, "limit", "set", "slurm:2", "--changes", 2)
+    with job("slurm/uid_0/job_2") as start:
+        flood = start(CREATES, tops[0])
+        wait_held(teams, "slurm:2")
+        began_s, before = time.monotonic(), len(os.listdir(tops[1]))
+        for number in range(200):
+            (tops[number // 190] / f"free{number}").touch()
+        made = len(os.listdir(tops[1])) - before - 200
+        assert made <= 2 * (time.monotonic() - began_s) + 2
+        assert made < 100, "they took turns"
+        code = "for n in range(3): os.mkdir(f'{top}/d{n}')"
+        output, _ = start(code, tops[0], sys.executable, "-m", "shoalfs", "profile", "--").communicate()
+        assert b"slurm:2 was held back" in output
+        assert flood.poll() is None
+
+
+def test_capped_reader_sees_what_another_machine_writes(teams, tops):
+    """Its readahead has pages locked that the recall must drop."""
+    (tops[1] / "f").write_bytes(bytes(96 * MIB))
+    operate(teams, "limit", "set", "slurm:3", "--bytes", "1MiB")
+    with job("slurm/uid_0/job_3") as start:
+        code = "f = open(top + '/f', 'rb', 0)\n"
+        code += "while not any(os.pread(f.fileno(), 1, 0)): f.read(1 << 18); time.sleep(0.03)"
+        reader = start(code, tops[0])
+        wait_held(teams, "slurm:3")
+        with open(tops[1] / "f", "r+b") as file:
+            file.write(b"x")
+        with open(tops[0] / "f", "rb", buffering=0) as file:
+            assert file.read(1) == b"x"
+        operate(teams, "limit", "remove", "slurm:3")
+        assert reader.wait(30) == 0
+
+
+@pytest.mark.parametrize("options", ["", pytest.param("holder", marks=needs_resend)])
+def test_capped_writer_loses_nothing(teams, tops, options, request):
+    point = teams.mount("third", options)
+    request.addfinalizer(lambda: teams.umount("third"))
+    operate(teams, "limit", "set", name := f"slurm:4{len(options)}", "--bytes", "1MiB")
+    with job(f"slurm/uid_0/job_4{len(options)}") as start:
+        code = "with open(top, 'wb', 0) as f:\n for n in range(100): f.write(bytes([n]) * 500_000); time.sleep(0.03)"
+        writer = start(code, point / tops[0].name / "f")
+        wait_held(teams, name)
+        if options:
+            operate(teams, "handover", point)
+        operate(teams, "limit", "remove", name)
+        assert (writer.communicate(timeout=60)[0], writer.returncode) == (b"", 0)
+    assert (tops[1] / "f").read_bytes() == b"".join(bytes([n]) * 500_000 for n in range(100))
+
+
+@pytest.mark.parametrize("words", ["set slurm:9", "set alice --changes 1", "set user:0 --bytes 5", "remove slurm:9"])
+def test_bad_limit_is_refused_in_one_line(teams, words):
+    done = shoal("limit", *words.split(), "--state", teams.state)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
