@@ -20,6 +20,12 @@ from shoalfs.base.limits import MIB
 PAGE = Path(__file__).parents[2] / "docs/operations/teams.md"
 POD = "0a1b2c3d-1111-4222-8333-444455556666"
 CREATES = "for n in range(10**5): open(f'{top}/{os.getpid()}-{n}', 'x').close(); time.sleep(0.002)"
+WRITES = """with open(top, 'wb', 0) as file:
+    for n in range(1_000):
+        file.write(bytes([n % 256]) * 500_000)
+        time.sleep(0.05)
+        if os.path.exists(top + '.stop'): break
+print(n + 1)"""
 
 
 @pytest.fixture(scope="module")
@@ -73,13 +79,14 @@ def test_counts_equal_the_load_of_mounts_and_a_python_client(teams, tops):
     end = "\nprint(flush=True); time.sleep(600)"
     write = "for n in range(100): open(f'{top}/{n}', 'xb').write(bytes(1000 if n else 3 << 20))"
     read = "for n in range(100): open(f'{top}/{n}', 'rb').read()"
-    direct = "import shoalfs\nwith shoalfs.connect(top) as fs: fs.write('/new', fs.read('/1'))"
+    direct = "import shoalfs; fs = shoalfs.connect(top); fs.write('/new', fs.read('/1'))"
     with job(f"kubepods/pod{POD}/container") as start:
         for code, top in ((write, tops[0]), (read, tops[1]), (direct, tops[0])):
             assert start(code + end, top).stdout.readline() == b"\n"
         expected = {"changes": 101, "read_bytes": 3 * MIB + 100_000, "written_bytes": 3 * MIB + 100_000}
         wait_until(lambda: all(row_of(teams, f"pod:{POD}").get(key, 0) >= expected[key] for key in expected), "all")
     row = row_of(teams, f"pod:{POD}")
+    assert row["read_bytes"] < 2 * expected.pop("read_bytes"), "the kernel may drop some pages, and read them again"
     assert {key: row[key] for key in expected} == expected
     assert row["calls"] >= 600
     assert row["waited_ms"] > 0
@@ -145,14 +152,14 @@ def test_capped_writer_loses_nothing(teams, tops, options, request):
     request.addfinalizer(lambda: teams.umount("third"))
     operate(teams, "limit", "set", name := f"slurm:4{len(options)}", "--bytes", "1MiB")
     with job(f"slurm/uid_0/job_4{len(options)}") as start:
-        code = "with open(top, 'wb', 0) as f:\n for n in range(100): f.write(bytes([n]) * 500_000); time.sleep(0.03)"
-        writer = start(code, point / tops[0].name / "f")
+        writer = start(WRITES, point / tops[0].name / "f")
         wait_held(teams, name)
         if options:
             operate(teams, "handover", point)
         operate(teams, "limit", "remove", name)
-        assert (writer.communicate(timeout=60)[0], writer.returncode) == (b"", 0)
-    assert (tops[1] / "f").read_bytes() == b"".join(bytes([n]) * 500_000 for n in range(100))
+        (tops[1] / "f.stop").touch()
+        count = int(writer.communicate(timeout=60)[0])
+    assert (tops[1] / "f").read_bytes() == b"".join(bytes([n % 256]) * 500_000 for n in range(count))
 
 
 @pytest.mark.parametrize("words", ["set slurm:9", "set alice --changes 1", "set user:0 --bytes 5", "remove slurm:9"])
