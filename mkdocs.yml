@@ -53,6 +53,7 @@ nav:
       - Kubernetes: operations/kubernetes.md
       - Mount holder: operations/holder.md
       - Exporting over NFS: operations/nfs.md
+      - Several network ports: operations/ports.md
       - RDMA: operations/rdma.md
       - The web page: operations/ui.md
       - Monitoring: operations/monitoring.md

@@ -1,5 +1,6 @@
 """A remote method: its number on the wire, and the types of its request and its reply."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -31,7 +32,8 @@ class Method(Generic[Q, A]):
     ``request_payload_bytes_max`` and ``reply_payload_bytes_max`` bound the raw bytes that may follow the message.
     ``roles`` are the peers that may call it (see :class:`~shoalfs.transport.wire.session.Hello`). A service cannot
     offer a method without roles. ``has_long_reply``: the reply describes the whole cluster, and may be as long as a
-    payload.
+    payload. ``fetched_bytes``: about how much payload the reply to a request has. It is given only for methods whose
+    requests may be repeated and may overtake each other, so that they can take any path to their server.
     """
 
     number: int
@@ -42,6 +44,7 @@ class Method(Generic[Q, A]):
     reply_payload_bytes_max: int = 0
     roles: frozenset[str] = frozenset()
     has_long_reply: bool = False
+    fetched_bytes: Callable[[Q], int] | None = None
 
     @property
     def reply_bytes_max(self) -> int:

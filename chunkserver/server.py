@@ -39,7 +39,7 @@ from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations
 from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, GetMap
 from shoalfs.process.machine_files import MachineFiles
-from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.addresses import Carriers, hosts_of
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import open_network
@@ -73,6 +73,7 @@ class ServerOptions:
     disk_call_ms_max: int = DISK_CALL_MS_MAX
     local_reads: bool = True
     machine: MachineFiles | None = None
+    more_addresses: tuple[str, ...] = ()
 
 
 async def run(
@@ -92,7 +93,8 @@ async def run(
     cluster_id = options.cluster_id or await _cluster_of_targets(disk, options)
     if cluster_id is None:
         cluster_id = await _ask_cluster_id(options, carriers)
-    hello = Hello(cluster_id=cluster_id, role=CHUNKSERVER, name=options.node)
+    hosts = hosts_of(options.advertise or options.listen, options.more_addresses)
+    hello = Hello(cluster_id=cluster_id, role=CHUNKSERVER, name=options.node, hosts=hosts, takes_paths=True)
     limit = options.disk_call_ms_max
     places = TargetLocations(disk, None if options.added_path is None else f"{options.added_path}.places", options.node)
     async with (

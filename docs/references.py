@@ -76,7 +76,7 @@ from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.process import config
 from shoalfs.s3.keys import AccessKey
 from shoalfs.tiers.policy import Policy
-from shoalfs.transport.wire.link_status import Activity, Links
+from shoalfs.transport.wire.link_status import Activity, Links, Ports
 
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
@@ -312,7 +312,9 @@ def _finding() -> Finding:
 
 def _status() -> object:
     links = {Server("mds 1", "address"): _of(Links)}
-    nodes = status.Nodes({1: BackupStatus("directory", 1, "text")}, {1: "name"})
+    nodes = status.Nodes(
+        {1: BackupStatus("directory", 1, "text")}, {1: "name"}, dict.fromkeys(links, Ports(("host",), ()))
+    )
     found = _of(MdsStatus)
     found = msgspec.structs.replace(found, raft=msgspec.structs.replace(found.raft, readers=(2,)))
     return status.as_json(found, {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)

@@ -46,7 +46,10 @@ class Reach:
         """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
         from shoalfs.transport.carriers.addresses import Carriers
 
-        return Carriers.standard(self.tls.paths, self.transport, self.fabric)
+        carriers = Carriers.standard(self.tls.paths, self.transport, self.fabric)
+        if self.machine is not None:
+            carriers.known = self.machine.known_hosts()
+        return carriers
 
 
 @dataclass(frozen=True)
@@ -59,7 +62,7 @@ class Operator:
 
 def carriers_of(config: Config) -> "Carriers":
     """As :meth:`Reach.carriers`, for a process with this configuration."""
-    return Reach((), tls=config.tls, transport=config.net.transport, fabric=config.net.fabric).carriers()
+    return Reach((), b"", config.tls, config.net.transport, config.cluster.files, config.net.fabric).carriers()
 
 
 def locate(mds: list[str] | None, config: str | None, state: str | None, mount: mountinfo.Mount | None = None) -> Reach:

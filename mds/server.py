@@ -9,7 +9,7 @@ import logging
 import os
 import secrets
 import time
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 import trio
 
-from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
+from shoalfs.base.errors import DamagedRecord, ShoalError, StorageFailed, UserError
 from shoalfs.base.ids import NodeId, PoolId
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.versions import FEATURES, READER_NODES
@@ -67,7 +67,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process.config import Config, MdsTable
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.settings import Settings
-from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.addresses import Carriers, hosts_of
 from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.crowd_gate import CrowdGate
@@ -82,6 +82,7 @@ CLUSTER_ID_BYTES: Final = 16
 BACKLOG: Final = "backlog"  # old entries of the log, for members that are behind
 DUMPING: Final = "dumping"  # a dump that an operator reads
 CHECKING: Final = "checking"  # scratch files of checks
+_MEET_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +97,11 @@ class MdsOptions:
     cluster_id: bytes = b""
     settings: Settings | None = None
     machine: MachineFiles | None = None
+    more_addresses: tuple[str, ...] = ()
+
+    def hello(self, cluster_id: bytes, node: NodeId) -> Hello:
+        hosts = hosts_of(self.listen, self.more_addresses)
+        return Hello(PROTOCOL_VERSION, cluster_id, MDS, peer_name(node), hosts=hosts, takes_paths=True)
 
     @property
     def data_dir(self) -> str:
@@ -276,7 +282,7 @@ async def _serve(
 ) -> None:
     """Serve until cancelled, or until a snapshot is ready to be installed."""
     node = _node(directory := Path(options.data_dir), options)
-    hello, service = Hello(PROTOCOL_VERSION, cluster_id, MDS, peer_name(node)), Service()
+    hello, service = options.hello(cluster_id, node), Service()
     async with open_network(carriers, hello) as network, AsyncExitStack() as stack:
         # One damaged record must not stop the only node. In a group it stops the node, so that no node differs.
         map_rows = MapCache(store)
@@ -286,8 +292,7 @@ async def _serve(
         service.gate = CrowdGate(raft.is_overdue, MDS)
         is_quick, is_full = partial(_registers_quickly, map_rows), lambda: store.room().is_full
         batcher = GroupCommit(raft, raft.time_ns, is_full, lambda: machine.cluster_version, is_quick)
-        state = _leader_state(options.table)
-        comparers = Comparers(store, Path(options.data_dir, STORE))
+        state, comparers = _leader_state(options.table), Comparers(store, directory / STORE)
         metadata = MdsService(store, raft, batcher, state, _now_ms, comparers, raft.is_overdue)
         metadata.install(service)
         state.map_rows, state.history = map_rows, lambda: machine.history
@@ -324,8 +329,19 @@ async def _serve(
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)
             log.info("metadata node %d of cluster %s listens at %s", node, cluster_id.hex(), address)
             status.started(address)
+            nursery.start_soon(_meet_members, raft, network, options)
             await fetch.run(raft.snapshot_source, lambda: machine.applied_index, network, node, directory, cluster_id)
             nursery.cancel_scope.cancel()
+
+
+async def _meet_members(raft: RaftNode, network: Network, options: MdsOptions) -> None:
+    """Followers send each other nothing until an election. They must know each other's further addresses by then."""
+    while options.more_addresses:
+        for member in raft.members.members:
+            if member.node != raft.node:
+                with suppress(ShoalError, UserError):  # the leader reports a member that does not answer
+                    await network.hello(member.peer_address)
+        await trio.sleep(_MEET_S)
 
 
 async def _serve_reads(

@@ -19,7 +19,9 @@ import msgspec
 from msgspec import Meta, inspect
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.host_names import check_address
 from shoalfs.base.limits import (
+    ADDRESSES_MAX,
     BACKGROUND_PERCENT_DEFAULT,
     BACKUP_INTERVAL_MS_DEFAULT,
     BACKUPS_KEPT_DEFAULT,
@@ -347,6 +349,9 @@ class NetTable(_Table, frozen=True, kw_only=True):
     transport: Literal["auto", "rdma", "tcp"] = "tcp"
     """`auto`: use RDMA with each peer that supports it, and TCP with the others. `rdma`: use RDMA only. File data is
     not encrypted over RDMA (docs/operations/rdma.md)."""
+    more_addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX - 1)] = ()
+    """Further IP addresses or DNS names of this machine, at which its servers listen too (docs/operations/ports.md).
+    On a machine that has joined, use `shoal cluster address` instead."""
     rdma_device: str = ""
     """The RDMA device to use, such as `mlx5_1`, or one port of it, such as `mlx5_1/2`. Empty: the one with the
     service's address, else the fastest active InfiniBand port."""
@@ -360,6 +365,13 @@ class NetTable(_Table, frozen=True, kw_only=True):
     """The traffic class of RDMA packets. On RoCE it is four times the DSCP, plus the ECN bits."""
     rdma_service_level: Annotated[int, Meta(ge=0, le=15)] = 0
     """The InfiniBand service level of RDMA packets. On RoCE in a VLAN it is the priority, from 0 to 7."""
+
+    def __post_init__(self) -> None:
+        for host in self.more_addresses:
+            try:
+                check_address(host)
+            except ValueError as error:
+                raise ValueError(f"more_addresses: {error}") from error
 
     @property
     def fabric(self) -> Fabric:
@@ -418,7 +430,7 @@ def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Con
 
 
 def _with_known_nodes(config: Config) -> Config:
-    """Fill in the metadata nodes that a joined machine has recorded, if none is configured. Raises UserError."""
+    """Fill in the metadata nodes and addresses in a joined machine's files, unless configured. Raises UserError."""
     files = config.cluster.files
     if files is None:
         return config
@@ -429,9 +441,11 @@ def _with_known_nodes(config: Config) -> Config:
         except ValueError as error:
             remedy = "write the address of a metadata node into each line"
             raise UserError(f"{files.nodes}: line {number}: {error}: {remedy}") from error
+    more = parse({"net": {"more_addresses": files.read_lines(files.more_addresses)}}, str(files.more_addresses)).net
     replace = msgspec.structs.replace
     return replace(
         config,
+        net=replace(config.net, more_addresses=config.net.more_addresses or more.more_addresses),
         mount=replace(config.mount, mds=config.mount.mds or nodes),
         chunkserver=replace(config.chunkserver, mds=config.chunkserver.mds or nodes),
     )

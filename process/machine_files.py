@@ -6,18 +6,22 @@
     host.pem       this machine's certificate
     nodes          the addresses of the metadata nodes, as last received; one in each line
     former_nodes   those that were in it before: a mount is known by the addresses with which it began
+    node_hosts     of each metadata node that has several addresses: the host in ``nodes``, then all that it has
+    more_addresses this machine's addresses after the first; one in each line
+    moving         its old and its new first address, during `shoal cluster address`
     revoked        the holders that a chunkserver refuses, as last received; one in each line
 
 All are for the owner of the directory alone, who runs the servers. Any process of the machine may replace a file.
 """
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.user_files import TEXT_BYTES_MAX, read_up_to
 from shoalfs.process.new_file import new_file
+from shoalfs.transport.carriers.known_hosts import Hosts, KnownHosts
 
 
 class MachineFiles:
@@ -29,6 +33,9 @@ class MachineFiles:
         self.cert = self.directory / "host.pem"
         self.nodes = self.directory / "nodes"
         self.former_nodes = self.directory / "former_nodes"
+        self.node_hosts = self.directory / "node_hosts"
+        self.more_addresses = self.directory / "more_addresses"
+        self.moving = self.directory / "moving"
         self.revoked = self.directory / "revoked"
 
     def read(self, path: Path) -> bytes:
@@ -76,3 +83,15 @@ class MachineFiles:
         if gone := set(self.read_lines(self.nodes) if self.nodes.is_file() else ()) - set(nodes):
             self.write_lines(self.former_nodes, sorted(gone.union(self.read_lines(self.former_nodes))))
         self.write_lines(self.nodes, nodes)
+
+    def known_hosts(self) -> KnownHosts:
+        """Raises UserError."""
+        lines = map(str.split, self.read_lines(self.node_hosts))
+        return KnownHosts({first: tuple(hosts) for first, *hosts in lines if hosts}, self.note_hosts)
+
+    def note_hosts(self, changed: Mapping[str, Hosts]) -> None:
+        """Raises OSError, UserError."""
+        before = self.known_hosts().by_first
+        after = {first: hosts for first, hosts in {**before, **changed}.items() if hosts != (first,)}
+        if after != before:
+            self.write_lines(self.node_hosts, (" ".join((first, *hosts)) for first, hosts in sorted(after.items())))

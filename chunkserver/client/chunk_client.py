@@ -70,6 +70,8 @@ from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, T
 from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.native.payloads import hash_blocks
 from shoalfs.transport.rpc.client_pool import Network
+from shoalfs.transport.rpc.path_state import PathState
+from shoalfs.transport.rpc.router import Router
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.wire.link import buffers_of, size_of
 
@@ -109,8 +111,12 @@ class ChunkClient:
         self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from the last reply
         self._batcher = PutBatcher(self._put_many)
 
-    def dial_for_reads(self, address: str) -> AbstractAsyncContextManager[Bare | None]:
-        return self._network.dial_for_reads(address)
+    @property
+    def router(self) -> Router:
+        return self._network.router
+
+    def dial_for_reads(self, address: str, path: PathState | None = None) -> AbstractAsyncContextManager[Bare | None]:
+        return self._network.dial_for_reads(address, path)
 
     async def call(
         self,

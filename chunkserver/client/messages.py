@@ -245,13 +245,28 @@ _CLIENTS: Final = frozenset({"client", "admin"})
 _CLIENTS_AND_PEERS: Final = _CLIENTS | {"chunkserver"}  # chunkservers fetch missing copies, and pass chunks on
 _ADMIN: Final = frozenset({"admin"})
 
-PUT: Final = Method(200, "chunk.put", PutChunk, ChunkStored, CHUNK_BYTES_MAX, 0, _CLIENTS)
-GET: Final = Method(201, "chunk.get", GetChunk, ChunkRead, 0, PAYLOAD_BYTES_MAX, _CLIENTS_AND_PEERS)
-SYNC: Final = Method(202, "chunk.sync", SyncChunks, ChunksSynced, roles=_CLIENTS)
+PUT: Final = Method(200, "chunk.put", PutChunk, ChunkStored, CHUNK_BYTES_MAX, 0, _CLIENTS, fetched_bytes=lambda _: 0)
+GET: Final = Method(
+    201,
+    "chunk.get",
+    GetChunk,
+    ChunkRead,
+    0,
+    PAYLOAD_BYTES_MAX,
+    _CLIENTS_AND_PEERS,
+    fetched_bytes=lambda get: get.length_bytes,
+)
+SYNC: Final = Method(202, "chunk.sync", SyncChunks, ChunksSynced, roles=_CLIENTS, fetched_bytes=lambda _: 0)
 LIST: Final = Method(203, "chunk.list", ListChunks, ChunksListed, roles=_ADMIN)
 VERIFY: Final = Method(204, "chunk.verify", VerifyChunks, ChunksVerified, roles=_ADMIN)
 SERVER_STATUS: Final = Method(205, "chunk.status", GetServerStatus, ServerStatus, roles=_ADMIN)
-PUT_CHAIN: Final = Method(206, "chunk.put_chain", PutChain, ChainStored, CHUNK_BYTES_MAX, 0, _CLIENTS_AND_PEERS)
+PUT_CHAIN: Final = Method(
+    206, "chunk.put_chain", PutChain, ChainStored, CHUNK_BYTES_MAX, 0, _CLIENTS_AND_PEERS, fetched_bytes=lambda _: 0
+)
 ADD_TARGET: Final = Method(207, "chunk.add_target", AddTarget, TargetAdded, roles=_ADMIN)
-GET_MANY: Final = Method(208, "chunk.get_many", GetChunks, ChunksRead, 0, GET_MANY_BYTES_MAX, _CLIENTS)
-PUT_MANY: Final = Method(211, "chunk.put_many", PutChunks, ChunksStored, PUT_LARGE_BYTES_MAX, 0, _CLIENTS)
+GET_MANY: Final = Method(
+    208, "chunk.get_many", GetChunks, ChunksRead, 0, GET_MANY_BYTES_MAX, _CLIENTS, fetched_bytes=lambda _: 0
+)
+PUT_MANY: Final = Method(
+    211, "chunk.put_many", PutChunks, ChunksStored, PUT_LARGE_BYTES_MAX, 0, _CLIENTS, fetched_bytes=lambda _: 0
+)

@@ -1,32 +1,45 @@
-"""The address at which other machines reach this one, and whether its ports are free."""
+"""The addresses at which other machines reach this one, and whether its ports are free."""
 
 import errno
-import fcntl
 import ipaddress
 import socket
-import struct
-from typing import Final
+from collections.abc import Sequence
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.host_names import check_address
+from shoalfs.base.limits import ADDRESSES_MAX
 from shoalfs.cli.reports.this_machine import ThisMachine
-from shoalfs.mds.messages.roster import check_address
+from shoalfs.transport.carriers.local_ports import local_ports
 
-_SIOCGIFADDR: Final = 0x8915  # netdevice(7)
-_IFREQ: Final = struct.Struct("16s4x4s16x")  # the device's name, and the address in a sockaddr_in
+
+def checked(given: Sequence[str]) -> tuple[str, ...]:
+    """Each in its one spelling. Raises ValueError."""
+    hosts = tuple(map(check_address, given))
+    if len(hosts) > ADDRESSES_MAX:
+        raise ValueError(f"address: a machine has at most {ADDRESSES_MAX}: leave some out")
+    ips = [resolved(host) for host in hosts] if hosts[1:] else []
+    if twice := [ip for ip in ips if ips.count(ip) > 1]:
+        raise ValueError(f"address {twice[0]} is given twice: name each port once")
+    return hosts
+
+
+def resolved(host: str) -> str:
+    """The IP address at which a server would listen. An unknown name stays as it is, for :func:`check_free`."""
+    try:
+        return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
+    except OSError:
+        return host
 
 
 def choose(given: str | None, node: str | None) -> str:
     """``given``, else the address from which this machine reaches the metadata ``node``, else its only one. Raises
     UserError."""
     if given is not None:
-        try:
-            return check_address(given)
-        except ValueError as error:
-            raise UserError(f"--{error}") from error
+        return given
     found = _of_devices() if node is None else ThisMachine().local_ips(node)
     if len(found) != 1:
         has = f"has several addresses ({', '.join(found)})" if found else "has no address in the cluster's network"
-        raise UserError(f"this machine {has}: give the one at which others reach it with --address")
+        raise UserError(f"this machine {has}: give those at which others reach it with --address")
     return found[0]
 
 
@@ -52,12 +65,5 @@ def check_free(host: str, port: int) -> None:
 
 def _of_devices() -> list[str]:
     """The first IPv4 address of each network device that has one, without loopback."""
-    found = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        for _, name in socket.if_nameindex():
-            try:
-                answer = fcntl.ioctl(sock, _SIOCGIFADDR, _IFREQ.pack(name.encode(), b""))
-            except OSError:  # it has none
-                continue
-            found.append(socket.inet_ntoa(_IFREQ.unpack(answer)[1]))
-    return [address for address in found if not address.startswith("127.")]
+    first = {port.device: port.ip for port in reversed(local_ports()) if port.subnet.version == 4}
+    return sorted(address for address in first.values() if not address.startswith("127."))

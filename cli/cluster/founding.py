@@ -34,8 +34,8 @@ def create(local: Installation, options: MachineOptions, replicas: int, life_s: 
     tables = local.common_tables(cluster_id) | {"mds": local.mds_table(options, host) | {"replicas": replicas}}
     if options.disks:
         tables["chunkserver"] = local.chunkserver_table(options, host, cluster_id)
-    local.check(tables)
-    _write(local, tables, options.name, host, life_s)
+    local.check(tables, options.more_addresses)
+    _write(local, tables, options, host, life_s)
     _start(local)
 
 
@@ -57,13 +57,13 @@ def grow(local: Installation, options: MachineOptions, life_s: int) -> None:
         raise UserError(f"{local.config} belongs to another cluster: choose another name with --cluster")
     host = addresses.choose(options.address, None)
     tables = _tables_of_up(local, options, host, made)
-    local.check(tables, takes_over=True)
+    local.check(tables, options.more_addresses, takes_over=True)
     with state.locked():
         records = state.records()
         stop_all(state)
         added = [state.at("conf", f"{one.name}.toml.targets") for one in local_cluster.servers(state, made)]
         disks.merge_added(added, tables["chunkserver"]["added_targets"])
-        _write(local, tables, options.name, host, life_s)
+        _write(local, tables, options, host, life_s)
         os.unlink(state.at("cluster.json"))  # so that `shoal down --purge` cannot take it for its own
         sync_directory(Path(state.path))
     _start(local)
@@ -95,19 +95,19 @@ def _tables_of_up(local: Installation, options: MachineOptions, host: str, made:
     }
 
 
-def _write(local: Installation, tables: Tables, name: str, host: str, life_s: int) -> None:
+def _write(local: Installation, tables: Tables, options: MachineOptions, host: str, life_s: int) -> None:
     if not local.written():
         files, now_s = local.files, int(time.time())
         authority_key, key = signing.new_key(), signing.new_key()
         authority = signing.new_authority(authority_key, local.name, tables["cluster"]["id"], now_s)
-        holder = signing.Holder(name, "metadata", host, signing.public_of(key))
+        holder = signing.Holder(options.name, "metadata", host, signing.public_of(key))
         local.make_directory()
         files.write(files.authority_key, authority_key)
         files.write(files.ca, authority)
         files.write(files.key, key)
         files.write(files.cert, signing.issue(authority, authority_key, holder, now_s, life_s))
         files.write_nodes([tables["mds"]["listen"]])
-    local.write(tables)
+    local.write(tables, options.more_addresses)
 
 
 def _start(local: Installation) -> None:

@@ -6,7 +6,8 @@
     STATE/mds/         the metadata, by default
     DISK/shoal/        a target
 
-The configuration is the operator's from then on: a later command only appends the tables that it lacks.
+The configuration is the operator's from then on: a later command only appends the tables that it lacks, or replaces
+the address of a machine that moves.
 """
 
 import os
@@ -44,6 +45,7 @@ class MachineOptions:
     data_dir: str | None
     rack: str
     is_reader: bool = False
+    more_addresses: tuple[str, ...] = ()
 
 
 class Installation:
@@ -121,18 +123,19 @@ class Installation:
             ],
         }
 
-    def check(self, wanted: Tables, *, takes_over: bool = False) -> None:
+    def check(self, wanted: Tables, more: Sequence[str] = (), *, takes_over: bool = False) -> None:
         """Raises UserError unless this machine can have the ``wanted`` tables. Changes nothing. ``takes_over``: it
-        keeps the data of the cluster that `shoal up` made."""
+        keeps the data of the cluster that `shoal up` made. ``more``: its addresses after the first."""
         written = self.written()
+        if more and self.kinds() and tuple(more) != self.load().net.more_addresses:
+            raise UserError("--address: this machine already has other addresses: use `shoal cluster address`")
         for kind in (kind for kind in KINDS if kind in wanted):
             if kind in written:
                 self._check_same(kind, written[kind], wanted[kind])
                 continue
             self._check_state(takes_over)
             host, port = host_and_port(wanted[kind]["listen"].removeprefix("tcp:"))
-            for offset in (0, ENROL_PORT_OFFSET) if kind == "mds" else (0,):
-                addresses.check_free(host, port + offset)
+            check_ports(kind, (host, *more), port)
             data_dir = wanted[kind].get("data_dir")
             if data_dir and not takes_over and os.path.exists(data_dir) and os.listdir(data_dir):
                 raise UserError(f"{data_dir} is not empty: remove it, or choose another with --data-dir")
@@ -173,11 +176,13 @@ class Installation:
         """The directory of the metadata."""
         _make_directories(Path(self.load().mds.data_dir))
 
-    def write(self, wanted: Tables) -> None:
-        """Add the tables that the configuration lacks. The keys must be there."""
+    def write(self, wanted: Tables, more: Sequence[str] = ()) -> None:
+        """Add the tables that the configuration lacks. The keys must be there. ``more``: as for :meth:`check`."""
         path, written = Path(self.config), self.written()
         missing = {name: table for name, table in wanted.items() if name not in written}
         if missing.keys() & KINDS:
+            if more or not self.kinds():
+                self.write_more_addresses(more)
             for directory in self._directories(missing):
                 _make_directories(Path(directory))
             self._mark_served()
@@ -185,6 +190,13 @@ class Installation:
             before = path.read_bytes() + b"\n" if written else b""
             _write(path, before + render(missing).encode(), 0o644)
             say(f"wrote {path}")
+
+    def write_more_addresses(self, more: Sequence[str]) -> None:
+        if more or self.files.more_addresses.exists():
+            self.files.write_lines(self.files.more_addresses, more)
+
+    def rewrite(self, text: bytes) -> None:
+        _write(Path(self.config), text, 0o644)
 
     def install(self, more_directories: Sequence[str] = ()) -> None:
         """Install what the configuration has. That is all that a reinstalled machine needs, once its configuration and
@@ -206,6 +218,13 @@ class Installation:
     def _mark_served(self) -> None:
         _make_directories(Path(self.state.path))
         _write(Path(joined.marker_of(self.state)), os.fsencode(self.config), 0o600)
+
+
+def check_ports(kind: str, hosts: Sequence[str], port: int) -> None:
+    """Raises UserError unless a server of this kind can listen there."""
+    for host in hosts:
+        for offset in (0, ENROL_PORT_OFFSET) if kind == "mds" else (0,):
+            addresses.check_free(host, port + offset)
 
 
 def _link_helpers() -> None:

@@ -17,6 +17,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.roster import digest_of, token_id
 from shoalfs.process.config import Address
+from shoalfs.transport.wire.link_status import HostList
 
 TEXT_CHARS_MAX: Final = 8192
 
@@ -35,6 +36,7 @@ class JoinToken(Message, frozen=True):
     role: str
     expires_s: int
     name: str = ""  # the only one under which a machine can join with it; empty: any
+    hosts: tuple[tuple[str, HostList], ...] = ()  # of the nodes that have several addresses, by their first
 
     @property
     def id(self) -> str:

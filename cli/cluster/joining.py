@@ -29,6 +29,7 @@ from shoalfs.mds.messages.membership import GET_GROUP, GetGroup
 from shoalfs.mds.messages.roster import Enrolled, check_name
 from shoalfs.process.config import Config
 from shoalfs.transport.carriers import signing
+from shoalfs.transport.carriers.known_hosts import KnownHosts
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
@@ -39,8 +40,9 @@ _POLL_S: Final = 0.1
 def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installation:
     """Raises UserError if nothing was changed; ShoalError, OSError."""
     _check_options(token.role, options)
+    known = KnownHosts(dict(token.hosts))
     try:
-        about = trio.run(enrolment.ask_about, token.nodes, token.fingerprint)
+        about = trio.run(enrolment.ask_about, token.nodes, token.fingerprint, known)
     except PeerUnreachable as error:
         raise ShoalError(f"{error}: check that the cluster runs, and that no firewall blocks that port") from error
     authority = about.authority
@@ -57,7 +59,7 @@ def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installa
         options, address = replace(options, name=holder.name), holder.address or address
     host = addresses.choose(address, token.nodes[0]) if RIGHTS[token.role] & SERVER_ROLES else ""
     tables = _tables(local, token.role, options, host, cluster_id)
-    local.check(tables)
+    local.check(tables, options.more_addresses)
     enrolled = _enrol(local, token, authority, options.name, host)
     holder = signing.read(enrolled.certificate, authority).holder
     if (holder.name, holder.address) != (options.name, host):
@@ -68,8 +70,9 @@ def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installa
     if enrolled.authority_key:
         files.write(files.authority_key, enrolled.authority_key)
     files.write(files.cert, enrolled.certificate)
-    files.write_nodes(trio.run(enrolment.ask_nodes, token.nodes, authority))
-    local.write(tables)
+    files.write_nodes(trio.run(enrolment.ask_nodes, token.nodes, authority, known))
+    files.note_hosts(known.by_first)
+    local.write(tables, options.more_addresses)
     local.start()
     wait_serving(local)
     return local
@@ -114,9 +117,10 @@ def _enrol(local: Installation, token: JoinToken, authority: bytes, name: str, h
             raise UserError(f"{files.directory} has no {files.key.name}, but other files: move it away")
         local.make_directory()
         files.write(files.key, signing.new_key())
+    key, known = files.read(files.key), KnownHosts(dict(token.hosts))
     try:
         return _ask_with_own_vote(
-            local, partial(enrolment.enrol, token.nodes, authority, token.secret, name, host, files.read(files.key))
+            local, partial(enrolment.enrol, token.nodes, authority, token.secret, name, host, key, known)
         )
     except NotAllowed as error:
         if is_new:

@@ -22,6 +22,7 @@ from shoalfs.mds.messages.roster import GET_ROSTER, SECRET_BYTES, Machine, Roste
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers import signing
 
+_TOKEN_HOSTS_MAX: Final = 3  # nodes whose further addresses a token has; one that answers is enough
 _NS: Final = 1_000_000_000
 
 
@@ -52,12 +53,14 @@ async def create_tokens(local: Installation, role: str, life_s: int, count: int 
     """Raises ShoalError."""
     _, status = await roster_and_status(local)
     nodes = tuple(dict.fromkeys((status.raft.leader_address, *(address for _, address in status.raft.members))))
+    known = local.files.known_hosts().by_first
+    hosts = tuple((first, known[first]) for first in map(host_of, nodes) if first in known)[:_TOKEN_HOSTS_MAX]
     fingerprint, made = signing.fingerprint(local.files.read(local.files.ca)), []
     async with _roster(local) as client:
         expires_s = (await client.tidy()).now_s + life_s
         for secret in (secrets.token_bytes(SECRET_BYTES) for _ in range(count)):
             await client.put(token_id(digest_of(secret, name)), Token(digest_of(secret, name), role, expires_s))
-            made.append(JoinToken(nodes, fingerprint, secret, role, expires_s, name))
+            made.append(JoinToken(nodes, fingerprint, secret, role, expires_s, name, hosts))
     return made
 
 

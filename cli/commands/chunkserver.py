@@ -112,4 +112,5 @@ def server_options(config: Config, path: str | None = None) -> ServerOptions:
         disk_call_ms_max=table.disk_call_ms_max,
         local_reads=table.local_reads,
         machine=config.cluster.files,
+        more_addresses=config.net.more_addresses,
     )

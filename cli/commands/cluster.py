@@ -12,7 +12,17 @@ import trio
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.cluster import founding, join_token, joining, leaving, operating, restoring, upgrading
+from shoalfs.cli.cluster import (
+    addresses,
+    founding,
+    join_token,
+    joining,
+    leaving,
+    operating,
+    readdressing,
+    restoring,
+    upgrading,
+)
 from shoalfs.cli.cluster.installation import Installation, MachineOptions
 from shoalfs.cli.cluster.joining import check_cluster_name
 from shoalfs.cli.options import ConfigOption, MdsOption
@@ -55,9 +65,11 @@ NameOption = Annotated[
     typer.Option("--name", metavar="NAME", help="Name of this machine in the cluster; default: the host name."),
 ]
 AddressOption = Annotated[
-    str | None,
+    list[str] | None,
     typer.Option(
-        metavar="HOST", help="IP address or DNS name at which other machines reach this one; needed if it has several."
+        metavar="HOST",
+        help="IP address or DNS name at which other machines reach this one; needed if it has several. "
+        "Repeat it to use several network ports.",
     ),
 ]
 PortOption = Annotated[
@@ -156,6 +168,24 @@ def join(
     say(f"joined {local.name} as {parsed.role}: mount it with `shoal mount -d {local.name}: MNT`")
     if parsed.role == Role.METADATA and not reader and (nodes := _voting_nodes(local)) % 2 == 0:
         say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: run `shoal cluster add-metadata`")
+
+
+@app.command("address")
+def set_addresses(
+    hosts: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[HOST]...", help="All IP addresses or DNS names of this machine, one for each port."),
+    ] = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Print this machine's addresses, or replace them and restart its servers. The cluster knows a machine by its first
+    address, so another first one moves it. A command that has failed can be repeated."""
+    local = _existing(config, state)
+    if hosts:
+        readdressing.change(local, hosts)
+    for host in readdressing.current(local):
+        print_line(host)
 
 
 @app.command("add-metadata")
@@ -381,12 +411,17 @@ def _voting_nodes(local: Installation) -> int:
 
 
 def _machine_options(
-    name: str | None, address: str | None, disks: list[str] | None, port: int, data_dir: str | None, rack: str
+    name: str | None, given: list[str] | None, disks: list[str] | None, port: int, data_dir: str | None, rack: str
 ) -> MachineOptions:
+    try:
+        hosts = addresses.checked(given or ())
+    except ValueError as error:
+        raise UserError(f"--{error}") from error
     try:
         if rack:
             check_name(rack)
-        return MachineOptions(check_name(name or socket.gethostname()), address, disks or (), port, data_dir, rack)
+        name, first = check_name(name or socket.gethostname()), hosts[0] if hosts else None
+        return MachineOptions(name, first, disks or (), port, data_dir, rack, more_addresses=hosts[1:])
     except ValueError as error:
         raise UserError(f"{error}: choose another with --name or --rack") from error
 

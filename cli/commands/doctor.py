@@ -1,11 +1,13 @@
 """`shoal doctor`: whether this machine can mount, serve and use RDMA, and what to do about what it cannot."""
 
+from itertools import chain
 from typing import Annotated
 
 import typer
 
 from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.cli.reports import path_checks
 from shoalfs.cli.reports.host_checks import Line, Mark, examine
 from shoalfs.cli.reports.this_machine import ThisMachine
 from shoalfs.host import joined
@@ -20,11 +22,11 @@ def doctor(
     ] = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check this machine: FUSE, limits, certificates, RDMA, metadata nodes. Exit code 1 if something is wrong."""
+    """Check this machine: FUSE, limits, certificates, RDMA, paths to the servers. Exit code 1 if something is wrong."""
     found = load(config or joined.default_config(StateDir()), {"net.transport": transport})
     wrong = False
     rows = []
-    for line in examine(ThisMachine(), found):
+    for line in chain(examine(ThisMachine(), found), path_checks.examine(found)):
         wrong = wrong or line.mark is Mark.WRONG
         if output is Format.JSON:
             rows.append(as_json(line))

@@ -214,7 +214,7 @@ def _address(flag: str, text: str) -> Address:
 
 def server_options(config: Config, settings: Settings | None = None) -> MdsOptions:
     """The options of the metadata server, from its configuration."""
-    return MdsOptions(config.mds, config.cluster.id_bytes, settings, config.cluster.files)
+    return MdsOptions(config.mds, config.cluster.id_bytes, settings, config.cluster.files, config.net.more_addresses)
 
 
 app.command("leave")(raft.leave)

@@ -17,7 +17,7 @@ from shoalfs.cli.commands import pool, raft, session
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import backups, certificates, connections, snapshots
+from shoalfs.cli.reports import backups, certificates, connections, ports, snapshots
 from shoalfs.cli.reports.diagnosis import (
     full_pools,
     full_targets,
@@ -37,7 +37,7 @@ from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetState, TargetUsage
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.progress import say
-from shoalfs.transport.wire.link_status import Links
+from shoalfs.transport.wire.link_status import Links, Ports
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
 _AGAIN_MS: Final = 250
@@ -59,10 +59,11 @@ class Health:
 
 @dataclass(frozen=True)
 class Nodes:
-    """Facts about the metadata nodes that are not in the leader's status, by node number."""
+    """Facts about the servers that are not in the leader's status; those of metadata nodes by their number."""
 
     dumps: Mapping[int, BackupStatus] = field(default_factory=dict)
     machines: Mapping[int, str] = field(default_factory=dict)
+    ports: Mapping[connections.Server, Ports] = field(default_factory=dict)
 
 
 def status(
@@ -110,7 +111,7 @@ async def _ask_all(
     if _has_unheard(found):
         await ask_settled(partial(ask_status, operator))
         found, members, dumps = await ask_nodes(reach, operator)
-    nodes = Nodes(dumps, await machines_of(operator, found))
+    nodes = Nodes(dumps, await machines_of(operator, found), await ports.ask(operator, found, members))
     return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
 
 
@@ -237,11 +238,12 @@ def as_json(
     usage = {entry.target: entry for entry in found.usage}
     present = [target for target in found.map.targets if not is_out(target)]
     nodes = nodes or Nodes()
+    port_rows = ports.as_rows(nodes.ports)
     return {
         "health": health.word,
         "reasons": list(health.reasons),
-        "risks": risks(found),
-        "notes": [*notes(found), *more_notes],
+        "risks": [*ports.lines(port_rows, are_risks=True), *risks(found)],
+        "notes": [*notes(found), *ports.lines(port_rows, are_risks=False), *more_notes],
         "cluster_id": found.map.cluster_id.hex(),
         "leader": found.raft.leader,
         "leader_address": found.raft.leader_address,
@@ -275,6 +277,7 @@ def as_json(
         "tiers": _tiers(present, usage),
         "backups": backups.as_rows(nodes.dumps),
         **snapshots.as_json(found.snapshots),
+        "ports": port_rows,
     }
 
 

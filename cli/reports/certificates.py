@@ -72,7 +72,7 @@ async def _clocks_off(machine: MachineFiles, found: MdsStatus) -> tuple[str, ...
 
     async def one(address: str) -> None:
         try:
-            await ask_about([address], own)
+            await ask_about([address], own, machine.known_hosts())
         except UserError as error:
             lines.append(str(error))
         except ShoalError:

@@ -416,16 +416,16 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
 def _remote(config: Config) -> list[str]:
     """The TCP addresses in the configuration: those that this machine serves, and those that it connects to."""
     served = [config.mds.listen, config.chunkserver.listen, config.chunkserver.advertise]
-    named = [str(address) for address in (*_metadata(config), *served) if address is not None]
+    named = [str(address) for address in (*metadata_nodes(config), *served) if address is not None]
     return [address for address in named if address.startswith("tcp:")]
 
 
-def _metadata(config: Config) -> tuple[str, ...]:
+def metadata_nodes(config: Config) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map(str, (*config.mount.mds, *config.chunkserver.mds, *config.mds.peers.values()))))
 
 
 def _peers(machine: Machine, config: Config) -> Iterator[Line]:
-    for address in _metadata(config):
+    for address in metadata_nodes(config):
         try:
             info = machine.dial(address, config)
         except NotAllowed as error:

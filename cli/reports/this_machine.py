@@ -19,13 +19,16 @@ from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
 from shoalfs.host import mount_helper_link, nfs_exports, wait_settings
 from shoalfs.host.connection import Reach, call, carriers_of
+from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.carriers.tls import own_certificate_ends
 from shoalfs.transport.native import loading
 from shoalfs.transport.rdma import sysfs
 from shoalfs.transport.rdma.port_table import DevicePort, Fabric, Port
+from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.link import LinkInfo
+from shoalfs.transport.wire.session import Hello
 
 _FUSE: Final = "/dev/fuse"
 _FUSE_CONF: Final = "/etc/fuse.conf"
@@ -200,11 +203,12 @@ class ThisMachine:
 
     def dial(self, address: str, config: Config) -> LinkInfo:
         async def ask() -> LinkInfo:
-            carriers = carriers_of(config)
             try:
-                with trio.fail_after(DIAL_TIMEOUT_MS / 1000), closing(await carriers.dial(address)) as link:
-                    await link.handshake()
-                    return link.info
+                with trio.fail_after(DIAL_TIMEOUT_MS / 1000), single_error():
+                    async with open_network(carriers_of(config), Hello()) as network:
+                        with closing(await network.router.dial(address)) as link:
+                            await link.handshake()
+                            return link.info
             except trio.TooSlowError:
                 raise PeerUnreachable(f"{address}: no connection within {DIAL_TIMEOUT_MS} ms") from None
 

@@ -2,7 +2,7 @@
 
 The engine only chooses among copies. It gets the cluster map from here, connections that were dialled and greeted as
 any other, and the locations of chunks on local disks. What it fails to read, `fs/chunks/chunk_reader.py` requests again
-in Python, and learns why.
+in Python, and learns why. Each network path to a chunkserver is a server of its own for the engine.
 """
 
 import errno
@@ -24,17 +24,19 @@ from shoalfs.base.fragments import cut
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import DISK_SHED_MS, MIB
 from shoalfs.base.machine_processors import processors
+from shoalfs.base.speeds import REQUEST_BYTES, Work
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import REFUSED_MS, LocalReads
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.degraded_read import Piece, fragment
 from shoalfs.fs.chunks.engine_cache import EngineCache
 from shoalfs.fs.chunks.placement import Placement
-from shoalfs.fs.chunks.slowness import REQUEST_BYTES, Done, Work
+from shoalfs.fs.chunks.slowness import Done
 from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Module, Result
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
 from shoalfs.transport.native import loading
+from shoalfs.transport.rpc.path_state import PathState
 
 log = logging.getLogger("shoal.fs.read_engine")
 
@@ -46,6 +48,8 @@ _SPENT_BYTES: Final = 8 * MIB  # for readers that follow each other closely, pas
 _LOOK_S: Final = 1.0
 _REVIEW_S: Final = 0.025
 _NO_CHUNK: Final = (0, 0, 0, 0, 0, 0, b"", b"")
+
+_Server: TypeAlias = tuple[str, PathState | None]  # an address, and one of its paths or any
 
 Span: TypeAlias = tuple[Piece, int, int]
 """The bytes [start, end) of a chunk or a fragment."""
@@ -76,7 +80,9 @@ class ReadEngine:
         self._local = LocalReads(chunks.call, self.native, has_page_cache=has_page_cache)
         self._placement: Placement | None = None
         self._salt = session.session
-        self._servers: dict[str, int] = {}  # the engine's number of each address, in the order of these
+        self._servers: dict[_Server, int] = {}  # the engine's numbers, in their order
+        self._paths: dict[int, int] = {}  # how many each target has
+        self._groups = array("I")
         self._locating: set[int] = set()  # targets
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
@@ -129,9 +135,13 @@ class ReadEngine:
         self.counters.update({name: n for name, n in zip(COUNTERS, self.native.take_counts(), strict=True) if n})
 
     def take_done(self) -> list[Done]:
-        """What the targets have sent since the last call."""
+        """What the targets have sent since the last call. The paths to a server are busy at the same time."""
         return [
-            Done(TargetId(target), Work(size_bytes + replies * REQUEST_BYTES, wait_us / 1e6), busy_us / 1e6)
+            Done(
+                TargetId(target),
+                Work(size_bytes + replies * REQUEST_BYTES, wait_us / 1e6),
+                busy_us / 1e6 / self._paths[target],
+            )
             for target, replies, size_bytes, wait_us, busy_us in self.native.take_work()
         ]
 
@@ -142,14 +152,40 @@ class ReadEngine:
         cluster_map, salt = self._session.map, self._session.session
         if self._placement is None or self._placement.epoch != cluster_map.epoch or self._salt != salt:
             self._placement, self._salt = Placement(cluster_map), salt
-            targets, groups = array("I"), array("I")
-            for target in sorted(cluster_map.targets, key=lambda target: target.id):
-                if target.media != OBJECT_STORE and not self._placement.is_doubtful(target, ()):
-                    targets.extend((target.id, self._servers.setdefault(target.address, len(self._servers))))
+            self._groups = array("I")
             for group in cluster_map.groups:
-                groups.extend((group.id, len(group.targets), *group.targets))
-            self.native.set_map(salt, targets.tobytes(), groups.tobytes())
+                self._groups.extend((group.id, len(group.targets), *group.targets))
+            self._set_map(self._placement)
         return self._placement
+
+    def _set_map(self, placement: Placement) -> None:
+        targets = array("I")
+        for target in sorted(self._session.map.targets, key=lambda target: target.id):
+            if target.media != OBJECT_STORE and not placement.is_doubtful(target, ()):
+                paths: Sequence[PathState | None] = self._chunks.router.working(target.address) or (None,)
+                self._paths[target.id] = len(paths)
+                for path in paths:
+                    targets.extend((target.id, self._servers.setdefault((target.address, path), len(self._servers))))
+        self.native.set_map(self._salt, targets.tobytes(), self._groups.tobytes())
+        for (address, path), server in self._servers.items():
+            if path is None:  # it stands in only while no path is known
+                self.native.set_cut(server, bool(self._chunks.router.working(address)))
+            else:
+                path.read_so_far = partial(self._work_of, server)
+                self.native.set_cut(server, bool(path.failure))
+
+    def _work_of(self, server: int) -> Work:
+        size_bytes, busy_us = self.native.work_of(server)
+        return Work(size_bytes, busy_us / 1e6)
+
+    async def _follow_paths(self) -> Never:
+        router = self._chunks.router
+        while True:
+            changed = router.changed
+            if self._placement is not None:
+                self._set_map(self.placement())
+            await trio.sleep(_REVIEW_S)  # a switch takes the paths to all servers with it
+            await changed.wait()
 
     async def run(self) -> Never:
         """Until cancelled. Afterwards Python reads everything."""
@@ -157,6 +193,7 @@ class ReadEngine:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._local.run)
                 nursery.start_soon(self._look_often)
+                nursery.start_soon(self._follow_paths)
                 nursery.start_soon(self._review_while_busy)
                 while True:
                     await trio.lowlevel.wait_readable(self._wake)
@@ -203,14 +240,14 @@ class ReadEngine:
     def _close_links(self) -> None:
         for server, failure in self.native.close_links(IDLE_MS):
             if failure:
-                log.info("%s: a connection for reads has ended: %s", [*self._servers][server], os.strerror(failure))
+                log.info("%s: a connection for reads has ended: %s", [*self._servers][server][0], os.strerror(failure))
                 self.counters["native_lines_lost"] += 1
 
     async def _dial(self, server: int) -> None:
-        address, pause_ms = [*self._servers][server], REDIAL_MS
+        (address, path), pause_ms = [*self._servers][server], REDIAL_MS
         try:
             with trio.move_on_after(TIMEOUT_MS / 1000):
-                async with self._chunks.dial_for_reads(address) as bare:
+                async with self._chunks.dial_for_reads(address, path) as bare:
                     if bare is None:
                         raise OSError(errno.ENOTSUP, "only Python can move its bytes")
                     self.native.add_link(server, bare.sock.fileno(), bare.session, bare, bare.channel)

@@ -2,43 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from statistics import median_high
 from typing import Final, NamedTuple
-
-import msgspec
 
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import KIB
+from shoalfs.base.speeds import HALF_LIFE_S, Work, reported_factor, typical_rate
 from shoalfs.mds.messages import SLOW_REPORTED_MAX, SlowTarget, Target
 
-REQUEST_BYTES: Final = 256 * KIB  # a request counts as so much more, or a server that gets small ones would seem slow
-
-_REPORTED_FACTOR: Final = 3
-_REPORTED_LOST_S: Final = 1.5
-_HALF_LIFE_S: Final = 30.0
 _FORGOTTEN_BYTES: Final = KIB
-
-
-class Work(msgspec.Struct, frozen=True, gc=False):
-    size_bytes: float = 0.0
-    seconds: float = 0.0
-
-    def plus(self, other: "Work") -> "Work":
-        return Work(self.size_bytes + other.size_bytes, self.seconds + other.seconds)
-
-    def times(self, share: float) -> "Work":
-        return Work(self.size_bytes * share, self.seconds * share)
-
-
-def typical_rate(works: Iterable[Work]) -> float:
-    """Bytes per second; 0 if none has done anything."""
-    rates = [work.size_bytes / work.seconds for work in works if work.size_bytes and work.seconds]
-    return median_high(rates) if rates else 0.0
-
-
-def is_slow(work: Work, rate: float, factor: float, lost_s: float) -> bool:
-    """Whether it took ``factor`` times as long as at this rate, and ``lost_s`` more."""
-    return bool(rate) and work.seconds > factor * work.size_bytes / rate + lost_s
 
 
 class Done(NamedTuple):
@@ -59,7 +30,7 @@ class Comparison:
         self._at_s = 0.0
 
     def add(self, done: Iterable[Done], now_s: float) -> None:
-        kept, self._at_s = 0.5 ** (max(0.0, now_s - self._at_s) / _HALF_LIFE_S), now_s
+        kept, self._at_s = 0.5 ** (max(0.0, now_s - self._at_s) / HALF_LIFE_S), now_s
         faded = [Done(target, work.times(kept), server_s * kept) for target, work, server_s in self._done.values()]
         self._done = {one.target: one for one in faded if one.work.size_bytes >= _FORGOTTEN_BYTES}
         for target, work, server_s in done:
@@ -92,9 +63,9 @@ class Comparison:
 def _slow_among(peers: Mapping[TargetId, Work], *, is_server: bool) -> list[SlowTarget]:
     rate = typical_rate(peers.values())
     return [
-        SlowTarget(target, is_server, round(work.seconds * rate / work.size_bytes))
+        SlowTarget(target, is_server, factor)
         for target, work in peers.items()
-        if work.size_bytes and is_slow(work, rate, _REPORTED_FACTOR, _REPORTED_LOST_S)
+        if (factor := reported_factor(work, rate))
     ]
 
 

@@ -7,7 +7,6 @@ chunk, which measures it again.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from math import inf
 from statistics import median_low
 from typing import Final, Self
@@ -16,68 +15,21 @@ import trio
 
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import MIB
-from shoalfs.fs.chunks.slowness import REQUEST_BYTES, Done, Work, is_slow, typical_rate
+from shoalfs.base.speeds import Gauge, Work, is_slow, typical_rate
+from shoalfs.fs.chunks.slowness import Done
 from shoalfs.mds.messages import Target
 
 LOOK_S: Final = 0.05  # between two comparisons
-_MEMORY_S: Final = 2.0  # of the time in which it owed anything
-_WINDOW_S: Final = 0.25  # a server may owe what it stores in this time,
-_WINDOW_REQUESTS_MIN: Final = 2  # or one request that it receives and one that it writes
-_REQUEST_BYTES_MIN: Final = MIB  # smaller ones count towards one of this size
 _SMALL_BYTES: Final = MIB // 2
 _IN_TIME_S: Final = 2.0
 _UNMEASURED_BYTES: Final = 8 * MIB
 _SLOW_FACTOR: Final = 3
 _LOST_S: Final = 0.5  # a shorter delay is taken for noise
-_REST_FACTOR: Final = 8  # of the time that a slow one took: a writer that waits for each request loses a ninth
-_REST_S_MAX: Final = 60.0
 _TURNS_COMPARED: Final = 32
 _TURNS_LATE_MAX: Final = 96
 
 
-@dataclass(slots=True)
-class _Gauge:
-    """Of a server or a disk. ``since_s``: when it last answered, or began to owe."""
-
-    owed: list[int] = field(default_factory=list)  # the sizes of its requests
-    since_s: float = 0.0
-    is_proven: bool = False  # it has answered since it was last idle for long
-    recent: Work = field(default_factory=Work)
-    untaken: Work = field(default_factory=Work)
-
-    def begin(self, size_bytes: int, now_s: float) -> None:
-        if not self.owed:
-            self.is_proven &= now_s < self.since_s + _MEMORY_S
-            self.since_s = now_s
-        self.owed.append(size_bytes)
-
-    def end(self, size_bytes: int, now_s: float, *, is_stored: bool) -> None:
-        """A failure says nothing of its speed, and it may come back as another."""
-        self.owed.remove(size_bytes)
-        self.recent = self._with(size_bytes, now_s) if is_stored else Work()
-        if is_stored:
-            self.untaken = self.untaken.plus(Work(size_bytes + REQUEST_BYTES, now_s - self.since_s))
-        self.since_s, self.is_proven = now_s, is_stored
-
-    def at_best(self, now_s: float) -> Work:
-        """Its recent work if it answered now."""
-        return self._with(max(self.owed), now_s) if self.owed else self.recent
-
-    def _with(self, size_bytes: int, now_s: float) -> Work:
-        recent, last_s = self.recent, now_s - self.since_s
-        room_s = max(0.0, _MEMORY_S - last_s)
-        kept = room_s / recent.seconds if recent.seconds > room_s else 1
-        return Work(size_bytes + REQUEST_BYTES + kept * recent.size_bytes, last_s + kept * recent.seconds)
-
-    def window_bytes(self, size_bytes: int, first_requests: int) -> float:
-        """For requests of this size."""
-        size_bytes = max(size_bytes, _REQUEST_BYTES_MIN)
-        if not self.is_proven:
-            return first_requests * size_bytes
-        return max(_WINDOW_REQUESTS_MIN * size_bytes, _WINDOW_S * (typical_rate([self.recent]) or inf))
-
-
-def _resting(peers: Sequence[tuple[_Gauge, list[Target]]], now_s: float) -> Iterator[Target]:
+def _resting(peers: Sequence[tuple[Gauge, list[Target]]], now_s: float) -> Iterator[Target]:
     """The targets of the slow ones; those whose rest is over are measured again. One that is smaller than its peers
     gets less, and so may be slower by as much."""
     rate = typical_rate(gauge.recent for gauge, _ in peers)
@@ -87,7 +39,7 @@ def _resting(peers: Sequence[tuple[_Gauge, list[Target]]], now_s: float) -> Iter
         due = rate * min(1, capacity_bytes / usual_bytes)
         if not any(is_slow(work, due, _SLOW_FACTOR, _LOST_S) for work in (gauge.recent, gauge.at_best(now_s))):
             continue
-        if gauge.owed or now_s < gauge.since_s + min(_REST_FACTOR * gauge.recent.seconds, _REST_S_MAX):
+        if gauge.owed or now_s < gauge.rests_until_s:
             yield from own
         else:
             gauge.recent, gauge.is_proven = Work(), False
@@ -97,8 +49,8 @@ class WriteLoad:
     def __init__(self) -> None:
         self.changed = trio.lowlevel.ParkingLot()  # is woken when a request has ended
         self._targets: dict[TargetId, Target] = {}
-        self._servers: defaultdict[str, _Gauge] = defaultdict(_Gauge)
-        self._disks: defaultdict[TargetId, _Gauge] = defaultdict(_Gauge)
+        self._servers: defaultdict[str, Gauge] = defaultdict(Gauge)
+        self._disks: defaultdict[TargetId, Gauge] = defaultdict(Gauge)
         self._slow: set[TargetId] = set()
         self._slow_disks: set[TargetId] = set()  # of those, the ones that are slower than the others of their server
         self._looked_s = -inf

@@ -90,6 +90,10 @@ void link_end(struct engine *engine, struct link *link, int failure);
 /* --- map.c --- */
 
 struct target *map_target(const struct map *map, uint32_t id);
+/* The same target over its next path, or NULL. */
+struct target *map_next_path(const struct map *map, struct target *target);
+/* The target over the path that has this queue, else over its first. */
+struct target *map_target_at(const struct map *map, uint32_t id, const struct queue *queue);
 /* These fill a zeroed map, without the lock. ``pairs``: id and number of the server, by rising id. ``groups``: as in
  * struct map. False: they are malformed, or there is no memory. */
 bool map_set_targets(struct engine *engine, struct map *map, const uint32_t *pairs, size_t count);
@@ -114,7 +118,7 @@ bool routes_reach(struct engine *engine, const struct range *range);
 bool routes_allow_exact(struct engine *engine, const struct range *range);
 /* The best copy on another server than this, or NULL. */
 struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
-                                 int64_t now_us);
+                                 uint32_t except_id, int64_t now_us);
 /* Takes a run out of a server's queue, where it waits behind so many bytes, if that is much too slow. */
 bool routes_move(struct engine *engine, struct run *run, size_t before_bytes, int64_t now_us);
 /* Queues a pending run, or ends it if no copy is left. One that a batch still has is left to that. */

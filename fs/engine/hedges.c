@@ -33,19 +33,46 @@ static bool pay(struct engine *engine, size_t bytes, double us_per_byte)
     return true;
 }
 
+/* Until the reply has ended, at the present speed of its server. */
+static double left_us(const struct engine *engine, const struct batch *batch)
+{
+    const struct server *server = batch->link->server;
+    size_t delivered = smaller(server->received_bytes - batch->received_before, batch->owed_bytes);
+
+    return (double)larger(batch->owed_bytes - delivered, PAGE_BYTES) * pace_us_per_byte(engine, server);
+}
+
+/* False: ``other`` would not help. */
+static bool hedge_at(struct engine *engine, const struct batch *batch, struct run *run, const struct target *other,
+                     int64_t now_us)
+{
+    double us_per_byte = pace_us_per_byte(engine, other->server);
+    /* What the other one owes would come first. */
+    int64_t busy_us = (int64_t)((double)other->server->owed_bytes * us_per_byte);
+
+    /* A slow path adds nothing if the fast one repeats its work. */
+    if (other->id == batch->target &&
+        left_us(engine, batch) < LATE_FACTOR * ((double)busy_us + (double)batch->bytes * us_per_byte))
+        return false;
+    if (!is_late(batch, us_per_byte, other->server->pace.delay_us, now_us - busy_us) ||
+        !pay(engine, run_weight(run), us_per_byte))
+        return false;
+    run->target = other->id;
+    queue_add_first(&other->server->queue, run);
+    server_enlist(engine, other->server);
+    return true;
+}
+
+/* Another copy comes before another path, because the disk may be what is slow. */
 static void hedge_copy(struct engine *engine, const struct batch *batch, struct run *run, int64_t now_us)
 {
-    struct target *other = routes_other_copy(engine, run, batch->link->server, now_us);
-    double us_per_byte = other ? pace_us_per_byte(engine, other->server) : 0;
-    /* What the other one owes would come first. */
-    int64_t busy_us = other ? (int64_t)((double)other->server->owed_bytes * us_per_byte) : 0;
+    const struct target *other = routes_other_copy(engine, run, batch->link->server, batch->target, now_us);
 
-    if (other && is_late(batch, us_per_byte, other->server->pace.delay_us, now_us - busy_us) &&
-        pay(engine, run_weight(run), us_per_byte)) {
-        run->target = other->id;
-        queue_add_first(&other->server->queue, run);
-        server_enlist(engine, other->server);
-    }
+    if ((other && hedge_at(engine, batch, run, other, now_us)) || !run->is_urgent)
+        return;
+    other = routes_other_copy(engine, run, batch->link->server, 0, now_us);
+    if (other && other->id == batch->target)
+        hedge_at(engine, batch, run, other, now_us);
 }
 
 /* Computing it takes whole fragments, however little of this one is wanted. */

@@ -57,6 +57,12 @@ class Engine(Protocol):
     def no_link(self, server: int, pause_ms: int, /) -> None:
         """The dial has failed. If the server has no other link, its reads go to other copies for so long."""
 
+    def set_cut(self, server: int, is_cut: bool, /) -> None:
+        """Whether this path is down. If so, what waits for it takes another route at once."""
+
+    def work_of(self, server: int, /) -> tuple[int, int]:
+        """All bytes that it has sent, and the microseconds in which it owed any."""
+
     def close_links(self, idle_ms: int, /) -> list[tuple[int, int]]:
         """Close those that have failed, or were unused for so long. Returns the server of each, and an errno or 0.
         Those whose servers are late begin to fail here, so call it often while :meth:`review` returns True."""

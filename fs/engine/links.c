@@ -75,6 +75,25 @@ PyObject *method_no_link(PyObject *self, PyObject *args)
     return unlocked(engine);
 }
 
+PyObject *method_set_cut(PyObject *self, PyObject *args)
+{
+    struct engine *engine;
+    unsigned number;
+    int is_cut;
+
+    if (!PyArg_ParseTuple(args, "Ip", &number, &is_cut))
+        return NULL;
+    engine = locked(self);
+    if (number < engine->servers_count && !engine->is_closed && engine->servers[number]->is_cut != is_cut) {
+        struct server *server = engine->servers[number];
+
+        server->is_cut = is_cut;
+        server->no_dial_until_ms = 0;
+        server_avoid(engine, server, 0);
+    }
+    return unlocked(engine);
+}
+
 static bool is_unused(const struct link *link, int64_t since_ms)
 {
     return link->state == IDLE && link->used_ms <= since_ms;

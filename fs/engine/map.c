@@ -22,7 +22,27 @@ static int compare_servers(const void *first, const void *second)
 
 struct target *map_target(const struct map *map, uint32_t id)
 {
-    return map->targets ? bsearch(&id, map->targets, map->targets_count, sizeof *map->targets, compare_ids) : NULL;
+    struct target *target =
+        map->targets ? bsearch(&id, map->targets, map->targets_count, sizeof *map->targets, compare_ids) : NULL;
+
+    while (target && target > map->targets && target[-1].id == id)
+        target--;
+    return target;
+}
+
+struct target *map_next_path(const struct map *map, struct target *target)
+{
+    return target + 1 < map->targets + map->targets_count && target[1].id == target->id ? target + 1 : NULL;
+}
+
+struct target *map_target_at(const struct map *map, uint32_t id, const struct queue *queue)
+{
+    struct target *first = map_target(map, id);
+
+    for (struct target *target = first; target; target = map_next_path(map, target))
+        if (&target->server->queue == queue)
+            return target;
+    return first;
 }
 
 bool map_set_targets(struct engine *engine, struct map *map, const uint32_t *pairs, size_t count)
@@ -49,12 +69,14 @@ bool map_set_targets(struct engine *engine, struct map *map, const uint32_t *pai
 void map_inherit(struct map *map, const struct map *before)
 {
     for (struct target *target = map->targets; target < map->targets + map->targets_count; target++) {
-        const struct target *old = map_target(before, target->id);
         struct server *server = target->server;
+        const struct target *old = map_target_at(before, target->id, &server->queue);
 
-        if (old)
+        if (!old)
+            continue;
+        if (old->server == server)
             *target = *old;
-        target->server = server;
+        target->remote_until_ms = map_target(before, target->id)->remote_until_ms;
     }
 }
 

@@ -228,6 +228,8 @@ static PyTypeObject engine_type = {
             METHOD(wanted_links, METH_NOARGS),
             METHOD(add_link, METH_VARARGS),
             METHOD(no_link, METH_VARARGS),
+            METHOD(set_cut, METH_VARARGS),
+            METHOD(work_of, METH_VARARGS),
             METHOD(close_links, METH_VARARGS),
             METHOD(review, METH_NOARGS),
             METHOD(trouble, METH_VARARGS),

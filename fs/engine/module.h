@@ -49,6 +49,7 @@ PyObject *method_put(PyObject *self, PyObject *args);
 /* links.c */
 PyObject *method_wanted_links(PyObject *self, PyObject *args);
 PyObject *method_add_link(PyObject *self, PyObject *args);
+PyObject *method_set_cut(PyObject *self, PyObject *args);
 PyObject *method_no_link(PyObject *self, PyObject *args);
 PyObject *method_close_links(PyObject *self, PyObject *args);
 PyObject *close_links(PyObject *self, int64_t idle_ms);
@@ -56,6 +57,7 @@ PyObject *close_links(PyObject *self, int64_t idle_ms);
 /* speeds.c */
 PyObject *method_review(PyObject *self, PyObject *args);
 PyObject *method_trouble(PyObject *self, PyObject *args);
+PyObject *method_work_of(PyObject *self, PyObject *args);
 PyObject *method_take_work(PyObject *self, PyObject *args);
 PyObject *method_ahead_bytes(PyObject *self, PyObject *args);
 

@@ -30,6 +30,7 @@ void pace_update(struct server *server, int64_t now_us)
         return;
     }
     pace->busy_us += (double)(now_us - pace->at_us);
+    pace->total_us += now_us - pace->at_us;
     pace->untaken_us += now_us - pace->at_us;
     pace->bytes += (double)(received_bytes - pace->counted_bytes);
     pace->at_us = now_us;

@@ -118,9 +118,9 @@ void remote_end_if_late(struct link *link, int timeout_ms)
 
     mutex_lock(&link->handover);
     overdue_ms = stream_now_ms() - link->watched_until_ms;
-    if (link->is_watched && !link->is_late && overdue_ms >= 0 &&
-        !poll(&(struct pollfd){link->watched_fd, POLLIN, 0}, 1, 0) &&
-        !stream_is_moving(link->stream, timeout_ms, overdue_ms)) {
+    if (link->is_watched && !link->is_late &&
+        (link->server->is_cut || (overdue_ms >= 0 && !poll(&(struct pollfd){link->watched_fd, POLLIN, 0}, 1, 0) &&
+                                  !stream_is_moving(link->stream, timeout_ms, overdue_ms)))) {
         link->is_late = true;
         stream_interrupt(link->stream);
     }
@@ -259,7 +259,7 @@ static void end_batch(struct engine *engine, struct batch *batch, int failure)
 static void count_reply(struct engine *engine, const struct link *link)
 {
     const struct batch *batch = link->reply.batch;
-    struct target *target = map_target(&engine->map, batch->target);
+    struct target *target = map_target_at(&engine->map, batch->target, &link->server->queue);
 
     if (target)
         pace_note_wait(target, batch->bytes, link->reply.wait_us, batch->owed_bytes == batch->bytes, now_in_us());

@@ -16,7 +16,7 @@ bool range_is_valid(const struct range *range)
 static void make_urgent(struct engine *engine, struct run *run)
 {
     struct queue *queue = run->is_urgent ? NULL : run->queue;
-    struct target *target = queue ? map_target(&engine->map, run->target) : NULL;
+    struct target *target = queue ? map_target_at(&engine->map, run->target, queue) : NULL;
 
     if (queue)
         queue_remove(run);

@@ -9,9 +9,11 @@
 #define SLOW_FRAGMENT_US 50000
 
 /* For a small chunk one GET costs less than asking where it lies. */
-static bool may_be_local(const struct target *target, const struct range *range, int64_t now_ms)
+static bool may_be_local(const struct engine *engine, const struct target *target, const struct range *range,
+                         int64_t now_ms)
 {
-    return range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX && now_ms >= target->remote_until_ms;
+    return range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX &&
+           now_ms >= map_target(&engine->map, target->id)->remote_until_ms;
 }
 
 /* What the server would deliver before a run that is queued now. */
@@ -44,10 +46,10 @@ static bool is_slow_fragment(struct engine *engine, const struct range *range, c
 }
 
 /* Of equal copies the first in the order of Placement.replicas() in fs/chunks/placement.py, which keeps the servers'
- * caches warm. If that may be on a local disk, it is taken in any case. NULL: all are down, avoided, or on ``except``.
- */
+ * caches warm. If that may be on a local disk, it is taken in any case. NULL: all are down, avoided, on ``except``,
+ * or the target ``except_id``. */
 static struct target *choose(struct engine *engine, const struct range *range, bool is_urgent,
-                             const struct server *except, int64_t now_us)
+                             const struct server *except, uint32_t except_id, int64_t now_us)
 {
     uint32_t at =
         engine->map.group_at && !engine->is_closed ? engine->map.group_at[range->chunk >> CHUNK_SEQUENCE_BITS] : 0;
@@ -59,17 +61,20 @@ static struct target *choose(struct engine *engine, const struct range *range, b
     assert_held(&engine->lock);
     for (size_t i = 0; i < tries; i++) {
         struct target *target = map_target(&engine->map, engine->map.groups[at + 1 + (first + i) % count]);
-        size_t bytes;
 
-        if (!target || target->server == except || now_us / 1000 < target->server->avoid_until_ms)
-            continue;
-        if (!best && !except && may_be_local(target, range, now_us / 1000))
-            return target;
-        pace_update(target->server, now_us);
-        bytes = bytes_before(target->server, is_urgent) + range->length;
-        if (!best || is_sooner(engine, target, bytes, best, best_bytes, 1, now_us)) {
-            best = target;
-            best_bytes = bytes;
+        for (; target && target->id != except_id; target = map_next_path(&engine->map, target)) {
+            size_t bytes;
+
+            if (target->server == except || now_us / 1000 < target->server->avoid_until_ms)
+                continue;
+            if (!best && !except && may_be_local(engine, target, range, now_us / 1000))
+                return target;
+            pace_update(target->server, now_us);
+            bytes = bytes_before(target->server, is_urgent) + range->length;
+            if (!best || is_sooner(engine, target, bytes, best, best_bytes, 1, now_us)) {
+                best = target;
+                best_bytes = bytes;
+            }
         }
     }
     return best;
@@ -77,21 +82,21 @@ static struct target *choose(struct engine *engine, const struct range *range, b
 
 bool routes_reach(struct engine *engine, const struct range *range)
 {
-    return choose(engine, range, true, NULL, now_in_us()) != NULL;
+    return choose(engine, range, true, NULL, 0, now_in_us()) != NULL;
 }
 
 bool routes_allow_exact(struct engine *engine, const struct range *range)
 {
     int64_t now_us = now_in_us(), now_ms = now_us / 1000;
-    const struct target *target = *engine->node_cache.directory ? NULL : choose(engine, range, true, NULL, now_us);
+    const struct target *target = *engine->node_cache.directory ? NULL : choose(engine, range, true, NULL, 0, now_us);
 
-    return target && !may_be_local(target, range, now_ms) && now_ms >= target->server->no_exact_until_ms;
+    return target && !may_be_local(engine, target, range, now_ms) && now_ms >= target->server->no_exact_until_ms;
 }
 
 struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
-                                 int64_t now_us)
+                                 uint32_t except_id, int64_t now_us)
 {
-    return choose(engine, &run->at, run->is_urgent, server, now_us);
+    return choose(engine, &run->at, run->is_urgent, server, except_id, now_us);
 }
 
 /* True: it has ended the run. */
@@ -113,16 +118,14 @@ static bool leave_slow_fragment(struct engine *engine, struct run *run, const st
 
 bool routes_move(struct engine *engine, struct run *run, size_t before_bytes, int64_t now_us)
 {
-    struct target *target = map_target(&engine->map, run->target), *other;
+    struct target *target = map_target_at(&engine->map, run->target, run->queue), *other;
 
     if (!target)
         return false;
-    if (run->at.fragment)
-        return leave_slow_fragment(engine, run, target, before_bytes, now_us);
-    other = routes_other_copy(engine, run, target->server, now_us);
+    other = routes_other_copy(engine, run, target->server, 0, now_us);
     if (!other || !is_sooner(engine, other, bytes_before(other->server, run->is_urgent) + run->at.length, target,
                              before_bytes + run->at.length, MOVE_FACTOR, now_us))
-        return false;
+        return run->at.fragment && leave_slow_fragment(engine, run, target, before_bytes, now_us);
     queue_remove(run);
     run->target = other->id;
     queue_add(&other->server->queue, run);
@@ -138,14 +141,14 @@ void route(struct engine *engine, struct run *run)
 
     if (run->fetches)
         return;
-    target = choose(engine, &run->at, run->is_urgent, NULL, now_us);
+    target = choose(engine, &run->at, run->is_urgent, NULL, 0, now_us);
     if (!target || ++run->attempts > ATTEMPTS_MAX || !engine_has_worker(engine)) {
         cache_fill(engine, run, NULL, FETCHED);
         return;
     }
     run->target = target->id;
-    is_local =
-        run->local != NOT_LOCAL && engine->workers.hanging < HANGING_MAX && may_be_local(target, &run->at, now_ms);
+    is_local = run->local != NOT_LOCAL && engine->workers.hanging < HANGING_MAX &&
+               may_be_local(engine, target, &run->at, now_ms);
     if (!*engine->node_cache.directory || now_ms < engine->node_cache.avoid_until_ms ||
         engine->workers.hanging >= HANGING_MAX)
         run->is_past_node_cache = true;

@@ -48,6 +48,24 @@ PyObject *method_take_work(PyObject *self, PyObject *Py_UNUSED(args))
     return list;
 }
 
+PyObject *method_work_of(PyObject *self, PyObject *args)
+{
+    unsigned long long bytes = 0;
+    long long busy_us = 0;
+    struct engine *engine;
+    unsigned number;
+
+    if (!PyArg_ParseTuple(args, "I", &number))
+        return NULL;
+    engine = locked(self);
+    if (number < engine->servers_count) {
+        bytes = engine->servers[number]->received_bytes;
+        busy_us = engine->servers[number]->pace.total_us;
+    }
+    engine_unlock(engine);
+    return Py_BuildValue("KL", bytes, busy_us);
+}
+
 PyObject *method_ahead_bytes(PyObject *self, PyObject *Py_UNUSED(args))
 {
     return PyLong_FromSize_t(engine_of(self)->api.ahead_bytes);

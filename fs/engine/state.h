@@ -179,14 +179,16 @@ struct pace {
     double busy_us, bytes; /* recent sums */
     int64_t at_us; /* they are up to date until then, */
     uint64_t counted_bytes; /* and until this value of ``received_bytes`` */
-    int64_t untaken_us; /* of ``busy_us``, unfaded: since Python last asked */
+    int64_t untaken_us, total_us; /* of ``busy_us``, unfaded: since Python last asked, and ever */
     int64_t wait_us, delay_us; /* until a reply begins; the same if the server owes no other */
     uint32_t quickest_target;
     int64_t quickest_wait_us;
 };
 
+/* A chunkserver, over one network path. */
 struct server {
     uint32_t number;
+    bool is_cut; /* the path is down; only Python's thread uses this */
     size_t owed_bytes; /* of its batches */
     _Atomic uint64_t received_bytes; /* ever; workers add to it without the lock */
     struct pace pace;
@@ -206,6 +208,7 @@ struct server {
     STAILQ_ENTRY(server) in_to_dial;
 };
 
+/* The map has one for each path to its chunkserver. ``remote_until_ms`` counts in the first. */
 struct target {
     uint32_t id;
     struct server *server;

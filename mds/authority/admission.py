@@ -10,7 +10,8 @@ import msgspec
 
 from shoalfs.base.certificate import RIGHTS, SERVER_ROLES
 from shoalfs.base.errors import NotAllowed
-from shoalfs.mds.messages.roster import Machine, Roster, check_address, check_name, digest_of, token_id
+from shoalfs.base.host_names import check_address
+from shoalfs.mds.messages.roster import Machine, Roster, check_name, digest_of, token_id
 
 _MAKE_ANOTHER = "create another with `shoal cluster token create`"
 _JOIN_AGAIN = "run `shoal cluster leave`, then join again"
@@ -91,6 +92,19 @@ def renewed(roster: Roster, certified: Machine) -> tuple[str, Machine]:
         raise NotAllowed(f"the certificate of {certified.name} has expired, and it is not in the roster: {_JOIN_AGAIN}")
     check_unique(roster, certified)
     return certified.key_id, certified
+
+
+def readdressed(roster: Roster, certified: Machine, address: str) -> tuple[str, Machine]:
+    """As :func:`renewed`, with another address."""
+    ident, machine = renewed(roster, certified)
+    if not RIGHTS[machine.role] & SERVER_ROLES:
+        raise NotAllowed(f"{machine.name} has joined as {machine.role}, and only servers have addresses")
+    try:
+        machine = msgspec.structs.replace(machine, address=check_address(address))
+    except ValueError as error:
+        raise NotAllowed(str(error)) from error
+    check_unique(roster, machine)
+    return ident, machine
 
 
 def until(machine: Machine, ends_s: int) -> Machine:

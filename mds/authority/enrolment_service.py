@@ -3,7 +3,7 @@
 Every metadata node has the authority's key and serves this, whether it leads or not. It changes the roster as an
 operator's command does, through the leader. A certificate is handed out only after its record is committed.
 
-Callers are unknown, so the port answers four methods, keeps few connections for a short time, and writes nothing to
+Callers are unknown, so the port answers five methods, keeps few connections for a short time, and writes nothing to
 the log for a caller without a token or a certificate.
 """
 
@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import NotAllowed, Overloaded, PeerUnreachable, UserError
 from shoalfs.base.method import AnyMethod, Nothing
@@ -27,6 +28,7 @@ from shoalfs.mds.messages.roster import (
     ABOUT,
     DEPART,
     ENROL,
+    READDRESS,
     RENEW_CERTIFICATE,
     About,
     Depart,
@@ -34,6 +36,7 @@ from shoalfs.mds.messages.roster import (
     Enrolled,
     Machine,
     Proof,
+    Readdress,
     Roster,
     Token,
 )
@@ -69,7 +72,7 @@ class EnrolmentService:
         self, files: MachineFiles, hello: Hello, carriers: Carriers, members: Callable[[], tuple[str, ...]]
     ) -> None:
         self._files = files
-        self._hello = hello
+        self._hello = replace(hello, takes_paths=False)
         self._carriers = carriers
         self._members = members
         self._listen = ""
@@ -88,6 +91,7 @@ class EnrolmentService:
         service.add(ABOUT, self._about)
         service.add(ENROL, self._enrol)
         service.add(RENEW_CERTIFICATE, self._renew)
+        service.add(READDRESS, self._readdress)
         service.add(DEPART, self._depart)
         contexts = TlsContexts(TlsPaths(str(files.ca), str(files.cert), str(files.key)), allows_anonymous=True)
         async with trio.open_nursery() as nursery:
@@ -130,6 +134,20 @@ class EnrolmentService:
             now_s = int(time.time())
             await client.put(ident, admission.until(machine, now_s + self._life_s))
         log.info("the certificate of %s is renewed", machine.name)
+        return Enrolled(self._sign(_holder(machine, public_key), now_s))
+
+    async def _readdress(self, call: Call, request: Readdress, payload: memoryview) -> Enrolled:
+        certified, public_key = self._proved(request.proof, READDRESS)
+        async with self._roster(lambda roster: admission.readdressed(roster, certified, request.address)) as client:
+            roster, now_s = await client.read(), int(time.time())
+            ident, machine = admission.readdressed(roster, certified, request.address)
+            await client.put(ident, admission.until(machine, now_s + self._life_s))
+            try:  # another node may give the address away at the same time
+                admission.check_unique(await client.read(), machine)
+            except NotAllowed:
+                await client.put(*admission.renewed(roster, certified))
+                raise
+        log.info("the address of %s is now %s", machine.name, machine.address)
         return Enrolled(self._sign(_holder(machine, public_key), now_s))
 
     async def _depart(self, call: Call, request: Depart, payload: memoryview) -> Nothing:

@@ -18,16 +18,19 @@ from shoalfs.mds.messages.roster import (
     DEPART,
     ENROL,
     ENROL_PORT_OFFSET,
+    READDRESS,
     RENEW_CERTIFICATE,
     About,
     Depart,
     Enrol,
     Enrolled,
     Proof,
+    Readdress,
 )
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.known_hosts import KnownHosts
 from shoalfs.transport.carriers.tcp import TcpCarrier, address_of, host_and_port
 from shoalfs.transport.carriers.tls import WithoutCertificate
 from shoalfs.transport.rpc.client_pool import open_network
@@ -47,10 +50,10 @@ def enrolment_address(node: str) -> str:
     return address_of(host, port + ENROL_PORT_OFFSET)
 
 
-async def ask_about(nodes: Sequence[str], fingerprint: bytes) -> About:
+async def ask_about(nodes: Sequence[str], fingerprint: bytes, known: KnownHosts | None = None) -> About:
     """The authority with this fingerprint; the rest of the answer is not proved. Raises UserError if there is another
     one, or if the clocks differ too much for TLS; PeerUnreachable."""
-    node, about = await _ask(nodes, None, ABOUT, Nothing())
+    node, about = await _ask(nodes, None, ABOUT, Nothing(), known and KnownHosts(dict(known.by_first)))
     if signing.fingerprint(about.authority) != fingerprint:
         raise UserError(f"{node} is of another cluster than this token or machine: make a token on that cluster")
     ahead_s = int(time.time()) - about.now_s
@@ -62,26 +65,43 @@ async def ask_about(nodes: Sequence[str], fingerprint: bytes) -> About:
     return about
 
 
-async def ask_nodes(nodes: Sequence[str], authority: bytes) -> tuple[str, ...]:
+async def ask_nodes(nodes: Sequence[str], authority: bytes, known: KnownHosts | None = None) -> tuple[str, ...]:
     """The addresses of all metadata nodes. Raises ShoalError."""
-    return (await _ask(nodes, authority, ABOUT, Nothing()))[1].nodes
+    return (await _ask(nodes, authority, ABOUT, Nothing(), known))[1].nodes
 
 
-async def enrol(nodes: Sequence[str], authority: bytes, secret: bytes, name: str, address: str, key: bytes) -> Enrolled:
+async def enrol(
+    nodes: Sequence[str],
+    authority: bytes,
+    secret: bytes,
+    name: str,
+    address: str,
+    key: bytes,
+    known: KnownHosts | None = None,
+) -> Enrolled:
     """Raises NotAllowed if the authority refuses; after another ShoalError the token may be used up for this key."""
     request = Enrol(secret, name, address, signing.public_of(key), signing.sign(key, ENROL.name.encode()))
-    return (await _ask(nodes, authority, ENROL, request))[1]
+    return (await _ask(nodes, authority, ENROL, request, known))[1]
 
 
 async def ask_renewal(files: MachineFiles) -> bytes:
     """A new certificate. Raises ShoalError, UserError."""
     proof = _proof(files, RENEW_CERTIFICATE)
-    return (await _ask(files.read_lines(files.nodes), files.read(files.ca), RENEW_CERTIFICATE, proof))[1].certificate
+    return (await _ask_as_member(files, RENEW_CERTIFICATE, proof)).certificate
+
+
+async def ask_readdress(files: MachineFiles, address: str) -> bytes:
+    """A certificate for another first address. Raises ShoalError, UserError."""
+    return (await _ask_as_member(files, READDRESS, Readdress(_proof(files, READDRESS), address))).certificate
 
 
 async def depart(files: MachineFiles, is_trial: bool) -> None:
     """See Depart. Raises NotAllowed while this machine serves, ShoalError, UserError."""
-    await _ask(files.read_lines(files.nodes), files.read(files.ca), DEPART, Depart(_proof(files, DEPART), is_trial))
+    await _ask_as_member(files, DEPART, Depart(_proof(files, DEPART), is_trial))
+
+
+async def _ask_as_member(files: MachineFiles, method: Method[Q, A], request: Q) -> A:
+    return (await _ask(files.read_lines(files.nodes), files.read(files.ca), method, request, files.known_hosts()))[1]
 
 
 def _proof(files: MachineFiles, method: AnyMethod) -> Proof:
@@ -91,10 +111,13 @@ def _proof(files: MachineFiles, method: AnyMethod) -> Proof:
         raise UserError(f"{files.key}: {error}: `shoal cluster leave --force`, then join again") from error
 
 
-async def _ask(nodes: Sequence[str], authority: bytes | None, method: Method[Q, A], request: Q) -> tuple[str, A]:
+async def _ask(
+    nodes: Sequence[str], authority: bytes | None, method: Method[Q, A], request: Q, known: KnownHosts | None = None
+) -> tuple[str, A]:
     """The first node that answers, and its answer. Raises what it answers, or PeerUnreachable."""
     failures = []
     carriers = Carriers(TcpCarrier(WithoutCertificate(authority)))
+    carriers.known = known or carriers.known
     timeout_ms = DIAL_TIMEOUT_MS if method is ABOUT else ANSWER_MS
     with single_error():
         async with open_network(carriers, Hello(role=CLIENT, name="enrolment")) as network:

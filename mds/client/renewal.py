@@ -49,7 +49,7 @@ async def renew(files: MachineFiles) -> signing.Certificate:
 async def note_nodes(files: MachineFiles) -> tuple[str, ...]:
     """Ask which metadata nodes there are. Raises as :func:`renew`."""
     known = files.read_lines(files.nodes)
-    nodes = await enrolment.ask_nodes(known, files.read(files.ca))
+    nodes = await enrolment.ask_nodes(known, files.read(files.ca), files.known_hosts())
     if nodes != known:
         await trio.to_thread.run_sync(files.write_nodes, nodes)
     return nodes
@@ -57,12 +57,15 @@ async def note_nodes(files: MachineFiles) -> tuple[str, ...]:
 
 async def check_clock(files: MachineFiles) -> None:
     """Raises UserError if this machine's clock is off, or another cluster answers; PeerUnreachable."""
-    await enrolment.ask_about(files.read_lines(files.nodes), signing.fingerprint(files.read(files.ca)))
+    await enrolment.ask_about(
+        files.read_lines(files.nodes), signing.fingerprint(files.read(files.ca)), files.known_hosts()
+    )
 
 
 async def check_accepted(files: MachineFiles) -> None:
     """Raises NotAllowed if the first metadata node that answers refuses this machine's certificate; UserError."""
     carriers = Carriers.standard(TlsPaths(str(files.ca), str(files.cert), str(files.key)))
+    carriers.known = files.known_hosts()
     with single_error():
         async with open_network(carriers, Hello(role=CLIENT, name="doctor")) as network:
             for node in files.read_lines(files.nodes):
@@ -97,7 +100,9 @@ async def _look(files: MachineFiles, own: signing.Certificate) -> None:
     left_s = own.ends_s - time.time()
     if left_s <= 0:
         await _revive(files)
-    if not heard_members().are(files.read_lines(files.nodes)):  # asking costs a TLS handshake
+    nodes, known = files.read_lines(files.nodes), files.known_hosts()
+    has_moved = any(known.of(host)[0] != host for host in map(enrolment.host_of, nodes))
+    if has_moved or not heard_members().are(nodes):  # asking costs a TLS handshake
         await note_nodes(files)
     if 0 < left_s <= own.life_s / _DUE_SHARE:
         await renew(files)

@@ -93,6 +93,14 @@ class Leave(Message, frozen=True):
     node: NodeId
 
 
+class MoveMember(Message, frozen=True):
+    """The member at ``old`` has the address ``new`` now. Every node sends its messages there from then on, because an
+    election may need that member; the leader records it. It may be repeated."""
+
+    old: str
+    new: str
+
+
 class TransferLeader(Message, frozen=True):
     node: NodeId
 
@@ -137,6 +145,7 @@ JOIN: Final = Method(310, "group.join", Join, Joined, roles=frozenset({MDS}))
 # A method of its own, because an older leader would ignore a field, and make the node a voter.
 JOIN_READER: Final = Method(315, "group.join_reader", Join, Joined, roles=frozenset({MDS}))
 LEAVE: Final = Method(311, "group.leave", Leave, Nothing, roles=_OPERATORS)
+MOVE_MEMBER: Final = Method(316, "group.move", MoveMember, Nothing, roles=_OPERATORS)
 TRANSFER_LEADER: Final = Method(312, "group.transfer_leader", TransferLeader, Nothing, roles=_OPERATORS)
 GET_GROUP: Final = Method(313, "group.get", GetGroup, GroupStatus, roles=frozenset({ADMIN, MDS}))
 WHO_LEADS: Final = Method(314, "group.who_leads", WhoLeads, LeaderIs, roles=ANY_CLIENT)

@@ -7,7 +7,6 @@ Times are seconds since 1970. Keys and certificates are PEM.
 """
 
 import hashlib
-import ipaddress
 import re
 from typing import Final
 
@@ -23,9 +22,7 @@ ENROL_PORT_OFFSET: Final = 1  # a metadata node enrols machines on the port afte
 REVOCATION_MS: Final = 1_000  # how often a server looks which certificates are revoked
 
 _TOKEN_ID_BYTES: Final = 8
-_LABEL: Final = "[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"  # RFC 1123
 _NAME: Final = re.compile("[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_HOST: Final = re.compile(rf"(?=.{{1,253}}$)(?:{_LABEL}\.)*(?![0-9]+$){_LABEL}")
 
 
 class Token(Message, frozen=True):
@@ -62,19 +59,6 @@ def check_name(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise ValueError(f"name {name[:70]!r}: expected 1 to 63 letters, digits, '.', '_' and '-'")
     return name
-
-
-def check_address(host: str) -> str:
-    """A host's name or IP address in its one spelling. Raises ValueError."""
-    try:
-        ip = ipaddress.ip_address(host)
-    except ValueError:
-        if _HOST.fullmatch(host):
-            return host.lower()
-    else:
-        if not ip.is_unspecified and "%" not in host:
-            return str(ip)
-    raise ValueError(f"address {host[:70]!r}: expected the IP address or DNS name at which others reach this machine")
 
 
 def digest_of(secret: bytes, name: str = "") -> bytes:
@@ -173,6 +157,13 @@ class Depart(Message, frozen=True):
     is_trial: bool
 
 
+class Readdress(Message, frozen=True):
+    """Give the caller's machine another first address, and a certificate for it. It may be repeated."""
+
+    proof: Proof
+    address: str
+
+
 GET_ROSTER: Final = Method(320, "roster.get", Nothing, Roster, roles=OPERATORS, has_long_reply=True)
 GET_REVOKED: Final = Method(321, "roster.revoked", Nothing, Revoked, roles=frozenset({CHUNKSERVER}))
 
@@ -182,3 +173,4 @@ ABOUT: Final = Method(330, "enrol.about", Nothing, About, roles=_ANY_CALLER)
 ENROL: Final = Method(331, "enrol.join", Enrol, Enrolled, roles=_ANY_CALLER)
 RENEW_CERTIFICATE: Final = Method(332, "enrol.renew", Proof, Enrolled, roles=_ANY_CALLER)
 DEPART: Final = Method(333, "enrol.leave", Depart, Nothing, roles=_ANY_CALLER)
+READDRESS: Final = Method(334, "enrol.readdress", Readdress, Enrolled, roles=_ANY_CALLER)

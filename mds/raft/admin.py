@@ -18,6 +18,7 @@ from shoalfs.mds.messages.membership import (
     JOIN,
     JOIN_READER,
     LEAVE,
+    MOVE_MEMBER,
     TRANSFER_LEADER,
     WHO_LEADS,
     GetGroup,
@@ -27,10 +28,11 @@ from shoalfs.mds.messages.membership import (
     LeaderIs,
     Leave,
     Members,
+    MoveMember,
     TransferLeader,
     WhoLeads,
 )
-from shoalfs.mds.raft.membership import with_learner, without
+from shoalfs.mds.raft.membership import moved, with_learner, without
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.transport.rpc.service import Call, Done, Service
 
@@ -52,6 +54,7 @@ class GroupService:
     def install(self, service: Service) -> None:
         service.add(JOIN, self._join)
         service.add(JOIN_READER, partial(self._join, is_reader=True))
+        service.add(MOVE_MEMBER, self._move)
         service.add(LEAVE, self._leave)
         service.add(TRANSFER_LEADER, self._transfer_leader)
         service.add(GET_GROUP, self._get_group)
@@ -95,6 +98,20 @@ class GroupService:
         await self._raft.read_barrier()
         await self._raft.change_members(checked)
         log.info("node %d was removed from the group", request.node)
+        return Nothing()
+
+    async def _move(self, call: Call, request: MoveMember, payload: memoryview) -> Nothing:
+        """Raises as RaftNode.change_members, and NotAllowed."""
+        if not request.new.startswith("tcp:") or len(request.new) > ADDRESS_BYTES_MAX:
+            raise BadMessage("a node moves to a tcp: address")
+        change = partial(moved, old=request.old, new=request.new)
+        for member in change(self._raft.members).members:
+            if member.peer_address == request.new:
+                self._raft.moving[member.node] = request.old, request.new
+        await self._raft.read_barrier()
+        if change(members := await self._raft.settled_members()) is not members:
+            await self._raft.change_members(change)
+            log.info("the node at %s has moved to %s", request.old, request.new)
         return Nothing()
 
     async def _transfer_leader(self, call: Call, request: TransferLeader, payload: memoryview) -> Nothing:

@@ -72,6 +72,16 @@ def with_learner(
     return grown, node
 
 
+def moved(members: Members, old: str, new: str) -> Members:
+    """Unchanged if no member is at ``old``. Raises NotAllowed."""
+    at = {member.peer_address: member.node for member in members.members}
+    if old not in at or old == new:
+        return members
+    if new in at:
+        raise NotAllowed(f"{new} is the address of metadata node {at[new]}: choose another")
+    return _replace(members, at[old], peer_address=new, client_address=new)
+
+
 def promoted(members: Members, node: NodeId) -> Members:
     return _replace(members, node, is_voter=True)
 

@@ -125,6 +125,7 @@ class RaftNode:
         self._group_clock = GroupClock()
         self._leads_since = -math.inf
         self._guard = RaftMember(node, members, journal, machine, times, self._clock(), random.random)
+        self.moving: dict[NodeId, tuple[str, str]] = {}  # old and new addresses, until the members have the new one
         self._strangers: dict[NodeId, str] = {}  # addresses of nodes that only other members know as members yet
         self._waiting: dict[tuple[int, int], Proposed] = {}  # (index, term) -> its proposer
         self._leading_term = 0  # as of the last step
@@ -420,6 +421,11 @@ class RaftNode:
 
     def _address_of(self, node: NodeId) -> str | None:
         member = self._guard.members.get(node)
+        if member is not None and node in self.moving:
+            old, new = self.moving[node]
+            if member.peer_address == old:
+                return new
+            del self.moving[node]
         return self._strangers.get(node) if member is None else member.peer_address
 
     # --- steps ----------------------------------------------------------------------------------------------

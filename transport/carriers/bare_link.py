@@ -45,3 +45,11 @@ def socket_parts(link: Link) -> SocketParts | None:
         link = link._path
     below, session, cipher = link.parts() if isinstance(link, TlsLink) else (link, None, b"")
     return SocketParts(below._sock, session, cipher) if isinstance(below, SocketLink) else None
+
+
+def socket_of(link: Link) -> socket.socket | None:
+    """Also the one below verbs. None: it has none."""
+    if isinstance(link, Dialled | Accepted):
+        return link._sock
+    parts = socket_parts(link)
+    return None if parts is None else parts.sock

@@ -11,6 +11,7 @@ import errno
 import ipaddress
 import os
 import socket
+import struct
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -22,6 +23,7 @@ from shoalfs.base.errors import PeerUnreachable, UserError
 from shoalfs.base.limits import LISTEN_BACKLOG
 from shoalfs.transport.carriers import socket_link
 from shoalfs.transport.carriers.local_peer import Stranger, as_peer, user_of_peer
+from shoalfs.transport.carriers.local_ports import Path, device_to_bind, local_ports
 from shoalfs.transport.carriers.socket_link import TCP_USER_TIMEOUT_MS, SocketLink, connect
 from shoalfs.transport.carriers.tls import Contexts, TlsContexts, TlsLink, TlsPaths
 from shoalfs.transport.rdma.negotiation import Accepted, Choice, Dialled, Transport
@@ -30,6 +32,10 @@ from shoalfs.transport.wire.link import Link, LinkInfo
 TCP_KEEPALIVE_IDLE_S: Final = 10
 TCP_KEEPALIVE_INTERVAL_S: Final = 5
 TCP_KEEPALIVE_PROBES: Final = 3  # an idle connection to a dead host is closed after 10 + 3 * 5 s
+
+_IP_FREEBIND: Final = 15  # ip(7)
+_IP_BIND_ADDRESS_NO_PORT: Final = 24
+_LAST_RECEIVED: Final = struct.Struct("52xII")  # tcpi_last_data_recv and tcpi_last_ack_recv of struct tcp_info
 
 _Endpoint = tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, int]]
 
@@ -42,13 +48,25 @@ class TcpCarrier:
         self._choice = choice or Choice(Transport.TCP)
         self._served_by: dict[str, int] = {}  # the user whose process answered first, by loopback address
 
-    async def dial(self, place: str) -> Link:
+    async def dial(self, place: str, path: Path | None = None) -> Link:
+        """With a ``path``, the host in ``place`` is only what the server's certificate must have."""
         host, port = host_and_port(place)
+        device = "" if path is None else device_to_bind(path.local, local_ports())
+        if path is not None:
+            place = address_of(path.host, port).removeprefix("tcp:") + (f" from {path.local}" if device else "")
         failure: OSError | None = None
-        for family, address in await _resolve(host, port):
+        for family, address in await _resolve(host if path is None else path.ip, port):
             self._check_loopback(place, address[0])
-            sock = socket.socket(family, socket.SOCK_STREAM)
             try:
+                sock = socket.socket(family, socket.SOCK_STREAM)
+            except OSError as error:  # such as an IPv6 address on a machine without IPv6
+                failure = error
+                continue
+            try:
+                if path is not None and device:
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, os.fsencode(device))
+                    sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+                    sock.bind((path.local, 0))
                 await connect(sock, address)
             except OSError as error:
                 sock.close()
@@ -64,7 +82,8 @@ class TcpCarrier:
             return link if self._choice.transport is Transport.TCP else Dialled(link, sock, self._choice)
         raise PeerUnreachable(f"tcp:{place}: {failure.strerror if failure else 'no address'}") from failure
 
-    async def listen(self, place: str) -> "TcpListener":
+    async def listen(self, place: str, *, may_be_absent: bool = False) -> "TcpListener":
+        """``may_be_absent``: the machine may get the address later, when its port has a link."""
         host, port = host_and_port(place)
         try:
             family, address = (await _resolve(host, port))[0]
@@ -74,6 +93,8 @@ class TcpCarrier:
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if may_be_absent:
+                sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
             sock.bind(address)
             sock.listen(LISTEN_BACKLOG)
         except OSError as error:
@@ -120,6 +141,29 @@ class TcpListener:
     @property
     def address(self) -> str:
         return self._address
+
+    def on_own_device(self) -> "TcpListener | None":
+        """If the machine has several ports in this subnet: a second listener, which gets the connections that arrive at
+        the port with this address. Their replies leave there too, whatever the routes say. Raises UserError."""
+        address = self._sock.getsockname()
+        if not (device := device_to_bind(address[0], local_ports())):
+            return None
+        sock = socket.socket(self._sock.family, socket.SOCK_STREAM)
+        try:
+            self._sock.setsockopt(
+                socket.SOL_SOCKET, socket.SO_REUSEPORT, 1
+            )  # after its bind, which found the port free
+            for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
+                sock.setsockopt(socket.SOL_SOCKET, option, 1)
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, os.fsencode(device))
+            sock.bind(address)
+            sock.listen(LISTEN_BACKLOG)
+        except OSError as error:
+            sock.close()
+            raise UserError(f"cannot listen on {self._address} at {device}: {error.strerror}") from error
+        sock.setblocking(False)
+        return TcpListener(sock, self._tls, self._choice)
 
     async def accept(self) -> Link:
         sock, peer = await socket_link.accept(self._sock)
@@ -180,6 +224,24 @@ def _link(sock: socket.socket, name: str, meet: Callable[[socket.socket], str] |
     return SocketLink(sock, name, meet=meet)
 
 
+def ask_for_signs_of_life(sock: socket.socket) -> None:
+    """Have the peer's kernel acknowledge something in each second. The connection breaks no sooner for that."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, TCP_USER_TIMEOUT_MS // 1000)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+
+
+def silent_s(sock: socket.socket) -> float:
+    """The time since the last packet from the peer."""
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
+    return float(min(_LAST_RECEIVED.unpack(info))) / 1000
+
+
+async def ip_of(host: str) -> str:
+    """Raises PeerUnreachable."""
+    return (await _resolve(host, 0))[0][1][0]
+
+
 def is_everywhere(address: str) -> bool:
     """Whether ``address`` means every address of a machine. Servers can listen there, but clients cannot dial it."""
     scheme, _, place = address.partition(":")
@@ -226,4 +288,6 @@ async def _resolve(host: str, port: int) -> list[_Endpoint]:
         found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise PeerUnreachable(f"tcp:{host}:{port}: {error.strerror}") from error
+    except UnicodeError as error:
+        raise PeerUnreachable(f"tcp:{host}:{port}: not a valid host name") from error
     return [(family, address) for family, _, _, _, address in found]  # type: ignore[misc]

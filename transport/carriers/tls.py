@@ -28,6 +28,10 @@ PEM_BYTES_MAX: Final = 4 * MIB
 _RECEIVED_BYTES: Final = 16 * KIB  # at a time
 
 
+class WrongName(NotAllowed):
+    """The server's certificate is for another address."""
+
+
 @dataclass(frozen=True, slots=True)
 class TlsPaths:
     """PEM files: the cluster's authority, this process's certificate (with its chain), and its key."""
@@ -282,5 +286,5 @@ class TlsLink:
 
     def _refused(self, detail: str, verify_code: int = 0) -> ShoalError:
         if verify_code in WRONG_NAME:
-            return NotAllowed(f"{self.name}: {detail}: use a name or address that its certificate has")
+            return WrongName(f"{self.name}: {detail}: use a name or address that its certificate has")
         return NotAllowed(f"{self.name}: {detail}: both sides need certificates that the other's tls.ca has signed")

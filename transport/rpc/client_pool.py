@@ -9,12 +9,15 @@ is dialled when all have a backlog, and closed when it has been idle for a while
 caller's congestion control keeps the backlog of a slow link short, so that has only one.
 
 A connection that has fallen back from verbs to TCP is closed between two calls once verbs work again.
+
+A server may have several **paths** (router.py). Calls that may be repeated are spread over them. All others keep to the
+one connection, which ends when its path is down, and is dialled again over another.
 """
 
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, closing, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
 from typing import Final
 
@@ -26,6 +29,7 @@ from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, S
 from shoalfs.base.limits import (
     CONNECTIONS_MAX,
     DIAL_TIMEOUT_MS,
+    KIB,
     PAYLOAD_IN_FLIGHT_BYTES_MAX,
     REDIAL_MS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
@@ -36,15 +40,19 @@ from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.rdma.negotiation import Dialled
 from shoalfs.transport.rpc.connection import Connection, Reply
+from shoalfs.transport.rpc.path_state import PathState
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
+from shoalfs.transport.rpc.router import Dial, Router
+from shoalfs.transport.rpc.server_paths import ServerPaths
 from shoalfs.transport.rpc.service import Service
-from shoalfs.transport.wire.link import Link
+from shoalfs.transport.wire.link import Link, buffers_of, size_of
 from shoalfs.transport.wire.session import Hello
 
 REDIAL_MS_MIN: Final = 50  # backoff after the first failed dial; it doubles up to REDIAL_MS_MAX
 PARALLEL_MAX: Final = 8  # connections to one address
 PARALLEL_IDLE_S: Final = 5.0  # a further connection is closed after this time without a call, or twice that
 
+_MEASURED_BYTES_MIN: Final = 64 * KIB  # the time of a smaller call says nothing about its path
 _PROCESSORS_EACH: Final = 4
 _VERBS_RETRY_S: Final = 30.0
 _IDLE_POLL_S: Final = 0.05
@@ -60,7 +68,8 @@ def rest_ms(failures: int, chance: float) -> int:
 class _Peer:
     """The state of one address: connected, being dialled, or in backoff until ``rests_until`` (which may be past)."""
 
-    def __init__(self, address: str, first: "_Peer | None" = None) -> None:
+    def __init__(self, address: str, first: "_Peer | None" = None, path: PathState | None = None) -> None:
+        self.path = path  # None: any
         self.address = address
         self.first = first  # None: this is not a further connection
         self.further: list[_Peer] = []
@@ -96,12 +105,15 @@ class Network:
         self._chance = chance
         self._room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX)
         self._peers: dict[str, _Peer] = {}  # Invariant: at most CONNECTIONS_MAX
+        self.router = Router(carriers, nursery, hello.role, partial(self._open, hello))
 
     @cached_property
     def for_reads(self) -> "Network":
         """The same peers over connections that are for reads only, which their native threads serve."""
         hello = msgspec.structs.replace(self._hello, reads_only=True)
-        return Network(self._carriers, hello, self._nursery, Service(), self._chance, ())
+        network = Network(self._carriers, hello, self._nursery, Service(), self._chance, ())
+        network.router = self.router
+        return network
 
     async def call(
         self,
@@ -115,18 +127,44 @@ class Network:
         """Call the peer at ``address``, as :meth:`Connection.call`. A new connection counts as progress.
 
         Also raises WrongCluster, VersionMismatch and NotAllowed if the peer refuses this process, UserError if the
-        address can never work, Overloaded if there are too many connections. Repeats nothing.
+        address can never work, Overloaded if there are too many connections. Repeats a call only on another path, and
+        only if its method allows that.
         """
         peer = self._peer(address)
         if peer.connection is None:
-            with trio.move_on_after(timeout_ms / 1000):
-                await self._wait_connected(peer)
+            self._dial(peer)
+            if not (method.fetched_bytes and (server := self.router.several.get(address)) and server.connected()):
+                with trio.move_on_after(timeout_ms / 1000):
+                    await self._wait_connected(peer)
+        if (server := self.router.several.get(address)) is not None and method.fetched_bytes is not None:
+            size_bytes = size_of(buffers_of(payload)) + method.fetched_bytes(request)
+            if reply := await self._call_any_path(server, method, request, payload, size_bytes, timeout_ms):
+                return reply
         if peer.connection is None:
             raise DeadlineExceeded(str(peer.failure or f"{method} to {address}: not connected in time"))
         connection = peer.connection
         if connection.backlogged and method.number in self._parallel:
             connection = self._least_busy(peer, connection)
         return await connection.call(method, request, payload, timeout_ms=timeout_ms)
+
+    async def _call_any_path(
+        self, server: ServerPaths, method: Method[Q, A], request: Q, payload: Payload, size_bytes: int, timeout_ms: int
+    ) -> Reply[A] | None:
+        """None: no path is connected, and nothing was sent."""
+        size_bytes = size_bytes if size_bytes >= _MEASURED_BYTES_MIN else 0
+        repeats = len(server.states)
+        while (path := await server.choose(size_bytes)) is not None and (connection := path.connection) is not None:
+            if connection.backlogged and method.number in self._parallel:
+                connection = self._least_busy(self._peer(server.address), connection, path)
+            try:
+                with server.measuring(path, size_bytes):
+                    return await connection.call(method, request, payload, timeout_ms=timeout_ms)
+            except PeerUnreachable:
+                if not (repeats and connection.ended and server.connected()):
+                    raise
+                repeats -= 1
+                self.counters["calls_rerouted"] += 1
+        return None
 
     def begin_call(
         self,
@@ -144,20 +182,21 @@ class Network:
             return False
         return peer.connection.begin_call(method, request, done, payload, timeout_ms=timeout_ms)
 
-    def _least_busy(self, peer: _Peer, first: Connection) -> Connection:
+    def _least_busy(self, peer: _Peer, first: Connection, path: PathState | None = None) -> Connection:
         """The first connection without a backlog, so that the last ones become idle. If there is none, a further one is
         dialled for later calls."""
-        busy = [first]
-        for one in peer.further:
+        busy, further = [first], [one for one in peer.further if one.path is path]
+        for one in further:
             if one.connection is not None:
                 one.is_used = True
                 if not one.connection.backlogged:
                     return one.connection
                 busy.append(one.connection)
         if len(busy) <= self._further_max and first.status.carrier != "verbs":  # Python's thread drives those
-            if len(busy) > len(peer.further):
-                peer.further.append(_Peer(peer.address, peer))
-            if spare := next((one for one in peer.further if one.connection is None), None):
+            if len(busy) > len(further):
+                further.append(_Peer(peer.address, peer, path))
+                peer.further.append(further[-1])
+            if spare := next((one for one in further if one.connection is None), None):
                 self._dial(spare)
         return min(busy, key=lambda connection: connection.in_flight)
 
@@ -170,10 +209,11 @@ class Network:
         return peer.connection.peer
 
     @asynccontextmanager
-    async def dial_for_reads(self, address: str) -> AsyncIterator[Bare | None]:
+    async def dial_for_reads(self, address: str, path: PathState | None = None) -> AsyncIterator[Bare | None]:
         """A new connection to a chunkserver, for a native stream to adopt inside the ``with`` block. None: only Python
         can use it. Raises ShoalError, or UserError if the address can never work. There is no backoff."""
-        _, link = await self._connect(address, msgspec.structs.replace(self._hello, reads_only=True))
+        opener = partial(self._open, msgspec.structs.replace(self._hello, reads_only=True))
+        _, link = await self.router.connect(address, opener, path, is_handed_over=True)
         with closing(link):
             yield bare(link)
 
@@ -181,9 +221,14 @@ class Network:
         """Send a one-way message if ``address`` is connected and not backlogged. Otherwise drop and count it, and dial
         if there is no connection.
 
-        Messages that arrive do so in the order of sending. Raises UserError, BadMessage, Overloaded.
+        Messages that arrive over one path do so in the order of sending. Some are also sent over the server's other
+        paths: Raft would elect a new leader before a path is known as down. Raises UserError, BadMessage, Overloaded.
         """
         peer = self._peer(address)
+        if (server := self.router.several.get(address)) is not None:
+            for connection in server.for_copies(peer.connection):
+                with suppress(PeerUnreachable):
+                    connection.notify_now(method, request, payload)
         if peer.connection is None or peer.connection.backlogged:
             self.counters["notifications_dropped"] += 1
             if peer.connection is None:
@@ -198,7 +243,7 @@ class Network:
         """Whether the address accepts a new connection. That is closed before any handshake, so it costs the peer
         little. The caller limits the time."""
         try:
-            (await self._carriers.dial(address)).close()
+            (await self.router.dial(address)).close()
         except (ShoalError, UserError):
             return False
         return True
@@ -252,7 +297,8 @@ class Network:
         assert peer.dialling is not None
         with peer.scope:
             try:
-                peer.connection, link = await self._connect(peer.address, self._hello)
+                opener = partial(self._open, self._hello)
+                peer.connection, link = await self.router.connect(peer.address, opener, peer.path)
             except (ShoalError, UserError) as error:
                 self.counters["dials_failed"] += 1
                 peer.failure = error
@@ -288,17 +334,18 @@ class Network:
 
     async def _probe_verbs(self, address: str) -> bool:
         with trio.move_on_after(DIAL_TIMEOUT_MS / 1000), suppress(ShoalError, UserError):
-            link = await self._carriers.dial(address)
+            link = await self.router.dial(address)
             with closing(link):
                 await link.handshake()
                 return link.info.carrier == "verbs"
         return False
 
-    async def _connect(self, address: str, hello: Hello) -> tuple[Connection, Link]:
+    async def _open(self, hello: Hello, address: str, dial: Dial, token: bytes) -> tuple[Connection, Link]:
         self.counters["dials"] += 1
         try:
             with trio.fail_after(DIAL_TIMEOUT_MS / 1000):
-                link = await self._carriers.dial(address)
+                link = await dial()
+            hello = msgspec.structs.replace(hello, token=token)
             connection = Connection(link, hello, self._service, self._room, dialler=True)
             await connection.greet(DIAL_TIMEOUT_MS)
         except trio.TooSlowError:

@@ -80,7 +80,7 @@ class Connection:
         self._service = service
         self._room = room
         self._dialler = dialler
-        self._says_waits = not hello.reads_only  # the native threads that serve reads take only requests
+        self.is_for_reads = hello.reads_only  # the native threads that serve reads take only requests
         self._session = Session(hello, service.methods, extension().Wire, dialler=dialler)
         self._wire = self._session.wire
         self._now = trio.lowlevel.current_clock().current_time
@@ -133,6 +133,10 @@ class Connection:
     def in_flight(self) -> int:
         """How many requests, in both directions, are not answered yet."""
         return self._wire.in_flight
+
+    @property
+    def queued_bytes(self) -> int:
+        return self._driver.queued_bytes
 
     @property
     def backlogged(self) -> bool:
@@ -471,5 +475,5 @@ class Connection:
 
     def _say_wait(self) -> None:
         """Bytes that are queued already say as much when they arrive."""
-        if self._says_waits and self.peer.takes_waits and not self._driver.queued_bytes:
+        if not self.is_for_reads and self.peer.takes_waits and not self._driver.queued_bytes:
             self._driver.send([self._wire.one_way(Kind.WAIT, 0, b"", 0)])

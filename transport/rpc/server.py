@@ -2,7 +2,8 @@
 
 import logging
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack
+from functools import partial
 from typing import Final, Never
 
 import msgspec
@@ -12,8 +13,10 @@ from shoalfs.base.errors import PeerUnreachable, ProtocolViolation, ShoalError
 from shoalfs.base.limits import CONNECTIONS_MAX, PAYLOAD_IN_FLIGHT_BYTES_MAX
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.tcp import ip_of
 from shoalfs.transport.rpc.connection import Connection, Reply
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
+from shoalfs.transport.rpc.port_reports import PortReports
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.link import Link, Listener
 from shoalfs.transport.wire.session import Hello
@@ -34,27 +37,38 @@ async def serve(
     *,
     task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
 ) -> Never:
-    """Listen on ``address`` and serve every connection until cancelled; then close all connections.
+    """Listen on ``address`` and the further hosts of ``hello``, and serve until cancelled; then close all connections.
 
     Start it with ``await nursery.start(...)``, which returns the actual address once it listens. Raises UserError if it
     cannot listen, and whatever a handler raises that is not a ShoalError.
     """
-    listener = await carriers.listen(address)
     room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX)
     counters = service.counters
-    with closing(listener), REGISTRY.reading(service.metrics):
+
+    async def accept_all(listener: Listener) -> Never:
+        while True:
+            link = await _accept(listener, counters)
+            if len(nursery.child_tasks) - len(others) >= CONNECTIONS_MAX:
+                counters["connections_refused"] += 1
+                link.close()
+                continue
+            counters["connections"] += 1
+            offered = msgspec.structs.replace(hello, version=max(hello.version, service.oldest_version))
+            connection = Connection(link, offered, service, room, dialler=False)
+            nursery.start_soon(_serve_connection, connection, link.name, service)
+
+    with ExitStack() as stack:
+        first, *others = await carriers.listen_all(address, hello.hosts, stack)
+        stack.enter_context(REGISTRY.reading(service.metrics))
+        if hello.takes_paths:
+            reports = PortReports(service, {host: await ip_of(host) for host in hello.hosts})
+            stack.enter_context(REGISTRY.reading(partial(reports.metrics, first.address)))
         async with trio.open_nursery() as nursery:
-            task_status.started(listener.address)
-            while True:
-                link = await _accept(listener, counters)
-                if len(nursery.child_tasks) >= CONNECTIONS_MAX:
-                    counters["connections_refused"] += 1
-                    link.close()
-                    continue
-                counters["connections"] += 1
-                offered = msgspec.structs.replace(hello, version=max(hello.version, service.oldest_version))
-                connection = Connection(link, offered, service, room, dialler=False)
-                nursery.start_soon(_serve_connection, connection, link.name, service)
+            for listener in others:
+                nursery.start_soon(accept_all, listener)
+            task_status.started(first.address)
+            await accept_all(first)
+    raise AssertionError("a server ends by being cancelled")
 
 
 async def _accept(listener: Listener, counters: Counter[str]) -> Link:

@@ -4,9 +4,19 @@ For each one it reports the peer, the carrier, and why that is not verbs. The ac
 own, and the dialler's from the hello. For `shoal top` it reports what each has asked for.
 """
 
-from typing import Final
+from typing import Annotated, Final
 
+from msgspec import Meta
+
+from shoalfs.base.limits import ADDRESSES_MAX, NETWORK_PATHS_MAX
 from shoalfs.base.method import Message, Method, Nothing
+
+TOKEN_BYTES: Final = 16
+ABANDONED_MAX: Final = 256
+
+Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.:%-]{0,253}\Z")]
+HostList = Annotated[tuple[Host, ...], Meta(max_length=ADDRESSES_MAX)]
+_Token = Annotated[bytes, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
 
 
 class GetLinks(Message, frozen=True):
@@ -70,6 +80,58 @@ class Activity(Message, frozen=True):
     peers: dict[int, tuple[str, Traffic]]
 
 
+class PathReport(Message, frozen=True):
+    """One path, to the server's address ``host`` from the sender's ``local``, which is empty behind a router.
+    ``lacks_link``: the sender's port has none. ``slower``: how many times, than its fastest path; 0: not much.
+    ``is_measured``: it has carried data lately."""
+
+    host: Host
+    local: Host
+    is_down: bool = False
+    lacks_link: bool = False
+    slower: int = 0
+    is_measured: bool = False
+
+
+class ReportPaths(Message, frozen=True):
+    """``abandoned``: the tokens of connections that the sender has closed on a path that is down."""
+
+    paths: Annotated[tuple[PathReport, ...], Meta(max_length=NETWORK_PATHS_MAX)]
+    abandoned: Annotated[tuple[_Token, ...], Meta(max_length=ABANDONED_MAX)] = ()
+
+
+class FindHosts(Message, frozen=True):
+    """Request all addresses of the connected server that has this one first."""
+
+    first: str
+
+
+class FoundHosts(Message, frozen=True):
+    hosts: HostList
+
+
+class PortTrouble(Message, frozen=True):
+    """``state`` is "down" or "slow". ``peer``: whose port it is; empty: the server's. ``other_end``: of a path that
+    shows it; empty if the port has no link."""
+
+    port: str
+    state: str
+    peer: str = ""
+    other_end: str = ""
+    slower: int = 0
+
+
+class Ports(Message, frozen=True):
+    """``hosts`` is empty if the server has one address."""
+
+    hosts: HostList
+    troubles: tuple[PortTrouble, ...]
+
+
+_ALL: Final = frozenset({"admin", "chunkserver", "client", "mds"})
+REPORT_PATHS: Final = Method(22, "net.report_paths", ReportPaths, Nothing, roles=_ALL)
+FIND_HOSTS: Final = Method(23, "net.find_hosts", FindHosts, FoundHosts, roles=_ALL)
+PORTS: Final = Method(24, "net.ports", Nothing, Ports, roles=frozenset({"admin"}))
 ACTIVITY: Final = Method(21, "net.activity", GetActivity, Activity, roles=frozenset({"admin"}))
 DISK_TIME: Final = Method(382, "net.disk_time", Nothing, ServerTime, roles=frozenset({"admin", "client"}))
 """The calls of a server to its disks. As for ACTIVITY, they are counted while a connection that has asked is open."""

@@ -52,6 +52,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import AnyMethod, Message
 from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION, OLDEST_RELEASE, OLDEST_VERSION
 from shoalfs.transport.wire.frame import Kind, State, Wire
+from shoalfs.transport.wire.link_status import HostList
 from shoalfs.version import __version__
 
 # What a hello offers at least. So even the oldest server answers it, and this side can say how to upgrade.
@@ -71,6 +72,9 @@ class Hello(Message, frozen=True):
 
     ``reads_only``: the dialler sends only GET and GET_MANY, or the requests for readers, and accepts Declined.
     ``takes_waits``: the sender understands WAIT frames, as releases from 0.5.0 on do.
+
+    ``hosts``: the addresses of a server that has several, without the port; it is known by the first. ``takes_paths``:
+    it answers the methods of rpc/port_reports.py. ``token``: random bytes by which the dialler names this connection.
     """
 
     version: int = PROTOCOL_VERSION
@@ -83,6 +87,9 @@ class Hello(Message, frozen=True):
     newest: int = 0
     reads_only: bool = False
     takes_waits: bool = False
+    hosts: HostList = ()
+    takes_paths: bool = False
+    token: bytes = b""
 
 
 # --- what a received frame means -------------------------------------------------------------------------------------

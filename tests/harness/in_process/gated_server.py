@@ -46,14 +46,14 @@ class Leader:
         )
 
 
-def certified(directory, choice=None):
+def certified(directory, choice=None, host="127.0.0.1"):
     """A function that makes the carriers for a name and a role. One authority signs for all."""
     authority_key, now_s = signing.new_key(), int(time.time())
     authority = signing.new_authority(authority_key, "shoal", "00", now_s)
 
     def carriers(name, role):
         key = signing.new_key()
-        holder = signing.Holder(name, role, "127.0.0.1", signing.public_of(key))
+        holder = signing.Holder(name, role, host, signing.public_of(key))
         texts = {"ca": authority, "pem": signing.issue(authority, authority_key, holder, now_s, 3_600), "key": key}
         for kind, text in texts.items():
             (directory / f"{name}.{kind}").write_bytes(text)
@@ -111,10 +111,13 @@ def receive(sock):
 
 
 @asynccontextmanager
-async def gated_server(directory, carrier="tcp", call_ms_max=600_000, **options):
-    """``options`` are those of ChunkStore."""
+async def gated_server(directory, carrier="tcp", call_ms_max=600_000, hosts=(), **options):
+    """``options`` are those of ChunkStore. ``hosts``: its addresses, if it has several."""
+    host = hosts[0] if hosts else "127.0.0.1"
     choice = Choice(Transport.RDMA) if carrier == "verbs" else None
-    carriers = certified(directory, choice) if carrier in ("tls", "verbs") else lambda name, role: Carriers.standard()
+    carriers = (
+        certified(directory, choice, host) if carrier in ("tls", "verbs") else lambda name, role: Carriers.standard()
+    )
     with single_error():
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
@@ -131,8 +134,9 @@ async def gated_server(directory, carrier="tcp", call_ms_max=600_000, **options)
             await enter(serving_natively(server.service, targets, server.gate))
             nursery = await enter(trio.open_nursery())
             nursery.start_soon(server.gate.run)
-            place = carriers("disk", "storage"), f"unix:{directory}/s" if carrier == "unix" else "tcp:127.0.0.1:0"
-            server.address = await nursery.start(serve, *place, server.service, Hello(role="chunkserver"))
+            place = carriers("disk", "storage"), f"unix:{directory}/s" if carrier == "unix" else f"tcp:{host}:0"
+            hello = Hello(role="chunkserver", hosts=hosts, takes_paths=bool(hosts))
+            server.address = await nursery.start(serve, *place, server.service, hello)
             client = carriers("gpu", "client")
             server.connect = lambda **hello: enter(open_network(client, Hello(name="gpu", **hello)))
             server.reading, server.ordinary = await server.connect(reads_only=True), await server.connect()

@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from shoalfs.base.limits import MIB
-from shoalfs.fs.chunks.slowness import Comparison, Done, Work, slowest
+from shoalfs.base.speeds import Work
+from shoalfs.fs.chunks.slowness import Comparison, Done, slowest
 from shoalfs.mds import messages as m
 from unit.fs.world import make_map
 

@@ -88,3 +88,13 @@ def test_a_reply_that_trickles_is_not_late():
         rig.answer = trickle
         assert rig.read((1, 0, 256 * KIB)) == [CHUNKS[1][: 256 * KIB]]
         assert (len(rig.requests), rig.failures) == (1, [])
+
+
+def test_reads_on_a_path_that_is_cut_go_over_the_other():
+    with stalled(8, 1, links=4) as rig:
+        rig.answer = lambda target, *parts: frame(*parts)
+        rig.engine.set_map(0, array("I", [1, 1]).tobytes(), array("I", [0, 1, 1]).tobytes())
+        rig.engine.set_cut(0, True)
+        for ticket in range(1, 41):
+            assert rig.result(ticket) == [CHUNKS[1][ticket * 64 * KIB :][:1]]
+        assert rig.engine.work_of(1)[0]

@@ -204,6 +204,19 @@ async def test_address_of_another_server_is_refused_and_the_token_stays_good(tmp
         assert renewal.own_certificate(files).holder.address == "b.test"
 
 
+async def test_only_a_server_moves_and_only_to_a_free_address(tmp_path):
+    async with Founded(tmp_path).running() as cluster:
+        await renewal.renew(cluster.founder)
+        server, client = await cluster.joined("b", "storage"), await cluster.joined("c", "client")
+        refused = (server, own_host(), "address of a"), (server, "*.test", "expected"), (client, "x.test", "servers")
+        for files, address, why in refused:
+            with pytest.raises(NotAllowed, match=why):
+                await enrolment.ask_readdress(files, address)
+        server.write(server.cert, await enrolment.ask_readdress(server, "new.test"))
+        assert renewal.own_certificate(server).holder.address == "new.test"
+        assert (await renewal.renew(server)).holder.address == "new.test"
+
+
 async def test_member_that_joins_again_gets_more_rights_and_stays_the_same_holder(tmp_path):
     async with Founded(tmp_path).running() as cluster:
         files = await cluster.joined("b", "storage")

@@ -1,0 +1,115 @@
+"""The network ports of this machine, and the paths from them to an address."""
+
+import ctypes
+import ipaddress
+import os
+import socket
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+_IFF_UP: Final = 0x1  # netdevice(7)
+_IFF_RUNNING: Final = 0x40
+# Where the address is in a sockaddr_in and a sockaddr_in6, and its size.
+_ADDRESS_AT: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+
+
+class Port(NamedTuple):
+    """One address of a network device."""
+
+    device: str
+    ip: str
+    subnet: ipaddress.IPv4Network | ipaddress.IPv6Network
+    has_link: bool = True
+    is_enabled: bool = True
+
+
+class Path(NamedTuple):
+    """A pair of ports. ``host``: one of a server's addresses, which resolves to ``ip``. ``local``: the address of this
+    machine in the same subnet; empty if a router is between them, or no network at all."""
+
+    host: str
+    ip: str
+    local: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.host} from {self.local}" if self.local else self.host
+
+
+class _Entry(ctypes.Structure):
+    """The beginning of a struct ifaddrs."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("address", ctypes.c_void_p),
+        ("mask", ctypes.c_void_p),
+    )
+
+
+def local_ports() -> Sequence[Port]:
+    """At most a second old. Empty if the kernel does not list them, as in a sandbox without netlink: its routes then
+    choose the port."""
+    return _ports_at(int(time.monotonic()))
+
+
+@lru_cache(maxsize=1)
+def _ports_at(second: int) -> Sequence[Port]:
+    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)):
+        return ()
+    try:
+        return tuple(_read(first.value))
+    finally:
+        libc.freeifaddrs(first)
+
+
+def _read(at: int | None) -> Iterator[Port]:
+    while at:
+        entry = _Entry.from_address(at)
+        at = entry.next
+        family = int.from_bytes(ctypes.string_at(entry.address, 2), sys.byteorder) if entry.address else 0
+        if family not in _ADDRESS_AT or not entry.mask:
+            continue
+        offset, size = _ADDRESS_AT[family]
+        ip = ipaddress.ip_address(ctypes.string_at(entry.address + offset, size))
+        if ip.version == 4 or not ip.is_link_local:
+            bits = int.from_bytes(ctypes.string_at(entry.mask + offset, size)).bit_count()
+            device, subnet = os.fsdecode(entry.name).partition(":")[0], ipaddress.ip_network((ip, bits), strict=False)
+            yield Port(device, str(ip), subnet, bool(entry.flags & _IFF_RUNNING), bool(entry.flags & _IFF_UP))
+
+
+def port_with(ip: str, ports: Sequence[Port]) -> Port | None:
+    return next((port for port in ports if port.ip == ip), None)
+
+
+def in_subnet_of(ip: str, ports: Sequence[Port]) -> list[Port]:
+    """One port of each device in the narrowest subnet that has ``ip``."""
+    address = ipaddress.ip_address(ip)
+    near = [port for port in ports if address in port.subnet]
+    bits = max((port.subnet.prefixlen for port in near), default=0)
+    by_device: dict[str, Port] = {}
+    for port in near:
+        if port.subnet.prefixlen == bits:
+            by_device.setdefault(port.device, port)
+    return [*by_device.values()]
+
+
+def device_to_bind(ip: str, ports: Sequence[Port]) -> str:
+    """The device with this address, if another one is in its subnet: routes would send all packets through one."""
+    port = port_with(ip, ports)
+    return port.device if port is not None and len(in_subnet_of(ip, ports)) > 1 else ""
+
+
+def paths_to(ips: dict[str, str], ports: Sequence[Port]) -> list[Path]:
+    """All paths to a server with these IP addresses, by host; first those that share no port."""
+    ranked: list[tuple[int, Path]] = []
+    for number, (host, ip) in enumerate(ips.items()):
+        near = [port.ip for port in in_subnet_of(ip, ports) if port.is_enabled]
+        if not near or port_with(ip, ports):
+            near = [""]
+        ranked += [((at - number) % len(near), Path(host, ip, local)) for at, local in enumerate(near)]
+    return [path for _, path in sorted(ranked, key=lambda pair: pair[0])]
