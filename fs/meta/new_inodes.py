@@ -5,8 +5,10 @@ import stat
 import msgspec
 
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import TIME_NS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import acl_after_chmod, rights_in
+from shoalfs.mds.messages.new_files import blank_file, new_file
 
 
 def new_inode(directory: m.Inode, who: m.Credentials, ino: InodeId, mode: int, umask: int, now_ns: int) -> m.Inode:
@@ -25,10 +27,9 @@ def new_inode(directory: m.Inode, who: m.Credentials, ino: InodeId, mode: int, u
     )
 
 
-def empty_file(directory: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
-    """As :func:`new_inode`, with the attributes that were set since."""
-    inode = new_inode(directory, request.who, request.ino, stat.S_IFREG | request.mode & 0o7777, request.umask, now_ns)
-    return inode if request.attributes is None else with_attributes(inode, request.attributes, now_ns)
+def empty_file(directory: m.Inode, request: m.Create, born_ns: int) -> m.Inode:
+    """A file whose request has no content yet, with the attributes that were set since its creation."""
+    return new_file(blank_file(directory, directory.pool), directory, request, born_ns, TIME_NS_MAX)
 
 
 def with_attributes(inode: m.Inode, asked: m.NewAttributes, now_ns: int) -> m.Inode:

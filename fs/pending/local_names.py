@@ -36,6 +36,7 @@ from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.new_files import blank_file, new_file
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 _CREATE: Final = int(m.Op.CREATE)
@@ -130,9 +131,9 @@ class LocalNames:
             if len(request.data) > parent.inline_bytes_max or len(request.data) > INLINE_BYTES_MAX:
                 break
             if directory not in blanks:
-                blanks[directory] = effects.blank_file(parent)
+                blanks[directory] = blank_file(parent, parent.pool)
             at_ns = max(parent.ctime_ns, given.ctime_ns or 0, given.directory_ns or 0)
-            files.append(inode := effects.new_file(blanks[directory], parent, request, at_ns))
+            files.append(inode := new_file(blanks[directory], parent, request, at_ns, at_ns))
             parents[directory] = parent = effects.with_file(parent, given.directory_ns or at_ns)
             queue.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
             cache.own_name(directory, request.name, ino)

@@ -16,11 +16,11 @@ from shoalfs.base.errors import BadMessage, NotAllowed, PosixError, SessionGone,
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.pending_writes import Held, fit_in_create
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
 
 _SPECIAL: Final = stat.S_ISUID | stat.S_ISGID
 _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN})
 """The leader refuses a change for now. All other errors are final."""
-_NO_ATTRIBUTES: Final = m.NewAttributes()
 _BY_NAMES: Final = ("nlink", "parent")
 _BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
 
@@ -77,7 +77,7 @@ class NewFile:
         """The request, with this content."""
         self.was_sent, given = True, self.request.attributes
         if self.directory_ns is not None:
-            given = msgspec.structs.replace(given or _NO_ATTRIBUTES, directory_ns=self.directory_ns)
+            given = msgspec.structs.replace(given or NO_ATTRIBUTES, directory_ns=self.directory_ns)
         return msgspec.structs.replace(
             self.request, attributes=given, data=held.data, extents=held.extents, receipts=held.receipts
         )
@@ -89,17 +89,16 @@ class NewFile:
         return msgspec.structs.replace(inode, ctime_ns=max(inode.ctime_ns, stepped.ctime_ns), **changed)
 
     def set_attributes(self, request: m.SetAttr, now_ns: int) -> m.NewAttributes | None:
-        """Set attributes that are committed with the file. The leader must allow the file's creator to set them
-        (`mds/ops/namespace/create.py`). None: it would not, or that is uncertain."""
+        """Set attributes that are committed with the file. None: its CREATE may not carry them."""
         if self.is_ready or request.size_bytes is not None:
             return None
         maker = self.request.who
         asked = m.NewAttributes(request.mode, request.uid, request.gid, request.atime_ns, request.mtime_ns)
-        if request.who.uid != maker.uid or asked == _NO_ATTRIBUTES or (request.mode or 0) & _SPECIAL:
+        if request.who.uid != maker.uid or asked == NO_ATTRIBUTES or not is_plain_mode(asked.mode):
             return None
         if m.NOW in (request.atime_ns, request.mtime_ns):
             return None  # the leader sets that time
-        if maker.uid and (asked.uid not in (None, maker.uid) or asked.gid not in (None, maker.gid)):
+        if not may_own(maker, asked):
             return None
         self.attach(asked, now_ns)
         return asked

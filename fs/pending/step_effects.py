@@ -13,7 +13,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.meta.new_inodes import new_inode
 from shoalfs.mds import messages as m
-from shoalfs.mds.messages.inheritance import acl_after_chmod, rights_in
+from shoalfs.mds.messages.inheritance import acl_after_chmod
 
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _ID_MAX: Final = (1 << 32) - 2
@@ -47,34 +47,6 @@ def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -
 
 def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -> m.Inode:
     return replace(new_inode(parent, request.who, ino, stat.S_IFLNK | 0o777, 0, at_ns), size_bytes=len(request.target))
-
-
-def blank_file(parent: m.Inode) -> m.Inode:
-    """What all new files in the directory have in common."""
-    return new_inode(parent, m.ROOT_CREDENTIALS, InodeId(0), stat.S_IFREG, 0, 0)
-
-
-def new_file(blank: m.Inode, parent: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
-    """``request`` has the number, the bytes and all three times. Bytes raise the data version, and by that the mount
-    knows that those which it has kept are still the file's."""
-    given, who, size_bytes = request.attributes, request.who, len(request.data)
-    assert given is not None
-    mode, gid, acl, _ = rights_in(parent, who, stat.S_IFREG | request.mode, request.umask)
-    return replace(
-        blank,
-        ino=request.ino,
-        mode=mode if given.mode is None else stat.S_IFREG | given.mode,
-        acl=acl if given.mode is None else acl_after_chmod(acl, given.mode),
-        btime_ns=at_ns,
-        uid=who.uid if given.uid is None else given.uid,
-        gid=gid if given.gid is None else given.gid,
-        size_bytes=size_bytes,
-        used_bytes=size_bytes,
-        atime_ns=given.atime_ns,
-        mtime_ns=given.mtime_ns,
-        ctime_ns=given.ctime_ns,
-        data_version=2 if size_bytes else 1,
-    )
 
 
 def with_entries(directory: m.Inode, at_ns: int, more: int, subdirectories: int = 0) -> m.Inode:

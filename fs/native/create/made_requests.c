@@ -60,7 +60,7 @@ static bool can_count(uint64_t seconds, uint32_t nanoseconds)
     return (int64_t)seconds >= TIME_S_MIN && (int64_t)seconds < TIME_S_MAX && nanoseconds < NS;
 }
 
-/* What the leader will allow the file's creator to set (mds/ops/namespace/create.py), excluding times that only the
+/* What the leader will allow the file's creator to set (mds/messages/new_files.py), excluding times that only the
  * leader may choose. */
 static bool may_set(const struct fuse_in_header *header, const struct made_file *file,
                     const struct fuse_setattr_in *asked)

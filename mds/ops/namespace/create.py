@@ -7,7 +7,6 @@ chunks does not exist. `mds/ops/namespace/file_run.py` must give the same result
 
 import errno
 import stat
-from typing import Final
 
 import msgspec
 
@@ -16,6 +15,7 @@ from shoalfs.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.messages.inheritance import group_in
+from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
 from shoalfs.mds.model import dentry, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_first, link_first
@@ -24,9 +24,6 @@ from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-
-_PLAIN_BITS: Final = make_entry.PERMISSION_BITS & ~(stat.S_ISUID | stat.S_ISGID)
-NO_ATTRIBUTES: Final = NewAttributes()
 
 
 def create(txn: Txn, context: Context, request: Create) -> Created:
@@ -85,7 +82,7 @@ def check_request(request: Create) -> None:
     inodes.check_credentials(who)
     if asked is None:
         return
-    if not request.ino or (asked.mode is not None and asked.mode & ~_PLAIN_BITS):
+    if not request.ino or not is_plain_mode(asked.mode):
         raise BadMessage("attributes of a new file: of one with a number, and no set-id bits")
     for number in (asked.uid, asked.gid):
         if number is not None and not inodes.is_id(number):
@@ -93,7 +90,7 @@ def check_request(request: Create) -> None:
     for time_ns in (asked.atime_ns, asked.mtime_ns, asked.ctime_ns):
         if time_ns is not None and not TIME_NS_MIN <= time_ns <= TIME_NS_MAX:
             raise PosixError(errno.EINVAL)
-    if who.uid != 0 and (asked.uid not in (None, who.uid) or asked.gid not in (None, who.gid)):
+    if not may_own(who, asked):
         raise PosixError(errno.EPERM)
 
 

@@ -18,13 +18,14 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import INLINE_BYTES_MAX
 from shoalfs.mds import messages as m
-from shoalfs.mds.messages.inheritance import acl_after_chmod, group_in, rights_in
+from shoalfs.mds.messages.inheritance import group_in
+from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, blank_file, new_file
 from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
 from shoalfs.mds.ops.data.commit_extents import check_first
-from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request, directory_times
-from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, reserved_around
+from shoalfs.mds.ops.namespace.create import check_request, directory_times
+from shoalfs.mds.ops.namespace.make_entry import reserved_around
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
@@ -80,11 +81,10 @@ class FileRun:
                 return None
             parent = directory.inode
             if directory.blank is None:
-                pool = inodes.pool_below(txn, parent)
-                directory.blank = m.new_inode(parent, ino=0, mode=0, uid=0, gid=0, now_ns=0, pool=pool)
+                directory.blank = blank_file(parent, inodes.pool_below(txn, parent))
             if not self._is_ordinary(request, parent, directory.blank.pool):
                 return None
-            file = _new_file(directory.blank, parent, request, now_ns)
+            file = new_file(directory.blank, parent, request, now_ns, now_ns, _version(request))
             if self._margins is not None and not _fits(self._margins, parent, request, file):
                 return None
         except ShoalError:
@@ -190,28 +190,11 @@ def _fits(margins: Margins, parent: m.Inode, request: m.Create, file: m.Inode) -
     return margins.take(first, size_bytes, grows=True) and (first == last or margins.take(last, size_bytes, grows=True))
 
 
-def _new_file(blank: m.Inode, parent: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
-    """Without its extents. Contents count as one change of the inode, and attributes besides the ctime as another."""
-    given, who, size_bytes = request.attributes or NO_ATTRIBUTES, request.who, len(request.data)
-    data_version = 2 if size_bytes or request.extents else 1
+def _version(request: m.Create) -> int:
+    """Contents count as one change of the inode, and attributes besides the ctime as another."""
+    given = request.attributes or NO_ATTRIBUTES
     has_attributes = (given.mtime_ns, given.atime_ns, given.mode, given.uid, given.gid) != (None,) * 5
-    rights = rights_in(parent, who, stat.S_IFREG | request.mode & PERMISSION_BITS, request.umask)
-    return replace(
-        blank,
-        ino=request.ino,
-        mode=rights.mode if given.mode is None else stat.S_IFREG | given.mode,
-        acl=rights.acl if given.mode is None else acl_after_chmod(rights.acl, given.mode),
-        uid=who.uid if given.uid is None else given.uid,
-        gid=rights.gid if given.gid is None else given.gid,
-        size_bytes=size_bytes,
-        used_bytes=size_bytes,
-        atime_ns=now_ns if given.atime_ns is None else given.atime_ns,
-        mtime_ns=now_ns if given.mtime_ns is None else given.mtime_ns,
-        ctime_ns=now_ns if given.ctime_ns is None else min(given.ctime_ns, now_ns),
-        btime_ns=now_ns,
-        version=data_version + has_attributes,
-        data_version=data_version,
-    )
+    return 1 + bool(request.data or request.extents) + has_attributes
 
 
 def _after(directory: _Directory) -> m.Inode:
