@@ -141,6 +141,7 @@ class AsyncFile:
             await self._shared.watch.confirm()
             request = SetAttr(self._who, self.ino, size_bytes=size_bytes, by_handle=True)
             await self._shared.vfs.attributes.setattr(request, self._number)
+            await self._shared.vfs.files.commit_written(self.ino)
 
     @metered()
     async def sync(self) -> None:

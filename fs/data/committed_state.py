@@ -90,6 +90,13 @@ class CommittedState:
             self._changed_elsewhere()
         self._adopt(reply.inode)
 
+    def lengthened(self, reply: Committed) -> None:
+        """A commit of this mount has added a hole at the end."""
+        if not self._follows(reply):
+            self.mixed = True
+            self._changed_elsewhere()
+        self._adopt(reply.inode)
+
     def merged(self, reply: Committed, pieces: Sequence[Extent], extent: Extent) -> None:
         """``extent`` has replaced ``pieces``, with the same bytes. If other extents are known there meanwhile, they
         stay; a read that finds them outdated fetches them again."""

@@ -194,6 +194,11 @@ class Committer:
 
         await self._until_current(lambda: self._commit_backlog(left(), for_fsync=False), left)
 
+    async def lengthen(self, size_bytes: int) -> None:
+        """Give the file at least this size. Raises ShoalError."""
+        request = CommitExtents(self._contents.inode.ino, (), (), size_bytes=size_bytes)
+        self._contents.lengthened(await self._until_current(partial(self._send, Op.COMMIT_EXTENTS, request), tuple))
+
     def whole(self) -> "WholeFile | None":
         """The whole content of a file without any commit, if the request that creates the file can contain it."""
         inode = self._contents.inode

@@ -1,7 +1,4 @@
-"""FileData: the bytes of one open file on this mount, shared by all its handles.
-
-A reader gets, from the top: dirty bytes, bytes taken for a chunk and not committed (later over earlier ones),
-appended bytes, the committed extents or inline bytes, zeros. Nothing beyond the size.
+"""FileData: the bytes of one open file on this mount, shared by all its handles. `file_view.py` has its layers.
 
 The main rule: written bytes leave memory only when the commit that links them has succeeded, or when it is certain that
 none may (`lose`). Each file has at most one commit or change of size at a time, under ``_lock``; reads and writes
@@ -24,7 +21,7 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
-from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId
+from shoalfs.base.ids import NO_SESSION, ChunkId, SessionId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
@@ -33,7 +30,7 @@ from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
-from shoalfs.fs.data.appends import APPENDED_BYTES_MAX, Appends
+from shoalfs.fs.data.appends import APPENDED_BYTES_MAX
 from shoalfs.fs.data.commit_lock import CommitLock, Fault, HeldUp, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.committed_reads import CommittedReads
 from shoalfs.fs.data.committed_state import CommittedState
@@ -41,11 +38,12 @@ from shoalfs.fs.data.committer import Committer, WholeFile
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
+from shoalfs.fs.data.file_view import FileView
 from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.kept_writes import KeptWrites
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, ClosedBytes, Unit, patches_of
-from shoalfs.fs.data.read_merge import gaps_in, join
+from shoalfs.fs.data.read_merge import join
 from shoalfs.fs.data.reservation import Reservation
 from shoalfs.mds.messages import (
     NOW,
@@ -56,7 +54,6 @@ from shoalfs.mds.messages import (
     CommitInline,
     Committed,
     Entry,
-    Extent,
     Inode,
     Op,
     SetAttr,
@@ -90,7 +87,7 @@ class Services:
     discard: Callable[[Iterable[ChunkId]], None]
 
 
-class FileData:
+class FileData(FileView):
     """Errors: every method that reads or changes bytes raises ShoalError. A commit that fails in the background leaves
     kept bytes (`fs/data/kept_writes.py`) dirty and is tried again; the next flush tries it too, and raises the error.
     Cancelled: written bytes stay; a commit in progress may have happened, and is repeated.
@@ -105,13 +102,12 @@ class FileData:
     """
 
     def __init__(self, services: Services, inode: Inode) -> None:
-        self.ino: InodeId = inode.ino
         contents, backlog = CommittedState(inode, kept=services.inline_kept), Backlog()
         self._fetcher = ExtentFetcher(services.metadata, contents)
         watch = partial(services.watch_tail, self)
         self.merger = Merger(services.metadata, services.writer, services.reader, contents, self._fetcher, watch)
         refused = RefusedChunks(services.discard)
-        self._committer = Committer(
+        committer = Committer(
             services.metadata,
             services.writer,
             contents,
@@ -121,14 +117,10 @@ class FileData:
             refused,
             services.reservation,
         )
+        super().__init__(contents, backlog, committer)
         self.opener = self._committer.opener
         self.whole = self._committer.whole  # of what :meth:`begin_close` has just taken of a new file
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
-        self._contents = contents
-        self._dirty = DirtyRanges(inode.chunk_bytes)
-        self.backlog = backlog
-        self._appends = Appends(contents, self._committer)
-        self._written_ns = 0  # time of the last write here, by this machine's clock; 0: as in :attr:`committed_inode`
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._lock = trio.Semaphore(1, max_value=1)  # a trio.Lock could not be released by another task
@@ -145,39 +137,11 @@ class FileData:
     # --- state ----------------------------------------------------------------------------------------------
 
     @property
-    def committed_inode(self) -> Inode:
-        """The newest attributes received from the metadata service."""
-        return self._contents.inode
-
-    @property
-    def inode(self) -> Inode:
-        """The attributes with uncommitted writes of this mount applied."""
-        inode = self._contents.inode
-        if not self.is_dirty:
-            return inode
-        mtime_ns, ctime_ns = inode.mtime_ns, inode.ctime_ns
-        if self._written_ns:
-            # An mtime after the ctime was set by a program, and is valid until the next write.
-            mtime_ns = max(inode.mtime_ns if inode.mtime_ns <= inode.ctime_ns else 0, self._written_ns)
-            ctime_ns = max(inode.ctime_ns, self._written_ns)
-        size_bytes = self.size_bytes
-        used_bytes = min(size_bytes, inode.used_bytes + self._cost_bytes)
-        return msgspec.structs.replace(
-            inode, size_bytes=size_bytes, used_bytes=used_bytes, mtime_ns=mtime_ns, ctime_ns=ctime_ns
-        )
-
-    @property
-    def is_solid(self) -> bool:
-        """Whether all its bytes are still uncommitted here, without holes or appends."""
-        size_bytes = self.size_bytes
-        return not size_bytes or not (self._appends or self.in_memory(0, size_bytes)[1])
-
-    @property
     def may_commit_later(self) -> bool:
         """Whether its kept changes are a few bytes for one command, whose loss would leave the file as it was. That is
         not so after a truncation that is committed by itself."""
         inode = self._contents.inode
-        if not self.kept or self.kept.pauses or self._refused is not None:
+        if not self.kept or self.kept.pauses or self._refused is not None or self._hole.cost_bytes:
             return False
         if self._committer.truncation:
             return 0 < self.size_bytes <= inode.inline_bytes_max
@@ -186,106 +150,9 @@ class FileData:
         return self.size_bytes <= CLOSED_BYTES_MAX and (inode.size_bytes > 0 or inode.data_version == 1)
 
     @property
-    def size_bytes(self) -> int:
-        committed_bytes = 0 if self._committer.truncation else self._contents.inode.size_bytes
-        return max(committed_bytes, self._uncommitted_end_bytes)
-
-    @property
-    def _uncommitted_end_bytes(self) -> int:
-        if not (self.backlog.cost_bytes or self._appends.cost_bytes):
-            return self._dirty.end_bytes
-        return max(self._dirty.end_bytes, self.backlog.end_bytes, self._appends.end_bytes)
-
-    @property
-    def _cost_bytes(self) -> int:
-        """The memory that uncommitted bytes use."""
-        written_bytes = self._dirty.cost_bytes + self.backlog.cost_bytes + self._appends.cost_bytes
-        return written_bytes + bool(self._committer.truncation)
-
-    @property
-    def is_dirty(self) -> bool:
-        """Whether there are uncommitted bytes here, or an uncommitted truncation."""
-        has_bytes = self._dirty.cost_bytes or self.backlog.cost_bytes or self._appends.cost_bytes
-        return bool(has_bytes or self._committer.truncation)
-
-    @property
-    def has_full_window(self) -> bool:
-        """Whether the dirty bytes of a whole chunk are complete."""
-        return bool(self._dirty.full)
-
-    @property
     def needs_fsync(self) -> bool:
         """Whether something that this mount wrote may not be on disk yet."""
         return self.is_dirty or self.foreign_writes.are_adopted
-
-    def changed_elsewhere(self, inode: Inode) -> bool:
-        """Whether ``inode``, from a reply, shows that other clients have changed the bytes."""
-        known = self._contents.inode
-        return inode.version > known.version and inode.data_version != known.data_version
-
-    @property
-    def is_mixed(self) -> bool:
-        """Whether another client changed the file between changes of this mount: the kernel's pages may match
-        neither."""
-        return self._contents.mixed
-
-    @property
-    def has_own_pages(self) -> bool:
-        """Whether each page that the kernel may have is of :attr:`committed_inode`, because this mount has written and
-        committed all of the file."""
-        return self._contents.is_own and not self._contents.mixed and not self.is_dirty
-
-    @property
-    def foreign_changes(self) -> int:
-        """Grows whenever another client is seen to have changed the bytes."""
-        return self._contents.foreign_changes
-
-    def pages_dropped(self) -> None:
-        """The kernel has dropped all pages of this file."""
-        self._contents.mixed = False
-
-    @property
-    def inline(self) -> bytes | None:
-        """All bytes of a small file without changes here. None if they are unknown, or if the file has extents or ends
-        with a hole."""
-        contents = self._contents
-        if not contents.is_inline or contents.inline is None or self.is_dirty:
-            return None
-        return contents.inline if len(contents.inline) == contents.inode.size_bytes else None
-
-    @property
-    def known_extents(self) -> tuple[Extent, ...]:
-        """The extents of the committed file that are known here."""
-        return tuple(self._contents.extents)
-
-    def is_complete(self, inode: Inode) -> bool:
-        """Whether everything is known that opening ``inode`` would fetch: for a small file, its bytes."""
-        contents = self._contents
-        return contents.inode.data_version == inode.data_version and (
-            not contents.is_inline or contents.inline is not None
-        )
-
-    def refresh(self, inode: Inode, inline: Buffer | None = None) -> None:
-        """Take over a reply to open or getattr, with the inline bytes if it has them. Cached content is kept if the
-        data version is the same; dirty bytes are always kept."""
-        self._contents.learn(inode, inline)
-
-    def fetched(self, inode: Inode, inline: bytes, extents: tuple[Extent, ...]) -> None:
-        """Take over the whole content of the file at ``inode.data_version``."""
-        if self._contents.learn(inode, inline) and not self._contents.is_inline:
-            self._contents.learn_page(inode, extents, 0, None)
-
-    def attributes_set(self, inode: Inode, *, mtime: bool) -> Inode:
-        """A program has set attributes (``mtime``: that one, too) of a file that the metadata service does not know
-        yet. Returns the current ones."""
-        self._contents.learn(inode)
-        if mtime:
-            self._written_ns = 0  # the program's time counts
-        return self.inode
-
-    def forget(self) -> None:
-        """Invalidate what is cached of the committed bytes."""
-        self._contents.forget()
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -321,19 +188,6 @@ class FileData:
             if low + len(data) < high and high > written_end:
                 end = max(low + len(data), written_end)  # only the last gap reaches beyond what was written here
         return join(start, end, pieces)
-
-    def in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
-        """The uncommitted parts of [start, end), later writes over earlier ones, and the gaps."""
-        pieces: list[tuple[int, Buffer]] = []
-        gaps = [(start, end)]
-        for layer in (self._dirty, self.backlog, self._appends):
-            if layer:
-                above, gaps = gaps, []
-                for gap in above:
-                    found: list[tuple[int, Buffer]] = [*layer.read(*gap)]
-                    pieces += found
-                    gaps += gaps_in(found, *gap)
-        return pieces, gaps
 
     @property
     def is_lost(self) -> bool:
@@ -372,6 +226,8 @@ class FileData:
     ) -> None:
         try:
             self._dirty.write(offset_bytes, data, is_given=is_given)
+            if self._hole.cost_bytes:
+                self._hole.fill(self._dirty.end_bytes)
             self._wrote(written_ns, is_kept=is_kept)
         except Exception as error:
             raise self.break_off(error) from error
@@ -397,18 +253,45 @@ class FileData:
         extension bounds its memory, so this waits for none. The caller must not change ``data`` afterwards."""
         self._put(offset_bytes, data, written_ns, is_given=True)
 
-    def append_in_memory(self, data: Buffer) -> bool:
-        """Accept ``data`` for the end of the file, whose write lease the caller holds. False: use :meth:`append`."""
+    def resize_in_memory(self, size_bytes: int) -> bool:
+        """Accept a size, as a kept write is accepted; the caller holds the write lease. False: use :meth:`setattr`,
+        above all if it cuts off what the leader has or may have."""
+        if self._appends or self._lost or self._refused or self.kept.pauses:
+            return False
+        committed_bytes = 0 if self._committer.truncation else self._contents.inode.size_bytes
+        sent_bytes = max(committed_bytes, self.backlog.end_bytes, self._hole.taken_bytes or 0)
+        if not sent_bytes <= size_bytes <= FILE_SIZE_BYTES_MAX:
+            return False
+        self._resize(size_bytes, time.time_ns())
+        return True
+
+    def _resize(self, size_bytes: int, at_ns: int) -> None:
+        try:
+            self._dirty.truncate(size_bytes)
+            self._hole.set(size_bytes)
+            self._hole.fill(self._dirty.end_bytes)
+            self._wrote(at_ns)
+        except Exception as error:
+            raise self.break_off(error) from error
+
+    def append_in_memory(self, data: Buffer, *, is_new: bool = False) -> bool:
+        """Accept ``data`` for the end of the file, whose write lease the caller holds. ``is_new``: the leader does not
+        know the file, so its end is certain. False: use :meth:`append`."""
         appends = self._appends
-        if self._dirty or self.backlog or self._lost or self._refused or not self._services.budget.has_room:
+        if self._lost or self._refused or not self._services.budget.has_room:
             return False
         is_locked = not (self._lock.value or appends.is_committing or self._closes)
         if self._committer.truncation or self._appends_waiting or is_locked:
             return False  # the end may be about to move
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             return False
-        appends.add(data)
-        self._wrote(time.time_ns())
+        if not (self._dirty or self.backlog or self._hole.cost_bytes):
+            appends.add(data)
+            self._wrote(time.time_ns())
+        elif is_new:
+            self._put(self.size_bytes, bytes(data), time.time_ns(), is_given=True)
+        else:
+            return False
         return True
 
     async def _commit_appends(self) -> None:
@@ -456,18 +339,34 @@ class FileData:
                 self._services.metadata.keep_times(self.inode)
             await self._commit_appends()
             self._take(self._dirty.take_all)
+            hole_bytes = self._take_hole()
             await self._committer.commit(for_fsync=durable)
+            await self._commit_hole(hole_bytes)
             self.kept.ended(kept)
             self._look_at_pieces()
             if durable:
                 await self.foreign_writes.sync_adopted()
+
+    def _take_hole(self) -> int | None:
+        """The size that a commit of the backlog has to add, if any."""
+        if self._hole.cost_bytes:
+            self._hole.take(self.backlog.end_bytes)
+        return self._hole.taken_bytes
+
+    async def _commit_hole(self, size_bytes: int | None) -> None:
+        if size_bytes is not None:
+            self._raise_if_lost()
+            await self._committer.lengthen(size_bytes)
+            self._hole.committed(size_bytes)
 
     def inline_changes(self) -> CommitInline | None:
         """All its changes, for a step. None: not all are kept and fit into the inode, or a commit has had some."""
         contents = self._contents
         is_idle = self._lock.value and not (self.kept.pauses or self.backlog or self._lost or self._refused)
         is_known = contents.is_inline and (contents.inline is not None or self._committer.truncation)
-        if not (self.kept and is_idle and is_known) or self.size_bytes > contents.inode.inline_bytes_max:
+        if not (self.kept and is_idle and is_known) or self._hole.cost_bytes:
+            return None
+        if self.size_bytes > contents.inode.inline_bytes_max:
             return None
         patches = tuple(patches_of(sorted(self.in_memory(0, self.size_bytes)[0])))
         replaces, uid = bool(self._committer.truncation), self.opener.uid
@@ -489,7 +388,7 @@ class FileData:
         file. ``is_new``: the metadata service does not know it. None: it has to be flushed, because another task is
         at work, or it has other writes than the appends that are asked for."""
         is_busy = self._lock.statistics().tasks_waiting if self._closes else not self._lock.value
-        has_others = self._dirty or self.backlog or self._committer.truncation
+        has_others = self._dirty or self.backlog or self._committer.truncation or self._hole.cost_bytes
         if self._lost is not None or is_busy or (has_others and (only_appends or self._appends)):
             return None
         try:
@@ -504,7 +403,8 @@ class FileData:
         if not self._closes:
             self._lock.acquire_nowait()
         self._closes += 1
-        return ClosedBytes(self.backlog.units, self._appends.added_bytes, self.kept.count, self._cost_bytes)
+        hole_bytes = self._take_hole()
+        return ClosedBytes(self.backlog.units, self._appends.added_bytes, self.kept.count, self._cost_bytes, hole_bytes)
 
     def end_close(self) -> None:
         self._closes -= 1
@@ -535,6 +435,7 @@ class FileData:
         async with self._exclusive(is_of_close=True):
             await self._appends.commit(self._doubt_appends, closed.appended_bytes)
             await self._committer.commit_first(closed.units)
+            await self._commit_hole(closed.hole_end_bytes)
             self.kept.ended(closed.writes)
             self._look_at_pieces()
 
@@ -617,6 +518,7 @@ class FileData:
     def _cut(self, size_bytes: int) -> None:
         try:
             self._appends.clear()
+            self._hole.clear()
             self._dirty.truncate(size_bytes)
             self.backlog.truncate(size_bytes)
         except Exception as error:
@@ -668,6 +570,7 @@ class FileData:
         self._contents.mixed |= self.is_dirty and not is_stepped  # the kernel has pages that were never committed
         self._committer.truncation = None
         self._appends.clear()
+        self._hole.clear()
         self._dirty.truncate(0)
         self.backlog.drop(self.backlog.units)
         self.recharge()
@@ -704,6 +607,7 @@ class FileData:
         self.backlog.clear()
         self._committer.truncation = None
         self._appends.clear()
+        self._hole.clear()
         self.foreign_writes.are_adopted = False
         self._contents.forget()
         self.recharge()

@@ -101,6 +101,7 @@ class ClosedBytes(NamedTuple):
     appended_bytes: int
     writes: int
     size_bytes: int
+    hole_end_bytes: int | None = None  # the size of the file, if these bytes do not reach it
 
 
 def give_up_refused(units: Iterable[Unit], epochs: Mapping[TargetId, int]) -> None:

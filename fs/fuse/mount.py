@@ -391,7 +391,8 @@ def _handlers(
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks
-    ranges = FileRanges(mount.handles, partial(vfs.statfs, only_pool=True), vfs.attributes.getattr, mapped)
+    usage = partial(vfs.statfs, only_pool=True)
+    ranges = FileRanges(mount.handles, usage, vfs.attributes.getattr, mapped, parts.pending.sizes)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always

@@ -19,7 +19,7 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.handles import KeptHandles, Loss
-from shoalfs.fs.handover.journal import DATED, TRUNCATED, Entry, Journal
+from shoalfs.fs.handover.journal import DATED, RESIZED, TRUNCATED, Entry, Journal
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.meta.core import Core
 from shoalfs.mds.messages import Inode, SetAttr
@@ -88,6 +88,8 @@ class KeptFile(FileData):
         for entry, data in entries:
             if entry.offset_bytes == TRUNCATED:
                 super()._truncate_later(entry.written_ns)
+            elif entry.offset_bytes <= RESIZED:
+                self._resize(RESIZED - entry.offset_bytes, entry.written_ns)
             elif data:
                 self._put(entry.offset_bytes, data, entry.written_ns)
         self.recharge()
@@ -131,9 +133,19 @@ class KeptFile(FileData):
             await self.flush(durable=False)
         return count
 
-    def append_in_memory(self, data: Buffer) -> bool:
-        ledger, journal, offset_bytes = self._kept.ledger, self._kept.journal, self.size_bytes
-        if ledger.was_applied(requests.APPEND) or not journal.copy(data) or not super().append_in_memory(data):
+    def resize_in_memory(self, size_bytes: int) -> bool:
+        journal = self._kept.journal
+        if not journal.has_room or not super().resize_in_memory(size_bytes):
+            return False
+        journal.record(Entry(self.ino, RESIZED - size_bytes, 0, self._written_ns))
+        return True
+
+    def append_in_memory(self, data: Buffer, *, is_new: bool = False) -> bool:
+        ledger, journal = self._kept.ledger, self._kept.journal
+        if ledger.was_applied(requests.APPEND) or not journal.copy(data):
+            return False
+        offset_bytes = self.size_bytes
+        if not super().append_in_memory(data, is_new=is_new):
             return False
         ledger.applied(requests.APPEND, b"")
         journal.record(Entry(self.ino, offset_bytes, len(data), self._written_ns))

@@ -35,6 +35,7 @@ _LIMIT_BYTES_MAX: Final = JOURNAL_SLOTS_AT - 32 * MIB  # the rest is for :meth:`
 # In the place of an offset, in an entry without bytes:
 TRUNCATED: Final = -1  # the file was truncated at its open
 DATED: Final = -2  # a program has set the mtime, to that of the entry
+RESIZED: Final = -3  # minus the size that a program has given the file
 
 
 _SLOT: Final = struct.Struct("=QQqII")  # inode, offset, time, position, length; length 0: it is unused or incomplete
@@ -107,7 +108,8 @@ class Journal:
         if ino not in self._entries:
             return False
         _, last = next(reversed(self._entries[ino].values()))
-        return last.length_bytes > 0 and mtime_ns != last.written_ns > (ctime_ns or 0)
+        is_change = last.length_bytes > 0 or last.offset_bytes <= RESIZED
+        return is_change and mtime_ns != last.written_ns > (ctime_ns or 0)
 
     def read(self, ino: InodeId) -> Iterator[tuple[Entry, bytes]]:
         for position, entry in self._entries.get(ino, {}).values():
@@ -286,6 +288,10 @@ class Journal:
         for serial, (position, entry) in entries.items():
             if entry.offset_bytes + entry.length_bytes > size_bytes:
                 shorter = entry._replace(length_bytes=max(0, size_bytes - entry.offset_bytes))
-                entries[serial] = _Placed(position, shorter)
-                self._table.put(position, shorter)
+            elif entry.offset_bytes < RESIZED - size_bytes:
+                shorter = entry._replace(offset_bytes=RESIZED - size_bytes)
+            else:
+                continue
+            entries[serial] = _Placed(position, shorter)
+            self._table.put(position, shorter)
         self._table.commit()

@@ -14,8 +14,9 @@ from typing import Any, Final, Generic, TypeVar
 import lmdb
 import msgspec
 
-FORMAT: Final = 3
-"""Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them."""
+FORMAT: Final = 4
+"""Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them,
+3 no sizes in its journal."""
 
 K = TypeVar("K")
 V = TypeVar("V")

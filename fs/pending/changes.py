@@ -15,6 +15,7 @@ bottom up:
 `late_closes`       makes changes wait for unmapped pages, and for the closes of programs that have ended
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the queue
+`local_sizes`       changes the sizes of open files
 `data_steps`        makes complete steps of what is written to small files
 `closing`           decides which closes return early
 `claimed_names`     puts new files there in shared directories
@@ -52,6 +53,7 @@ from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
+from shoalfs.fs.pending.local_sizes import LocalSizes
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.native_creates import Adopters, NativeCreates
@@ -61,7 +63,7 @@ from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "LateCloses", "Modes", "PendingChanges"]
+__all__ = ["Counts", "LateCloses", "LocalSizes", "Modes", "PendingChanges"]
 
 
 class Counts(NamedTuple):
@@ -139,6 +141,7 @@ class PendingChanges:
         closers = (queue, self._closes, self._failed, self._native, self.late)
         self.closing: Closing = Closing(core, modes, closers, self._creates, self._data_steps, self.commit)
         self.credits = Credits(core, queue)
+        self.sizes = LocalSizes(core, self.credits, self._creates, self.before_write, is_enabled=modes.returns_early)
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)

@@ -162,7 +162,8 @@ class CloseCommits:
         if not session.room.takes_promises or session.room.is_store_full or closed.is_alone:
             return False
         who = m.Credentials(inode.uid, inode.gid)
-        return len(closed.written.units) <= 1 and session.ids.may_open(who, inode, False, True)
+        is_one_request = len(closed.written.units) <= 1 and closed.written.hole_end_bytes is None
+        return is_one_request and session.ids.may_open(who, inode, False, True)
 
     async def _reply(self, closed: Close) -> m.Created | m.Committed:
         """Wait for the outcome of the step that was just offered, however long that takes. Raises it if it is an

@@ -131,7 +131,7 @@ class ClosedFiles:
             return False
         if (written := file.begin_close(is_new=new is not None, only_appends=bool(before and not renewed))) is None:
             return False
-        whole = None if new is None else file.whole()
+        whole = None if new is None or written.hole_end_bytes is not None else file.whole()
         if new is not None and whole is None:
             file.end_close()
             return False

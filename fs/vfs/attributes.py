@@ -21,17 +21,12 @@ from shoalfs.mds.client import permission
 log = logging.getLogger("shoal.fs.attributes")
 
 _POLL_S: Final = 0.1
-_YOUNG_BYTES_MAX: Final = 1 << 20
 
 
-async def _commit_young(file: FileData) -> None:
-    """Commit the first bytes of a file before a program gets its times. Git and other programs take a file for changed
-    if one of its times, including the ctime, differs after the close."""
-    try:
-        if file.size_bytes <= _YOUNG_BYTES_MAX:
-            await file.flush(durable=False)
-    except ShoalError:
-        log.debug("inode %d: commit before a stat failed", file.ino)  # writers get the error
+def _only_size(request: m.SetAttr) -> int | None:
+    """The size, if the request sets nothing else."""
+    has_more = (request.mode, request.uid, request.gid, request.atime_ns) != (None,) * 4
+    return None if has_more or request.mtime_ns not in (None, m.NOW) else request.size_bytes
 
 
 class Attributes:
@@ -52,8 +47,6 @@ class Attributes:
 
     async def getattr(self, ino: InodeId) -> m.Inode:
         file = self._file_table.find(ino)
-        if file is not None and file.committed_inode.data_version == 1 and ino not in self._pending:
-            await _commit_young(file)
         if file is not None and (closed := await self._pending.closing.closed_attributes(file)) is not None:
             return closed
         return self.seen(await self._metadata.getattr(ino))
@@ -118,6 +111,10 @@ class Attributes:
             await self._check_empty_chown(request)
         if request.atime_ns is not None and self.access_times is not None:
             self.access_times.set_by_hand(request.ino)
+        if handle is not None and self._handles.has(handle) and (size_bytes := _only_size(request)) is not None:
+            opened = self._handles.file(handle)
+            if await self._pending.sizes.truncate(opened, size_bytes):
+                return opened.file.inode
         changed = self._pending.set_file_attributes(request)
         if changed is not None:
             return changed

@@ -8,6 +8,7 @@ from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.extent_map import Hole
 from shoalfs.fs.meta.open_handles import FileHandle, OpenHandles
+from shoalfs.fs.pending.changes import LocalSizes
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode, Storage
 
@@ -18,7 +19,7 @@ _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
 class FileRanges:
     """``usage`` returns the space of a file's pool. ``look`` requests the attributes of a file, so that writes of other
     clients are committed and known. The kernel does that before a read, but not before these calls. ``mapped`` None:
-    this client has no kernel."""
+    this client has no kernel. ``sizes`` None: the leader changes all sizes."""
 
     def __init__(
         self,
@@ -26,7 +27,9 @@ class FileRanges:
         usage: Callable[[InodeId], Awaitable[FsStat]],
         look: Callable[[InodeId], Awaitable[Inode]],
         mapped: MappedPages | None = None,
+        sizes: LocalSizes | None = None,
     ) -> None:
+        self._sizes = sizes
         self._handles = handles
         self._usage = usage
         self._look = look
@@ -39,6 +42,9 @@ class FileRanges:
         if mode & ~_KNOWN:
             raise PosixError(errno.EOPNOTSUPP)
         if not mode & _HOLE:
+            end_bytes = offset_bytes + length_bytes
+            if self._sizes and await self._sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
+                return
             usage = await self._usage(handle.file.ino)
             if usage.capacity_bytes and length_bytes > usage.free_bytes:
                 raise PosixError(errno.ENOSPC)

@@ -190,7 +190,7 @@ class FileWrites:
                     file.refresh(known)
                 landed = file.size_bytes
                 is_reserved = self._pending.credits.is_reserved(file, landed + len(data), len(data))
-                if is_reserved and not handle.lost and file.append_in_memory(data):
+                if is_reserved and not handle.lost and file.append_in_memory(data, is_new=ino in self._pending):
                     self._pending.written(ino)
                     return landed
         if is_sync:

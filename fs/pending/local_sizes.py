@@ -1,0 +1,71 @@
+"""LocalSizes: changes the size of an open file in memory, under the conditions of a write (`fs/data/last_hole.py`)."""
+
+import stat
+from collections.abc import Awaitable, Callable
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.pending.credits import Credits
+from shoalfs.fs.pending.local_create import LocalCreates
+
+
+class LocalSizes:
+    """Each method returns False if the leader has to make the change. Those that wait raise ShoalError."""
+
+    def __init__(
+        self,
+        core: Core,
+        room: Credits,
+        creates: LocalCreates,
+        before_write: Callable[[InodeId], Awaitable[None]],
+        *,
+        is_enabled: bool,
+    ) -> None:
+        self._core = core
+        self._room = room
+        self._creates = creates
+        self._before_write = before_write
+        self._is_enabled = is_enabled
+
+    async def truncate(self, handle: FileHandle, size_bytes: int) -> bool:
+        """As ftruncate(2)."""
+        return await self._prepare(handle) and self.resize(handle.file, size_bytes)
+
+    async def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
+        """As fallocate(2), for a range whose write would have a reservation."""
+        file = handle.file
+        if end_bytes > FILE_SIZE_BYTES_MAX or not await self._prepare(handle):
+            return False
+        if not self._room.is_reserved(file, end_bytes, length_bytes):
+            return False
+        return self._is_current(file) and self.resize(file, max(file.size_bytes, 0 if keeps_size else end_bytes))
+
+    def resize(self, file: FileData, size_bytes: int) -> bool:
+        """The file must not be a pending one that steps have changed."""
+        if not self._is_current(file) or not file.resize_in_memory(size_bytes):
+            return False
+        self._creates.written(file.ino)
+        self._core.handles.invalidator.invalidate((file.ino,))
+        return True
+
+    async def _prepare(self, handle: FileHandle) -> bool:
+        if handle.sync or not handle.write or not self._is_current(handle.file):
+            return False
+        await self._before_write(handle.file.ino)
+        handle.check_locks()
+        return True
+
+    def _is_current(self, file: FileData) -> bool:
+        """Whether this mount alone changes the file, knows its size, and is certain that the leader will take the
+        commit. Only the leader takes privileges away."""
+        core, session = self._core, self._core.session
+        if not (self._is_enabled and session.room.takes_promises) or session.room.is_store_full or session.has_doubtful:
+            return False
+        core.handles.end_gathering()
+        known = core.metadata.known(file.ino) if core.metadata.has_write_lease(file.ino) else None
+        if known is None or known.data_version != file.committed_inode.data_version:
+            return False
+        return not (known.mode & (stat.S_ISUID | stat.S_ISGID) or known.xattr_bytes or known.is_sealed)
