@@ -364,7 +364,7 @@ class FileData(FileView):
         contents = self._contents
         is_idle = self._lock.value and not (self.kept.pauses or self.backlog or self._lost or self._refused)
         is_known = contents.is_inline and (contents.inline is not None or self._committer.truncation)
-        if not (self.kept and is_idle and is_known) or self._hole.cost_bytes:
+        if not (self.kept and is_idle and is_known) or self._hole.end_bytes:
             return None
         if self.size_bytes > contents.inode.inline_bytes_max:
             return None

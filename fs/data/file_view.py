@@ -7,7 +7,6 @@ appended bytes, the committed extents or inline bytes, zeros. Nothing beyond the
 import msgspec
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer
@@ -22,7 +21,7 @@ class FileView:
     """:class:`~shoalfs.fs.data.file_data.FileData` adds the calls that read, change and commit the bytes."""
 
     def __init__(self, contents: CommittedState, backlog: Backlog, committer: Committer) -> None:
-        self.ino: InodeId = contents.inode.ino
+        self.ino = contents.inode.ino
         self.backlog = backlog
         self._contents = contents
         self._committer = committer

@@ -141,9 +141,9 @@ class PendingChanges:
         closers = (queue, self._closes, self._failed, self._native, self.late)
         self.closing: Closing = Closing(core, modes, closers, self._creates, self._data_steps, self.commit)
         self.credits = Credits(core, queue)
-        self.sizes = LocalSizes(core, self.credits, self._creates, self.before_write, is_enabled=modes.returns_early)
+        self.sizes = LocalSizes(core, queue, self.credits, self._creates, is_enabled=modes.returns_early)
         self.begin_unlinks = self._names.begin_unlinks
-        self.remove_now, self.set_xattr = self._names.remove_now, self._names.set_xattr
+        self.remove_now = self._names.remove_now
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
         self._recalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
@@ -197,23 +197,26 @@ class PendingChanges:
             return None
         if isinstance(request, (m.Unlink, m.Rmdir)):
             inode = await self._names.remove(request)
+        elif isinstance(request, m.Link):
+            self.closing.place(request.ino)
+            inode = await self._names.link(request)
         else:
-            inode = await (self._names.link(request) if isinstance(request, m.Link) else self._names.make(request))
+            inode = await self._names.make(request)
         if inode is not None:
             self._records.applied(op, m.Unlinked(inode) if op in (m.Op.UNLINK, m.Op.RMDIR) else m.Entry(inode))
         return inode
 
     async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | InodeId | None:
         """A number: that pending file will be created under the new name. None: the leader has to rename.
-        ``sync_source`` makes durable what was written to the source; it is called unless that is a pending file that
-        gets a free name."""
+        ``sync_source`` makes durable what was written to the source; it is called unless that is a pending file,
+        which the queue creates before the rename."""
         if self._records.was_applied(m.Op.RENAME):
             return None
         if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
             return pending
         renamed, source = None, self._core.cache.name(request.parent, request.name)
-        if source in self._queue.files:
-            renamed = await self._names.rename(request, is_synced=False)
+        if isinstance(source, int) and source in self._queue.files:
+            renamed = await self._names.rename(request, is_synced=False, is_whole=self.closing.place(source))
         if renamed is None:
             await sync_source()
             if isinstance(source, int):
@@ -230,13 +233,18 @@ class PendingChanges:
         await self._closes.wait_for(request.ino)
         return await self._names.set_attributes(request)
 
+    async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
+        return await self._names.set_xattr(request, is_whole=request.is_plain and self.closing.place(request.ino))
+
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For a pending file, which is committed with them."""
         file = self._core.files.find(request.ino)
         if file is None:
             return None
         if (changed := self._creates.set_attributes(request, file.committed_inode)) is None:
-            if not self._closes.has_all_of(file) or self._records.was_applied(m.Op.SETATTR):
+            if request.size_bytes is not None or self._records.was_applied(m.Op.SETATTR):
+                return None
+            if not (self._closes.has_all_of(file) or self.closing.place(file.ino)):
                 return None
             if (now := self._names.set_closed_attributes(request, file.inode)) is None:
                 return None

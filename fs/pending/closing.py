@@ -6,6 +6,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -102,6 +103,19 @@ class Closing:
         if file.ino not in self._queue.files:
             file.shown()  # programs may get these times while the commit is on its way
         return self._closes.add(file)
+
+    def place(self, ino: InodeId) -> bool:
+        """A step is to change this file. If it is pending, it enters the queue first, as if a duplicate of its
+        descriptor were closed. Returns whether the queue then creates it with all that was written."""
+        new, files = self._queue.files.get(ino), self._core.files
+        if new is None or new.has_claim or not self._modes.takes_steps:
+            return False
+        if ino in files.plain.dirty:
+            return True
+        self._core.handles.end_gathering()
+        if (file := files.find(ino)) is None:
+            return False
+        return self._closes.has_all_of(file) or (self._closes.room > 0 and not self._late.files and self._enqueue(file))
 
     async def release(self, file: FileData) -> None:
         """A handle is released, so no error can be returned any more. What was written through a shared mapping after

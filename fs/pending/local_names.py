@@ -4,8 +4,8 @@ A call becomes a step (`fs/pending/change_queue.py`) if this mount holds all tha
 client can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where
 its names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these,
 after the steps before them. So it does for a file that has uncommitted bytes, and for a rename or link of one that is
-open here. But a pending file that is closed gets attributes and names by steps behind its close, as long as it keeps a
-name and replaces nothing. An open one can be removed.
+open here. But a pending file gets attributes and names by steps behind its place in the queue, as long as it keeps a
+name. An open one can be removed.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the queue it
 does not wait.
@@ -115,10 +115,9 @@ class LocalNames:
         """Files that the native extension has created, and that were closed there, with their numbers, bytes and times.
         Returns the first ones; the next has to become a pending file, whose commit may be refused and repeated."""
         cache, queue = self._cache, self._queue
-        if (
-            not (self._directories.takes_steps and self._session.takes_steps and self._entries.has_room)
-            or cache.has_quotas
-        ):
+        if not (self._directories.takes_steps and self._session.takes_steps and self._entries.has_room):
+            return []
+        if cache.has_quotas and not self._session.room.takes_promises:
             return []
         files: list[m.Inode] = []
         parents: dict[InodeId, m.Inode] = {}
@@ -232,10 +231,10 @@ class LocalNames:
         self._commits.offer_empty(self._queue.add_entry(ino))
         return True
 
-    async def rename(self, request: m.Rename, *, is_synced: bool) -> m.Renamed | None:
+    async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
         """Only the leader moves a directory to another parent, because only it can find loops; and a file if there
         are quotas, because only it knows whether the file fits. ``is_synced``: what was written to the source is
-        durable; if not, it has to be a pending file."""
+        durable; if not, it has to be a pending file. ``is_whole``: the queue creates that with all its bytes."""
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
@@ -254,7 +253,7 @@ class LocalNames:
         replaced = None
         if self._cache.name(*new) is not None:
             replaced = self._held_at(new)
-            if replaced is None or request.flags or not self._may_replace(moved, replaced):
+            if replaced is None or request.flags or not self._may_replace(moved, replaced, is_whole=is_whole):
                 return None
         if (allowed := self._view.allowed(request)) is None:
             return None
@@ -264,10 +263,10 @@ class LocalNames:
         self.add(step, changed, {old: None, new: moved.ino})
         return m.Renamed(changed[0], None if replaced is None else changed[1])
 
-    def _may_replace(self, moved: m.Inode, replaced: m.Inode) -> bool:
-        """Not by a pending file: the step would have to know its content."""
+    def _may_replace(self, moved: m.Inode, replaced: m.Inode, *, is_whole: bool) -> bool:
+        """After a crash the name must lead to all old bytes, or to all new ones."""
         is_plain = not (moved.is_dir or replaced.is_dir or moved.ino == replaced.ino)
-        return is_plain and moved.ino not in self._queue.files and replaced.ino not in self._queue.files
+        return is_plain and (is_whole or moved.ino not in self._queue.files) and replaced.ino not in self._queue.files
 
     def _has_leases(self, name: Name) -> bool:
         """Whether :meth:`_lease` has nothing to do for this name."""
@@ -326,8 +325,8 @@ class LocalNames:
         self.add(step_of(m.Op.SETATTR, allowed, request.ino, at_ns), (changed,), {})
         return changed
 
-    async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
-        """The file with the attribute."""
+    async def set_xattr(self, request: m.SetXattr, *, is_whole: bool) -> m.Inode | None:
+        """The file with the attribute. ``is_whole``: as in :meth:`rename`."""
         if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
             return None
         if self._core.records.was_applied(m.Op.SETXATTR):
@@ -335,7 +334,8 @@ class LocalNames:
         known = self._cache.inode(request.ino)
         if known is not None and not self._xattrs.can_predict(self._queue.shown(known), request):
             return None  # its lease would be of no use
-        inode = self._held(request.ino, or_open=True) if await self._lease_inode(request.ino) else None
+        is_leased = await self._lease_inode(request.ino)
+        inode = self._held(request.ino, or_pending=is_whole, or_open=True) if is_leased else None
         if (
             inode is None
             or not self._xattrs.can_predict(inode, request)
@@ -369,7 +369,7 @@ class LocalNames:
 
     def _held(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
         """The inode as the steps so far have left it, if another step may change it. The size of a directory is without
-        its pending files. ``or_pending``: the step changes only its names."""
+        its pending files. ``or_pending``: the step does not depend on its content."""
         self._native.take(ino)
         return self._changeable(ino, or_pending=or_pending, or_open=or_open)
 

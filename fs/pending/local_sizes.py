@@ -1,62 +1,59 @@
 """LocalSizes: changes the size of an open file in memory, under the conditions of a write (`fs/data/last_hole.py`)."""
 
 import stat
-from collections.abc import Awaitable, Callable
 
-from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.credits import Credits
 from shoalfs.fs.pending.local_create import LocalCreates
 
 
 class LocalSizes:
-    """Each method returns False if the leader has to make the change. Those that wait raise ShoalError."""
+    """Each method returns False if the leader has to make the change."""
 
     def __init__(
         self,
         core: Core,
+        queue: ChangeQueue,
         room: Credits,
         creates: LocalCreates,
-        before_write: Callable[[InodeId], Awaitable[None]],
         *,
         is_enabled: bool,
     ) -> None:
         self._core = core
         self._room = room
         self._creates = creates
-        self._before_write = before_write
+        self._queue = queue
         self._is_enabled = is_enabled
 
-    async def truncate(self, handle: FileHandle, size_bytes: int) -> bool:
+    def truncate(self, handle: FileHandle, size_bytes: int) -> bool:
         """As ftruncate(2)."""
-        return await self._prepare(handle) and self.resize(handle.file, size_bytes)
+        return self._may_change(handle) and self.resize(handle.file, size_bytes)
 
-    async def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
+    def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
         """As fallocate(2), for a range whose write would have a reservation."""
+        self._core.handles.end_gathering()
         file = handle.file
-        if end_bytes > FILE_SIZE_BYTES_MAX or not await self._prepare(handle):
+        if end_bytes > FILE_SIZE_BYTES_MAX or not self._room.is_reserved(file, end_bytes, length_bytes):
             return False
-        if not self._room.is_reserved(file, end_bytes, length_bytes):
-            return False
-        return self._is_current(file) and self.resize(file, max(file.size_bytes, 0 if keeps_size else end_bytes))
+        return self.truncate(handle, max(file.size_bytes, 0 if keeps_size else end_bytes))
 
     def resize(self, file: FileData, size_bytes: int) -> bool:
-        """The file must not be a pending one that steps have changed."""
+        if file.ino in self._queue.files and file.ino in self._queue:
+            return False  # the steps behind its creation would set the times back
         if not self._is_current(file) or not file.resize_in_memory(size_bytes):
             return False
         self._creates.written(file.ino)
         self._core.handles.invalidator.invalidate((file.ino,))
         return True
 
-    async def _prepare(self, handle: FileHandle) -> bool:
-        if handle.sync or not handle.write or not self._is_current(handle.file):
-            return False
-        await self._before_write(handle.file.ino)
+    def _may_change(self, handle: FileHandle) -> bool:
+        """Raises PosixError(EIO) if a lost lock has fenced the handle."""
         handle.check_locks()
-        return True
+        return handle.write and not handle.sync
 
     def _is_current(self, file: FileData) -> bool:
         """Whether this mount alone changes the file, knows its size, and is certain that the leader will take the

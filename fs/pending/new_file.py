@@ -21,7 +21,7 @@ from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
 _SPECIAL: Final = stat.S_ISUID | stat.S_ISGID
 _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN})
 """The leader refuses a change for now. All other errors are final."""
-_BY_NAMES: Final = ("nlink", "parent")
+_BY_ANY_STEP: Final = ("nlink", "parent", "xattr_bytes")
 _BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
 
 
@@ -84,7 +84,7 @@ class NewFile:
 
     def with_steps(self, inode: m.Inode, stepped: m.Inode) -> m.Inode:
         """``inode`` with what the steps behind its entry have changed, which is never its content."""
-        fields = _BY_NAMES + _BY_SETATTR if self.has_setattr else _BY_NAMES
+        fields = _BY_ANY_STEP + _BY_SETATTR if self.has_setattr else _BY_ANY_STEP
         changed = {name: getattr(stepped, name) for name in fields}
         return msgspec.structs.replace(inode, ctime_ns=max(inode.ctime_ns, stepped.ctime_ns), **changed)
 

@@ -113,7 +113,7 @@ class Attributes:
             self.access_times.set_by_hand(request.ino)
         if handle is not None and self._handles.has(handle) and (size_bytes := _only_size(request)) is not None:
             opened = self._handles.file(handle)
-            if await self._pending.sizes.truncate(opened, size_bytes):
+            if self._pending.sizes.truncate(opened, size_bytes):
                 return opened.file.inode
         changed = self._pending.set_file_attributes(request)
         if changed is not None:

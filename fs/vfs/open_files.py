@@ -163,9 +163,8 @@ class OpenFiles:
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
         """For O_TRUNC. A small file is then replaced by one command, when its new bytes are committed."""
         ino, inode, session = file.ino, file.committed_inode, self._session
-        is_new = ino in self._pending and ino not in self._pending.stepped
-        if is_new and flags & os.O_ACCMODE and not flags & os.O_DSYNC and self._pending.sizes.resize(file, 0):
-            return
+        if flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_DSYNC) and self._pending.sizes.resize(file, 0):
+            return  # no committed byte is cut off
         may_wait = session.takes_shared_writes and session.takes_steps and inode.storage is m.Storage.INLINE
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
         may_wait = may_wait and not session.room.is_store_full  # it refuses to change what a snapshot has

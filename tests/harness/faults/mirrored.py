@@ -2,6 +2,7 @@
 
 import fcntl
 import itertools
+import mmap
 import os
 import random
 import zlib
@@ -38,6 +39,13 @@ def _tree(root: Path) -> dict[str, tuple]:
     return {f"{path.parent.name}/{path.name}": _look(path) for name in "xy" for path in (root / name).iterdir()}
 
 
+def _store(fd: int, data: bytes) -> None:
+    """Through a mapping, at the end of the file."""
+    if (size := os.fstat(fd).st_size) and not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND:
+        with mmap.mmap(fd, size) as view:
+            view[-len(data) :] = data[:size]
+
+
 def _session(chance: Chance, path: Path, other: Path) -> Iterator[object]:
     """Opens the file, and yields after each call on it."""
     with open(os.open(path, os.O_RDWR | os.O_CREAT | chance.pick(FLAGS), 0o644), "r+b", buffering=0) as file:
@@ -47,6 +55,12 @@ def _session(chance: Chance, path: Path, other: Path) -> Iterator[object]:
             "seek": file.seek,
             "read": lambda size: zlib.crc32(os.pread(fd, size, 0)),
             "truncate": file.truncate,
+            "cut": lambda _: file.truncate(chance.choice((0, file.tell()))),
+            "allocate": lambda size: (os.posix_fallocate(fd, file.tell(), size), os.utime(fd)),
+            "store": lambda size: (_store(fd, chance.randbytes(size)), os.utime(fd)),
+            "touch": lambda _: os.utime(fd),
+            "link": lambda _: os.link(path, other),
+            "unlink": lambda _: os.unlink(path),
             "stat": lambda _: _status(os.fstat(fd)),
             "utime": lambda _: os.utime(fd, ns=(1, chance.randrange(SET_NS_MAX))),
             "chmod": lambda _: os.chmod(fd, 0o600 | chance.randrange(0o100)),

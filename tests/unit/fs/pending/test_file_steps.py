@@ -98,12 +98,14 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
     await opens_are(cluster, one, 0)
 
 
-@pytest.mark.parametrize("why", ["too long", "quotas", "an older leader", "many files", "many bytes"])
+@pytest.mark.parametrize("why", ["too long", "quotas of 0.5.0", "an older leader", "many files", "many bytes"])
 async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  # noqa: F811
     one, top = mount
     assert taken(one, top, b"first") in one.queue
     data = bytes(INLINE_BYTES_DEFAULT + (why == "too long"))
-    one.cache.has_quotas = why == "quotas"
+    if why == "quotas of 0.5.0":
+        one.cache.has_quotas = True
+        one.session.room = m.Room()
     one.session.takes_steps = why != "an older leader"
     if why.startswith("many"):
         monkeypatch.setattr(change_queue, "FILE_STEPS_MAX" if why == "many files" else "FILE_STEPS_BYTES_MAX", 1)

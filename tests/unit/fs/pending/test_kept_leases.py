@@ -256,5 +256,5 @@ async def test_a_file_with_chunks_replaces_another_by_a_step(mounts, monkeypatch
         sent = counted(one)
         await one.write_file(b"next", LARGE)
         await one.vfs.rename(ROOT, ROOT_INODE, b"next", ROOT_INODE, b"f", 0)
-        assert (changes(sent), one.pending.counts.steps) == ([m.Op.STEPS], 1)
+        assert (changes(sent), one.pending.counts.steps) == ([], 1)
         assert await two.read_file(b"f") == LARGE

@@ -39,9 +39,9 @@ def several(one, top, count=3, prefix=b"f"):
 
 @pytest.fixture
 def inline(mount, monkeypatch, is_inline):
-    """Under a quota, files that fit into their inodes are plain, too."""
+    """When the queue has no room for their steps, files that fit into their inodes are plain, too."""
     if is_inline:
-        mount[0].cache.has_quotas = True
+        monkeypatch.setattr("shoalfs.fs.pending.change_queue.ChangeQueue.has_room_for_files", False)
         monkeypatch.setitem(globals(), "LARGE", b"a few bytes ")
     return is_inline
 

@@ -49,7 +49,7 @@ async def both_have_it_open(one, two, size=0):
 
 
 async def test_who_writes_alone_does_not_commit_each_write(cluster):
-    """But once before the first stat, and at the close, after which the file has the times that stat told last."""
+    """Only at the close, after which the file has the times that stat told last."""
     async with cluster.client() as one:
         await leased(one)
         sent = counted(one)
@@ -59,8 +59,9 @@ async def test_who_writes_alone_does_not_commit_each_write(cluster):
             inode = one.vfs.attributes.view(await one.vfs.attributes.getattr(one.handles.file(number).file.ino))
             assert inode.size_bytes == at + 1
         await one.close(number)
-        changes = [m.Op.CREATE, m.Op.COMMIT_INLINE, m.Op.COMMIT_INLINE]
-        assert [what for what in sent if what != "mds.renew"] == changes
+        assert [what for what in sent if what != "mds.renew"] == [m.Op.CREATE, m.Op.COMMIT_INLINE]
+        stored = (await one.session.read(m.GETATTR, m.GetAttr(inode.ino))).body.inode
+        assert (stored.mtime_ns, stored.ctime_ns) == (inode.mtime_ns, inode.ctime_ns)
 
 
 @pytest.mark.parametrize("size", [0, 100_000], ids=["inline", "chunks"])
