@@ -23,7 +23,7 @@ READERS = 6
 RECORD_BYTES = 24  # so records cross pages
 CHANGES_MIN = 3
 HANG_S = 60
-# Linux marks attributes as valid before it stores them, and stat(2) takes no lock (docs/internals/leases.md, "Limits").
+# Linux marks attributes as valid before it stores them, and stat(2) takes no lock (docs/reference/posix.md).
 # On some processors a poller hits that once in 2,000 changes. The next stat is right unless an interrupt holds up the
 # store, whereas a reply that was installed late stays.
 TORN_STATS_FREE = 2

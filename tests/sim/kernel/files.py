@@ -1,7 +1,7 @@
 """Reads and writes of the simulated kernel, after Linux's fs/fuse/file.c and mm/filemap.c, without write-back caching.
 
 Finding a page, checking the size and copying are one step here, unless a thread that the mount tracks has filled the
-page itself: see "Limits" in docs/internals/leases.md.
+page itself: see the exceptions in docs/reference/posix.md.
 """
 
 import os

@@ -406,12 +406,12 @@ class RaceWorld(FileWorld):
             await kernel.chmod(ino or self._path, values["mode"])
 
     async def _chmod_growing(self, kernel: Kernel) -> None:
-        """Not by threads that the mount cannot track: see "Limits" in docs/internals/leases.md."""
+        """Not by threads that the mount cannot track: see the exceptions in docs/reference/posix.md."""
         if self._machine.shows_threads:
             await self._chmod(kernel)
 
     async def _reclaim(self, kernel: Kernel) -> None:
-        """On an old kernel not just after a change of its own: see "Limits" in docs/internals/leases.md."""
+        """On an old kernel not just after a change of its own: see the exceptions in docs/reference/posix.md."""
         if self._machine.is_recent or trio.current_time() > self._changed_at.get(kernel, -math.inf) + _SETTLED_S:
             kernel.reclaim()
 
