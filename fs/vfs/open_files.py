@@ -232,9 +232,8 @@ class OpenFiles:
     async def unlinked_here(self, who: m.Credentials, parent: InodeId, name: bytes) -> AsyncIterator[None]:
         """Encloses the removal of a name. If the inode behind it is open here, that is reported to the leader first,
         which recalls nothing from the session that sends the mutation."""
-        if self._handles.has_unregistered():
-            await self._metadata.lookup(who, parent, name)
-        ino = self._cache.name(parent, name)
+        found = await self._metadata.lookup(who, parent, name) if self._handles.has_unregistered() else None
+        ino = self._cache.name(parent, name) if found is None else found.ino  # a shared directory caches few names
         if not isinstance(ino, int):
             yield  # it is checked afterwards; the leader does not remove the inode so soon
             return

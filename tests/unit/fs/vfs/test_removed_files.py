@@ -128,3 +128,18 @@ async def gone(client, ino):
     except Exception:
         return True
     return False
+
+
+async def test_an_open_file_is_reported_before_its_removal_even_if_its_name_is_not_cached(cluster, monkeypatch):
+    """Afterwards is too late if the mount is slow, or its process is replaced."""
+    async with cluster.client() as one:
+        await ready(one)
+        ino = await one.write_file(b"f", b"small")
+        await closed(one)
+        await one.vfs.attributes.getattr(ino)
+        await one.open(b"f", os.O_RDONLY)
+        assert ino not in one.handles.registered
+        one.cache.drop(directories=(ROOT_INODE,))
+        monkeypatch.setattr(type(one.cache), "learn_name", lambda *_: None)  # as in a shared directory
+        async with one.vfs.files.unlinked_here(ROOT, ROOT_INODE, b"f"):
+            assert ino in one.handles.registered
