@@ -28,7 +28,7 @@ from shoalfs.fs.meta.given_pages import Copy, GivenPages
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.mds.messages import Extent
+from shoalfs.mds.messages import Extent, Storage
 
 log = logging.getLogger("shoal.fs.page_stores")
 
@@ -114,14 +114,28 @@ class PageStores:
             elif tenure is None:
                 if mask.count(b"\xff\0") < _FEW_RUNS or leasing.has_waited():
                     break
-                await trio.sleep(_RETRY_S)
+                if _is_sparse_inline(file):
+                    await self._leave_inode(handle, leasing, start, pages, mask)
+                else:
+                    await trio.sleep(_RETRY_S)
             elif present is not None and (present.tenure == tenure or present.foreign_changes == file.foreign_changes):
                 return await self._write_whole(given, start, pages, merged(present.data, pages, mask))
             else:
                 before = file.foreign_changes
                 present = _Present(await file.read(start, len(pages)), tenure, before)
         assert mask is not None
-        return await self._write_runs(handle, given, start, pages, mask)
+        self._files.counters["pages_written_in_runs"] += 1
+        await self._write_runs(handle, start, pages, mask)
+        given.note_bytes(start, pages)
+        return given.outdate(start, end)
+
+    async def _leave_inode(self, handle: FileHandle, leasing: _Leasing, start: int, pages: Buffer, mask: bytes) -> None:
+        """The leader leases ranges only of a file with extents. The commit of one run gives it some."""
+        async with leasing.lock:
+            if _is_sparse_inline(handle.file):
+                await self._write_runs(handle, start, pages, mask[: mask.index(b"\xff\0") + 1])
+                self._metadata.contended.discard(handle.file.ino)
+                leasing.refused_s = None
 
     async def _lease(self, file: FileData, leasing: _Leasing, start: int, end: int) -> object:
         """Request the lease, and wait until the file takes a write at once. Returns as :meth:`_tenure`."""
@@ -166,9 +180,8 @@ class PageStores:
         if data != pages or given.file.foreign_changes != before:
             given.outdate(start, start + len(pages))
 
-    async def _write_runs(self, handle: FileHandle, given: GivenPages, start: int, pages: Buffer, mask: bytes) -> None:
-        file = given.file
-        self._files.counters["pages_written_in_runs"] += 1
+    async def _write_runs(self, handle: FileHandle, start: int, pages: Buffer, mask: bytes) -> None:
+        file = handle.file
         with file.kept.paused():
             await self._leases.give_up(file.ino)
             dropped = file.dropped
@@ -177,8 +190,6 @@ class PageStores:
                 handle.check_locks()
                 await file.write(start + run.start(), pages[run.start() : run.end()], is_kept=False)
             await flush_own(file, dropped)
-        given.note_bytes(start, pages)
-        given.outdate(start, start + len(pages))
 
     async def _given_bytes(self, given: GivenPages, start: int, pages: Buffer) -> bytearray:
         """What the pages were given. Where that is not recorded, as after a takeover, each byte counts as stored."""
@@ -206,6 +217,12 @@ class PageStores:
             what = f"inode {file.ino}: stores to mapped bytes from {extent.offset_bytes} on are lost"
             log.error("%s: what the pages had before cannot be read: %s: run `shoal status`", what, error)
             raise PosixError(errno.EIO, str(error)) from error
+
+
+def _is_sparse_inline(file: FileData) -> bool:
+    """Whether it is too large for its inode, and has had no write since it got that size."""
+    inode = file.committed_inode
+    return inode.storage is Storage.INLINE and inode.size_bytes > inode.inline_bytes_max
 
 
 async def flush_own(file: FileData, dropped: PosixError | None, *, durable: bool = False) -> None:

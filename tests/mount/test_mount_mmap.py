@@ -117,3 +117,4 @@ def test_mounts_that_fill_their_own_rows_of_one_array_keep_all_rows(mnt: Path, t
             with ThreadPoolExecutor() as pool:
                 list(pool.map(os.fsync, (first.fileno(), second.fileno())))
     assert (mnt / "array").read_bytes() == (there / "array").read_bytes() == b"h" * header + tokens
+    assert (mnt / "array").stat().st_blocks * 512 > len(tokens) // 2, "whole pages, not an extent for each token"
