@@ -184,6 +184,8 @@ class PageStores:
         file = handle.file
         with file.kept.paused():
             await self._leases.give_up(file.ino)
+            if start + len(mask) > file.size_bytes:  # after a takeover, that may be the size at the open
+                await self._attributes.getattr(file.ino)
             dropped = file.dropped
             for run in _RUN.finditer(mask, 0, max(0, file.size_bytes - start)):
                 await file.wait_room()
