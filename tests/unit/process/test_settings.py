@@ -30,7 +30,7 @@ def test_marked_keys_are_taken_and_the_others_named(file, caplog):
     ("text", "why"),
     [
         ("[mds", "not valid TOML"),
-        ("a = " + "[" * 5000, "not valid TOML"),
+        ("a = " + "[" * 5000, "nested more than"),
         ("mds = 3", "mds: expected a table"),
         ('[log]\nlevel = "debug"\n[mds]\nscrub_period_ms = 1', "mds.scrub_period_ms"),
         ("[mds]\nscrub_period = 9000", "did you mean"),

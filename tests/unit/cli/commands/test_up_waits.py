@@ -38,7 +38,7 @@ async def test_a_target_that_is_down_is_waited_for_and_counted_out(autojump_cloc
 def test_only_a_mount_that_was_taken_off_is_ended(monkeypatch, found, lives):
     """A mount is silent while it waits for the servers that have just started. It holds the writes of programs."""
     monkeypatch.setattr(mountpoint, "condition", lambda _: found)
-    monkeypatch.setattr(up, "FLUSH_S", 0.0)
+    monkeypatch.setattr("shoalfs.host.unmounting.FLUSH_S", 0.0)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as mount:
         record = RunRecord("mount", "mount", processes.identity(mount.pid), "", "", "/mnt")
         assert (
