@@ -188,7 +188,8 @@ class Succession(Handover):
             handles.hold(ino)
         locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
-        self._restore_steps()
+        with self._records.together():  # the queue is removed from the records, and added again
+            self._restore_steps()
         self._restore_losses()
         handles.on_locks_lost = locks.lost
         if self.requests.is_lost:

@@ -393,6 +393,8 @@ class LocalNames:
     def add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""
         self._native.take_closed()  # they were closed before this call, so they enter the queue before it
+        if names:
+            self._handles.end_gathering()  # that may commit records, which must not part the step from its outcome
         self._queue.add(step, changed)
         self.made += 1
         for (directory, name), ino in names.items():

@@ -17,6 +17,7 @@ from shoalfs.base.errors import PosixError, SessionGone
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
+from shoalfs.fs.handover.records import Records
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.pending import closed_files, queue_sender
 from shoalfs.fs.vfs.connection import Cluster, connect
@@ -275,3 +276,32 @@ async def test_a_lost_lock_fences_the_writers_of_all_successors(process, lost):
                     with pytest.raises(PosixError, match="lock"):
                         await write(number, 0, b"old")
                 assert await other.read_file(b"data") == b"new"
+
+
+async def test_a_successor_that_is_killed_during_its_takeover_leaves_the_whole_queue(process, monkeypatch):
+    monkeypatch.setattr(queue_sender, "_PAUSE_S", 60.0)
+    async with process(ORDERED) as (held, vfs, _):
+        with held.requests.answering(10):
+            await vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)
+    write, recorded = Records.write, []
+
+    def count(records, changes):
+        write(records, changes)
+        recorded.append(len(list(records.under(b"step/"))))
+
+    monkeypatch.setattr(Records, "write", count)
+    async with process(ORDERED):
+        assert recorded == sorted(recorded, reverse=True)
+        assert (recorded[0], recorded[-1]) == (1, 0)
+
+
+async def test_a_successor_commits_sizes_and_bytes_in_their_order(process):
+    async with process(ORDERED) as (_, vfs, files):
+        inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        await vfs.files.write(number, 0, b"abcdef")
+        for size_bytes in (3, 50, 8):
+            await vfs.attributes.setattr(m.SetAttr(ROOT, inode.ino, size_bytes=size_bytes, by_handle=True), number)
+        await vfs.files.write(number, 5, b"x")
+        assert not files.find(inode.ino).committed_inode.size_bytes
+    async with process(ORDERED), process.cluster.client() as other:
+        assert await other.read_file(b"f") == b"abc\0\0x\0\0"
