@@ -265,3 +265,13 @@ async def test_read_gets_the_bytes_of_a_write_that_waits_for_its_lease(pair, mon
         go_on.set()
     assert (await one.fault())[200:203] == (OLD[200:203] if fails else b"new")
     assert not fails or one.file.ino in one.client.kernel.pages
+
+
+async def test_stores_beyond_an_outdated_size_are_kept_without_a_lease(pair, monkeypatch):
+    """After a takeover the kernel has the present size, and the mount that of the open."""
+    one, two = await opened(pair)
+    await two.pwrite(SIZE, bytes(PAGE))
+    monkeypatch.setattr(one.client.pending.ranges, "request", lambda *_: trio.lowlevel.checkpoint())
+    assert one.file.size_bytes == SIZE
+    await one.msync(b"x" * PAGE, SIZE)
+    assert await two.client.read_file(b"f") == OLD + b"x" * PAGE
