@@ -35,7 +35,10 @@ Dial = Callable[[], Awaitable[Link]]
 Open = Callable[[str, Dial, bytes], Awaitable[tuple[Connection, Link]]]
 """Dials this address, and exchanges hellos, with this token in its own. Raises ShoalError, UserError."""
 
+_Opened = tuple[Connection, Link, PathState | None]
+
 _HEAD_START_S: Final = 0.2  # of a path, before the next one is dialled beside it
+_HANDSHAKE_S: Final = 2.0  # then its path may have been cut, and another one is tried beside it
 _ASK_S: Final = 1.0
 _LOOK_S: Final = 0.2
 _LOOKS_PER_REPORT: Final = 5
@@ -78,7 +81,7 @@ class Router:
             return await opener(address, partial(self._carriers.dial, address), b"")
         server, token = self.server(address), secrets.token_bytes(TOKEN_BYTES)
         if only is None:
-            connection, link, only = await self._open_any(server, opener, token)
+            connection, link, only = await self._open_soonest(server, opener, token)
         else:
             connection, link = await opener(server.address, partial(server.dial, only), token)
         try:
@@ -109,11 +112,41 @@ class Router:
         self.changed = trio.Event()
 
     # --- the first connection ----------------------------------------------------------------------------------------
-    async def _open_any(
-        self, server: ServerPaths, opener: Open, token: bytes
-    ) -> tuple[Connection, Link, PathState | None]:
-        """An address may lead to another machine from here, so a failed handshake rules out only its path."""
+    async def _open_soonest(self, server: ServerPaths, opener: Open, token: bytes) -> _Opened:
+        """A slow handshake is not given up, because the server may only be busy."""
+        if len(server.hosts) < 2 and len(server.states) < 2:
+            return await self._open_any(server, opener, token, [])
         used: list[PathState | None] = []
+        opened: list[_Opened] = []
+        errors: list[ShoalError | UserError] = []
+
+        async def hedge() -> None:
+            await trio.sleep(_HANDSHAKE_S)
+            while not used:  # noqa: ASYNC110 - the dial has a timeout, and tries all paths itself
+                await trio.sleep(_HANDSHAKE_S)
+            if not set(server.states) <= set(used):
+                with suppress(ShoalError, UserError):  # the first attempt has its own error
+                    opened.append(await self._open_any(server, opener, token, [None, *used]))
+                    nursery.cancel_scope.cancel()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(hedge)
+                try:
+                    opened.append(await self._open_any(server, opener, token, used))
+                except (ShoalError, UserError) as error:
+                    errors.append(error)
+                nursery.cancel_scope.cancel()
+            if not opened:
+                raise errors[0]
+            return opened.pop(0)
+        finally:
+            for _, link, _ in opened:
+                link.close()
+
+    async def _open_any(self, server: ServerPaths, opener: Open, token: bytes, used: list[PathState | None]) -> _Opened:
+        """An address may lead to another machine from here, so a failed handshake rules out only its path.
+        ``used``: as in :meth:`_race`."""
         first: ShoalError | None = None
         while True:
             count = len(used)
@@ -167,7 +200,7 @@ class Router:
                     server.asked_at = trio.current_time()
                 await start_all()
             if not links:
-                raise errors[0]
+                raise errors[0] if errors else PeerUnreachable(f"{server.address}: no path is left to try")
             return links.pop(0)
         finally:
             for link in links:

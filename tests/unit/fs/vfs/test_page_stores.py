@@ -4,6 +4,7 @@ import errno
 import os
 from contextlib import asynccontextmanager, nullcontext
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -271,7 +272,7 @@ async def test_stores_beyond_an_outdated_size_are_kept_without_a_lease(pair, mon
     """After a takeover the kernel has the present size, and the mount that of the open."""
     one, two = await opened(pair)
     await two.pwrite(SIZE, bytes(PAGE))
-    monkeypatch.setattr(one.client.pending.ranges, "request", lambda *_: trio.lowlevel.checkpoint())
+    monkeypatch.setattr(one.client.pending.ranges, "request", AsyncMock())
     assert one.file.size_bytes == SIZE
     await one.msync(b"x" * PAGE, SIZE)
     assert await two.client.read_file(b"f") == OLD + b"x" * PAGE

@@ -2,7 +2,7 @@
 
 import ipaddress
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +20,7 @@ from shoalfs.transport.carriers.bare_link import socket_of
 from shoalfs.transport.carriers.local_ports import Path, Port, device_to_bind, paths_to
 from shoalfs.transport.rpc import path_state
 from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.path_state import PathState, soonest
 from shoalfs.transport.rpc.port_reports import troubles
 from shoalfs.transport.rpc.server import serve
@@ -129,6 +130,23 @@ async def test_unreachable_address_is_dialled_first_only_once(make_site):
             site.dialled.clear()
             (await site.network.router.dial(site.address)).close()
             assert site.dialled[0] == first
+
+
+async def test_handshake_that_a_cut_has_stopped_is_made_on_another_path(make_site, monkeypatch):
+    greet = Connection.greet
+
+    async def greet_unless_cut(connection, timeout_ms):
+        if socket_of(connection._link).getpeername()[0] == A:
+            with closing(connection._link):
+                await trio.sleep_forever()
+        return await greet(connection, timeout_ms)
+
+    monkeypatch.setattr(Connection, "greet", greet_unless_cut)
+    monkeypatch.setattr("shoalfs.transport.rpc.router._HANDSHAKE_S", 0.5)
+    async with make_site() as site:
+        site.known[A] = HOSTS
+        await site.call(ONCE)
+        assert site.asked == [B]
 
 
 async def test_server_without_proof_of_the_first_address_is_away(make_site):
