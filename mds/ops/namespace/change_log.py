@@ -67,6 +67,8 @@ def _index_names(txn: Txn, context: Context, state: LogState) -> LogState:
 
 
 def finish_writes(txn: Txn, context: Context, request: FinishWrites) -> Nothing:
+    if not all(0 <= number <= keys.U64_MAX for number in (request.session, *request.inos)):
+        raise BadMessage("the number of a session or an inode is out of range")
     for ino in request.inos:
         key = keys.unfinished(request.session, ino)
         write = records.UNFINISHED.load(txn, key)
