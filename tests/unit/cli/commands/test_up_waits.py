@@ -35,13 +35,12 @@ async def test_a_target_that_is_down_is_waited_for_and_counted_out(autojump_cloc
 @pytest.mark.parametrize(
     ("found", "lives"), [(Condition.SHOAL, True), (Condition.SILENT, True), (Condition.FREE, False)]
 )
-def test_only_a_mount_that_was_taken_off_is_ended(monkeypatch, found, lives):
+def test_only_a_mount_that_was_taken_off_is_ended(monkeypatch, tmp_path, found, lives):
     """A mount is silent while it waits for the servers that have just started. It holds the writes of programs."""
     monkeypatch.setattr(mountpoint, "condition", lambda _: found)
     monkeypatch.setattr("shoalfs.host.unmounting.FLUSH_S", 0.0)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as mount:
         record = RunRecord("mount", "mount", processes.identity(mount.pid), "", "", "/mnt")
-        assert (
-            up._is_mounted(SimpleNamespace(records=lambda: [record], session_files=lambda point: []), "/mnt") is lives
-        )
+        directory = SimpleNamespace(records=lambda: [record], session_files=lambda point: [tmp_path / "session"])
+        assert up._is_mounted(directory, "/mnt") is lives
         assert (mount.poll() is None) is lives
