@@ -82,6 +82,10 @@ class FileView:
         return bool(has_bytes or self._hole.cost_bytes or self._committer.truncation)
 
     @property
+    def has_uncommitted_hole(self) -> bool:
+        return bool(self._hole.end_bytes)
+
+    @property
     def has_full_window(self) -> bool:
         """Whether the dirty bytes of a whole chunk are complete."""
         return bool(self._dirty.full)

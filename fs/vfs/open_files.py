@@ -148,6 +148,8 @@ class OpenFiles:
     async def _prepare_pages(self, file: FileData, flags: int, *, keep: bool, is_open: bool) -> bool:
         """Returns whether the kernel may keep its pages. If they can be mapped for writing from now on, their extents
         must be known (`fs/meta/given_pages.py`)."""
+        if flags & os.O_ACCMODE == os.O_RDONLY and file.has_uncommitted_hole:
+            await file.flush(durable=False)  # SEEK_HOLE would, and `tar` fails if the ctime moves while it reads
         ino, mappings, before = file.ino, self._handles.mappings, file.foreign_changes
         if keep and flags & os.O_ACCMODE == os.O_RDWR and mappings.on_recorded is not None and ino not in self._given:
             keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
