@@ -199,6 +199,7 @@ async def test_two_mounts_in_one_directory_are_one_filesystem(tmp_path):
             client.queue.add_file = counted
         for seed in range(SEEDS):
             directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d%d" % seed, 0o755)).ino
+            await two.vfs.lookup(ROOT, ROOT_INODE, b"d%d" % seed)  # only so can a mount learn the number
             history = History(seed, [one, two], directory)
             try:
                 with trio.fail_after(120):
