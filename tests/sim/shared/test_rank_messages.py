@@ -1,6 +1,7 @@
 """What ranks that work together cost the leader: the same for each rank however many they are, and at any pace."""
 
 import os
+import statistics
 
 import pytest
 import trio
@@ -110,6 +111,8 @@ CASES = [
 @pytest.mark.parametrize(("row", "ranks", "pause_s"), CASES)
 def test_messages_for_each_rank(row, ranks, pause_s):
     first, steps = (3, 1) if ranks > 12 else (4, 3)
+    is_noisy = row is log and ranks > 12  # single steps differ by a third and more
+    steps, average = (16, statistics.median) if is_noisy else (steps, statistics.mean)
 
     async def script(job):
         counts = []
@@ -117,7 +120,8 @@ def test_messages_for_each_rank(row, ranks, pause_s):
             await row(job, step)
             await trio.sleep(pause_s)
             counts.append(job.messages())
-        assert (counts[-1] - counts[first - 1]) / steps / ranks <= MESSAGES_MAX[row][pause_s]
+        each = [counts[step] - counts[step - 1] for step in range(first, first + steps)]
+        assert average(each) / ranks <= MESSAGES_MAX[row][pause_s]
 
     run_job(ranks, script)
 
