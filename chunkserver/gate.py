@@ -27,7 +27,7 @@ from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT
 from shoalfs.mds.messages.grants import GET_CHUNK_RULES, ChunkRules, GetChunkRules
 from shoalfs.mds.messages.roster import REVOCATION_MS
-from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
+from shoalfs.transport.rpc.service import Call, Handler, Service
 
 log: Final = logging.getLogger("shoal.chunkserver.gate")
 
@@ -67,12 +67,7 @@ class Gate:
         self._is_wanted = trio.Event()
         self._next_answer = trio.Event()  # to a question that is not sent yet
         for method in [one for one in service.methods.values() if CLIENT in one.roles]:
-            prompt = service.prompts.get(method.number)
-            service.replace(
-                method,
-                partial(self._handle, method, service.handler(method)),
-                None if prompt is None else partial(self._prompt, method, prompt),
-            )
+            service.replace(method, partial(self._handle, method, service.handlers[method.number]))
         service.add(CHECK_READER, self._check_reader)  # for restricted clients too: it gives no bytes and no permit
 
     async def run(self) -> None:
@@ -143,15 +138,3 @@ class Gate:
                 self._service.counters["permits_refused"] += 1
                 raise NotAllowed(f"{method.name}: {name} is a restricted client, and has no permit for that")
         return await handler(call, request, payload)
-
-    def _prompt(
-        self,
-        method: AnyMethod,
-        prompt: Prompt[Any, Any],
-        call: Call,
-        request: Any,
-        payload: memoryview,
-        done: Done[Any],
-    ) -> bool:
-        name = call.connection.client_name
-        return (not name or self._allows(method, name, request)) and prompt(call, request, payload, done)

@@ -74,7 +74,7 @@ from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.mds.messages import CHUNKSERVER, SYNC_TARGET, Receipt, SyncTarget
-from shoalfs.transport.rpc.service import Call, Done, Service
+from shoalfs.transport.rpc.service import Call, Service
 
 _ID_MAX: Final = (1 << 64) - 1
 
@@ -89,10 +89,10 @@ class ChunkService:
         self._targets = targets
         self._forwarder = forwarder
         self.rpc = Service()
-        self.rpc.add(PUT, self._put, self._put_now)
+        self.rpc.add(PUT, self._put)
         self.rpc.add(PUT_CHAIN, self._put_chain)
         self.rpc.add(PUT_MANY, self._put_many)
-        self.rpc.add(GET, self._get, self._get_now)
+        self.rpc.add(GET, self._get)
         self.rpc.add(GET_MANY, self._get_many)
         self.rpc.add(LOCATE, self._locate)
         self.rpc.add(OPEN_SEGMENT, self._open_segment)
@@ -124,18 +124,6 @@ class ChunkService:
         """Whether the target's queue moves, however long it is."""
         targets = self._targets.living.values()
         return any(target.id == number and not (target.is_stalled or target.failed) for target in targets)
-
-    def _put_now(self, call: Call, request: PutChunk, payload: memoryview, done: Done[ChunkStored]) -> bool:
-        """A PUT that waits behind no other takes no task."""
-        _check_ids(request.chunk, request.ino, request.offset_bytes)
-        target = self._target(request.target)
-
-        def stored(result: Receipt | ShoalError) -> None:
-            done(result if isinstance(result, ShoalError) else ChunkStored(result, PUT_LARGE_BYTES_MAX))
-
-        if is_begun := target.begin_put(request, payload, stored):
-            target.jobs.note()
-        return is_begun
 
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
         self._wait_for_disk(call, request.target)
@@ -222,21 +210,12 @@ class ChunkService:
             is_promised=isinstance(request, PutChunk) and request.is_promised,
         )
 
-    def _get_now(self, call: Call, request: GetChunk, payload: memoryview, done: Done[ChunkRead]) -> bool:
-        """Send blocks that are in memory, without a task or a thread."""
-        _check_ids(request.chunk)
-        blocks = self._target(request.target).get_now(request.chunk, request.offset_bytes, request.length_bytes)
-        if blocks is None:
-            return False
-        done(_read_reply(blocks))
-        return True
-
     async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
         _check_ids(request.chunk)
-        target, wanted = (
-            self._read_target(call, request.target),
-            (request.chunk, request.offset_bytes, request.length_bytes),
-        )
+        wanted = request.chunk, request.offset_bytes, request.length_bytes
+        if (cached := self._target(request.target).get_now(*wanted)) is not None:
+            return _read_reply(cached)
+        target = self._read_target(call, request.target)
         came = await target.joined.get(*wanted) if request.may_be_unverified and target.joined is not None else None
         if came is None:
             return _read_reply(await target.get(*wanted))

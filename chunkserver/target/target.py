@@ -51,7 +51,6 @@ from shoalfs.base.limits import (
     STALLED_BYTES_MAX,
 )
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
-from shoalfs.chunkserver.client.messages import PutChunk
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
@@ -63,7 +62,6 @@ from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
 from shoalfs.chunkserver.target.job_traffic import JobTraffic
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
-from shoalfs.chunkserver.target.lone_job import LoneJob, Result
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
 
@@ -138,7 +136,6 @@ class Target:
         self._stream = _Stream()
         self._small_thread = trio.CapacityLimiter(1)
         self._sync_threads = trio.CapacityLimiter(1)  # a sync must not wait behind reads
-        self._lone_put = LoneJob(self._sync_threads)
         self._look_threads = trio.CapacityLimiter(1)  # nor must the reports for heartbeats
         self._next_rounds: dict[int, _SyncRound] = {}  # segment -> the round that has not begun
         self._rounds: dict[int, _SyncRound] = {}  # those that have begun, and are not done
@@ -277,40 +274,6 @@ class Target:
         is_streamed = size_bytes >= DIRECT_BYTES_MIN and isinstance(self._store, ChunkStore)
         await self._write(lambda: {store()}, size_bytes, durable=durable, is_streamed=is_streamed)
         return self._receipt(chunk, chunk_hash, durable=durable)
-
-    def begin_put(self, put: PutChunk, data: Buffer, done: Callable[[Receipt | ShoalError], None]) -> bool:
-        """As :meth:`put` without a task, for a small durable chunk that finds the target idle. False: it is none."""
-        store = self._store
-        if not (put.durable and self._is_lone(len(data))) or self._stopped or store.given_up:
-            return False
-
-        def work() -> None:
-            with self._small_put_lock:
-                segment = store.put(
-                    chunk=put.chunk,
-                    ino=put.ino,
-                    offset_bytes=put.offset_bytes,
-                    data=[data],
-                    expected_hash=put.chunk_hash,
-                    fragment=put.fragment,
-                    is_promised=put.is_promised,
-                )
-            store.sync(segment)
-
-        def ended(result: Result) -> None:
-            self._held_bytes -= len(data)
-            try:
-                result.unwrap()
-                answer: Receipt | ShoalError = self._receipt(put.chunk, put.chunk_hash, durable=True)
-            except (OSError, IndexDamaged) as error:
-                answer = store.judge(error)
-            except ShoalError as error:
-                answer = error
-            done(answer)
-
-        if is_begun := self._lone_put.begin(work, ended):
-            self._held_bytes += len(data)
-        return is_begun
 
     def _is_lone(self, size_bytes: int) -> bool:
         """Whether one visit of a thread should write and sync so much."""
@@ -467,7 +430,6 @@ class Target:
                 self.native.withdraw()
             error = TargetDown(f"{self.path} is out of service: {late}")
             self._small_puts.abandon(error)
-            self._lone_put.abandon(error)
             _fail_rounds(self._next_rounds, error)
             _fail_rounds(self._rounds, error)
             for scope in self._waiting:
@@ -481,7 +443,6 @@ class Target:
         await self._wait_idle()
         try:
             if self._watch.late:
-                self._lone_put.abandon(TargetDown(f"{self.path} is being closed"))
                 raise TargetDown(self._watch.late)
             await in_time(self._watch, "it cannot be closed", self._store.close)
         except TargetDown as error:

@@ -25,7 +25,7 @@ from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.encoding import Pieces
 from shoalfs.fs.chunks.write_load import Owed
 from shoalfs.mds.messages import Receipt, Target
-from shoalfs.transport.rpc import reactor
+from shoalfs.transport.waiting import Signal
 
 Replication = Literal["fanout", "chain"]
 Outcome = Receipt | ShoalError
@@ -64,7 +64,7 @@ class Replicator:
         """Copies that can leave at once take no task, and only the last answer wakes the caller."""
         chunk, ino, offset_bytes, pieces, durable, _, owed, is_promised = copies
         outcomes: dict[TargetId, Outcome] = {}
-        ended = trio.Event()
+        ended = Signal()
 
         def answered(target: TargetId, outcome: Outcome) -> None:
             outcomes[target] = outcome
@@ -83,7 +83,6 @@ class Replicator:
                 others[target.id] = partial(self._directly, copies, place, target)
         if others:
             outcomes.update(zip(others, await settle_all([*others.values()]), strict=True))
-        reactor.current().run_until(lambda: len(outcomes) == len(members))
         if len(outcomes) < len(members):
             await ended.wait()
         return [outcomes[target.id] for _, target in members]

@@ -5,13 +5,10 @@ import trio
 from shoalfs.base.private_names import require
 from shoalfs.fs.fuse.binding import pyfuse3
 
-_OF_RUNNER = ("io_manager._epoll.fileno", "deadlines.next_deadline", "clock.current_time")
-
 
 def check_libraries() -> None:
     """Call this inside trio. Raises UserError now, and not with a filesystem that is mounted or being handed over."""
     release = f"trio {trio.__version__}"
     require(release, trio.lowlevel.current_task().parent_nursery, "_pending_excs")  # fs/handover/succession.py
     # request_loop.py:
-    require(release, trio, *(f"_core._run.GLOBAL_RUN_CONTEXT.runner.{name}" for name in _OF_RUNNER))
     require(f"pyfuse3 {pyfuse3.__version__}", pyfuse3, "_wait_fuse_readable", "_session_loop")

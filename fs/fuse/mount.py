@@ -427,10 +427,9 @@ async def _answer_kernel(
     ours = written.device = _begin(options, operations) if resumed is None else resumed.ours
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
-        waiter = request_loop.install(descriptor, loader.shim)
-        native.run_next = waiter.run_next
+        loop = request_loop.install(descriptor, loader.shim)
         if native.prompt is not None:
-            native.prompt.make_way = waiter.make_way
+            native.prompt.make_way = loop.make_way
         if resumed is None:
             kernel.attach(descriptor, root.node)
         core.cache.shared.withdraw_all()  # they were offered under the cluster's numbers
@@ -452,7 +451,7 @@ async def _answer_kernel(
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            await _serve_kernel(mount, ours, native.running(), begun, waiter.ended, parts)
+            await _serve_kernel(mount, ours, native.running(), begun, loop.ended, parts)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()

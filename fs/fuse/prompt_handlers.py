@@ -60,7 +60,7 @@ class PromptOps:
             Opcode.RMDIR: self._rmdir,
         }
         self.opcodes: Final = frozenset({_UNLINK, *self._handlers})
-        self.make_way: Callable[[], None] = lambda: None  # of the RequestWaiter
+        self.make_way: Callable[[], None] = lambda: None  # of the RequestLoop
         self._left_s = BURST_S
         self._listed: _Listed | None = None  # None between bursts
 

@@ -1,7 +1,7 @@
 """NativeOps: handlers for requests that pyfuse3 does not know. Like `fs/fuse/handlers.py` they make no decisions.
 
-The native extension passes the requests. Slow ones run in tasks of their own, so waits for locks cannot occupy every
-worker. Each is answered exactly once, also if its handler fails, is interrupted, or is cancelled because the mount
+The native extension passes the requests. They have their own workers, so waits for locks cannot occupy those of
+pyfuse3. Each is answered exactly once, also if its handler fails, is interrupted, or is cancelled because the mount
 ends. The number of tasks is bounded by the threads that call into this mount, and by LOCK_WAITS_MAX for locks.
 """
 
@@ -9,7 +9,6 @@ import errno
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -30,6 +29,7 @@ from shoalfs.fs.vfs.file_locks import FileLocks, whole_file
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import Credentials, Lock, LockKind
+from shoalfs.transport.runner import Workers
 
 if TYPE_CHECKING:
     from shoalfs.fs.fuse.prompt_handlers import PromptOps
@@ -49,10 +49,6 @@ _BACKGROUND_MAX: Final = 768  # reads into the page cache at a time; fewer than 
 
 _COPY_MAX: Final = (1 << 31) - (1 << 20)  # the most that the reply to the older of the two requests can hold
 
-# Frequent, and mostly answered from memory: a task for each would cost more than the answer.
-_IN_WORKER: Final = frozenset({Opcode.READDIR, Opcode.READDIRPLUS, Opcode.STATX, Opcode.SETXATTR, Opcode.SETLK})
-
-_WAITS_IN_WORKERS_MAX: Final = 32  # most locks are free; further waits must leave workers for the unlock
 _WHOLE: Final = Root()
 
 Handler = Callable[[wire.Request], Awaitable[bytes]]
@@ -103,10 +99,9 @@ class NativeOps:
         }
         if locks is not None:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
-        self.run_next: Callable[[Callable[[], Awaitable[None]]], None] | None = None  # of the RequestWaiter
         self.flags = _FLAGS if locks is None else _FLAGS | _LOCK_FLAGS  # for the reply to INIT
         self.prompt: PromptOps | None = None  # tried first
-        self._nursery: trio.Nursery | None = None
+        self._workers: Workers  # while it runs
         # Requests that are not answered yet. Invariant: a request is in here until its answer.
         self._open: set[int] = set()
         # Requests that a signal may end, with their cancel scopes. The others are short, and an interrupted program
@@ -124,7 +119,7 @@ class NativeOps:
         cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                self._nursery = nursery
+                self._workers = Workers(nursery)
                 opcodes = bytes([*self._handlers, Opcode.INTERRUPT, *(self.prompt.opcodes if self.prompt else ())])
                 self._shim.install(self._take, opcodes, self.flags, _BACKGROUND_MAX)
                 try:
@@ -156,16 +151,11 @@ class NativeOps:
             number = wire.interrupted(body)
             self.interrupt(number)
             return number in self._open
-        assert self._nursery is not None
         self._open.add(unique)
         if opcode == Opcode.SETLKW:
             self._waiting[unique] = trio.CancelScope()
         request = wire.Request(opcode, unique, ino, uid, gid, pid, body)
-        is_brief = opcode in _IN_WORKER or (opcode == Opcode.SETLKW and len(self._waiting) <= _WAITS_IN_WORKERS_MAX)
-        if is_brief and self.run_next is not None:
-            self.run_next(partial(self._carry_out, self._handlers[opcode], request))
-        else:
-            self._nursery.start_soon(self._carry_out, self._handlers[opcode], request)
+        self._workers.start(self._carry_out(self._handlers[opcode], request))
         return True
 
     def interrupt(self, unique: int) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from shoalfs.base.errors import BadMessage, NotAllowed, SessionGone, ShoalError
+from shoalfs.base.errors import BadMessage, NotAllowed, SessionGone
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import ENTRY_COMMANDS_MAX
 from shoalfs.base.method import AnyMethod
@@ -23,7 +23,7 @@ from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
 from shoalfs.mds.query import reads
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
+from shoalfs.transport.rpc.service import Call, Handler, Service
 
 _NOTHING_PROPOSED: Final = m.Mutated(0, ())
 
@@ -51,56 +51,28 @@ class Guard:
     def install(self, service: Service) -> None:
         """Call it when ``service`` has all methods for clients."""
         for method in [one for one in service.methods.values() if m.CLIENT in one.roles and one not in FOR_ALL]:
-            prompt = service.prompts.get(method.number)
-            service.replace(
-                method,
-                partial(self._handle, method, service.handler(method)),
-                None if prompt is None else partial(self._prompt, method, prompt),
-            )
+            service.replace(method, partial(self._handle, method, service.handlers[method.number]))
 
     def used_by(self, session: SessionId) -> set[int]:
         """The serials of the grants under which the session may have leases, locks or open files at this leader."""
         return self._used.get(session, set())
 
-    async def _handle(
+    def _handle(
+        self, method: AnyMethod, handler: Handler[Any, Any], call: Call, request: Any, payload: memoryview
+    ) -> Awaitable[Any]:
+        name = call.connection.client_name
+        if not name or (self._leads() and self._is_known_unrestricted(name)):
+            return handler(call, request, payload)
+        return self._handle_checked(method, handler, call, request, payload)
+
+    async def _handle_checked(
         self, method: AnyMethod, handler: Handler[Any, Any], call: Call, request: Any, payload: memoryview
     ) -> Any:
-        if not call.connection.client_name:
-            return await handler(call, request, payload)
         await self._leading()
         if self._is_known_unrestricted(call.connection.client_name):
             return await handler(call, request, payload)
         request, finish = self._admit(method, call, request)
         return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
-
-    def _prompt(
-        self,
-        method: AnyMethod,
-        prompt: Prompt[Any, Any],
-        call: Call,
-        request: Any,
-        payload: memoryview,
-        done: Done[Any],
-    ) -> bool:
-        if not call.connection.client_name:
-            return prompt(call, request, payload, done)
-        if not self._leads():
-            return False
-        if self._is_known_unrestricted(call.connection.client_name):
-            return prompt(call, request, payload, done)
-        request, finish = self._admit(method, call, request)
-        if isinstance(request, Answered):
-            done(finish(request.reply))
-            return True
-
-        def finished(result: Any) -> None:
-            try:
-                result = result if isinstance(result, ShoalError) else finish(result)
-            except ShoalError as error:
-                result = error
-            done(result)
-
-        return prompt(call, request, payload, finished)
 
     def _is_known_unrestricted(self, name: str) -> bool:
         rows = self._state.map_rows

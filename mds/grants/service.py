@@ -187,7 +187,7 @@ class GrantService:
 
         async def evict() -> None:
             try:
-                await self._service.handler(m.EVICT)(call, m.EvictSession(session), memoryview(b""))
+                await self._service.handlers[m.EVICT.number](call, m.EvictSession(session), memoryview(b""))
             except ShoalError as error:
                 log.warning("cannot end session %d, whose grant has changed: %s", session, error)
             ended.set()

@@ -8,7 +8,7 @@ recorded in the same task step as the read to which it belongs, so that no unlin
 import errno
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -42,7 +42,6 @@ from shoalfs.mds.leader.turns import BULK_ITEMS, Turns
 from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
-from shoalfs.mds.leases.signals import Signal, Taskless, in_task
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.messages.readers import LEASE_DIRECTORIES, LeaseDirectories
@@ -63,12 +62,12 @@ from shoalfs.mds.redundancy.target_owners import check_registrations, check_repo
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
-from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
+from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.waiting import Signal
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
-_Handler = Callable[[Call, Any, memoryview], Coroutine[Any, Any, Any]]
 
 LATE_READS_PER_TURN: Final = 8
 
@@ -184,7 +183,6 @@ class MdsService:
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self._turns = Turns()
-        self._taskless = Taskless()
         self._reservations = Reservations()
         self.jobs = JobService(store, state, self.leading, now_ms)
         self.counters: Counter[str] = Counter()
@@ -226,8 +224,8 @@ class MdsService:
             (m.REPORT_REPLICAS, self._heartbeats.report_replicas),
         ]
         for method, function in answers:
-            service.add(method, self._reader(function), self._prompt_reader(function))
-        service.add(m.MUTATE, self._mutate, self._prompt_mutate)
+            service.add(method, self._reader(function))
+        service.add(m.MUTATE, self._mutate)
         locks = LockService(
             self._state.locks,
             self._state.sessions,
@@ -241,40 +239,33 @@ class MdsService:
         self.jobs.install(service)
         InsightService(self._state, locks.holdups, self.leading).install(service)
         TierService(self._store, self._state, self.leading, self._hear, self._now_ms).install(service)
-        service.add(m.LEASE_WRITE, self._writes.lease_write, partial(self._without_task, self._writes.lease_write))
+        service.add(m.LEASE_WRITE, self._writes.lease_write)
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)
 
     async def run(self) -> None:
         """Send invalidations and recalls to clients, and evict from caches, until cancelled. Must be running."""
         async with trio.open_nursery() as self._pushes:
-            self._pushes.start_soon(self._taskless.run)
             await self._caches.run()
 
     # --- answering with and without waiting --------------------------------------------------------------------------
-
-    def _without_task(self, handler: _Handler, call: Call, request: Any, payload: memoryview, done: Done[Any]) -> bool:
-        """A prompt for a handler that waits as `mds/leases/signals.py` allows. The handler ends as its task would."""
-        session = SessionId(getattr(request, "session", 0))
-        if not session or not self.leads() or self._state.sessions.unreported:
-            return False
-        connection, recalls, deadline = call.connection, self._coherence.recalls, call.arrived + call.timeout_s
-
-        def is_wanted() -> bool:
-            is_connected = connection in self._service.accepted and recalls.link(session) in (connection, None)
-            return is_connected and trio.current_time() < deadline
-
-        self._taskless.start(handler(call, request, payload), done, is_wanted)
-        return True
 
     def _reader(self, function: Callable[[BulkTxn, Q], Any]) -> Callable[[Call, Q, memoryview], Any]:
         """Answers from one consistent view of the store, once this is known to have everything that was acknowledged
         before."""
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
+            if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
+                raise NotLeader(self._log.leader_address())
             if self._writes.needs_recall(request):
                 await self._writes.recall_first(call, request)
             await self._lead_with_room(request)
+            session, concerned = _settled_before(self._shown, self._coherence, request)
+            if not any(self._coherence.must_settle(session, *one) for one in concerned) and self.leads():
+                reply = self._read(function, call, request)
+                if self._log.may_serve_reads():  # again, because the process may have been stopped in between
+                    return reply
+                await self._lead_with_room(request)
             if (reply := await self._look(function, call, request)) is not None:
                 return reply
             session, concerned = _settled_before(self._shown, self._coherence, request)
@@ -305,30 +296,6 @@ class MdsService:
             return None
         return reply
 
-    def _prompt_reader(self, function: Callable[[BulkTxn, Q], Any]) -> Prompt[Q, Any]:
-        """As :meth:`_reader`, but without a task, while the lease holds."""
-        handler = self._reader(function)
-
-        def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
-            if not self.leads():
-                if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
-                    raise NotLeader(self._log.leader_address())
-                return False
-            if self._must_make_room(request) or self._writes.needs_recall(request):
-                return False
-            session, concerned = _settled_before(self._shown, self._coherence, request)
-            for ino, name in concerned:
-                if self._coherence.must_settle(session, ino, name):
-                    return self._without_task(handler, call, request, payload, done)
-            reply = self._read(function, call, request)
-            # The lease is checked again after reading, because the process may have been stopped in between.
-            if not self._log.may_serve_reads():
-                return False
-            done(reply)
-            return True
-
-        return answer
-
     def _must_make_room(self, request: object) -> bool:
         """Trio runs all tasks that are ready before it looks at timers and sockets again. After a failover those are
         the requests of all mounts, for seconds, which would cost this leadership, too. So once Raft is overdue, the
@@ -341,13 +308,9 @@ class MdsService:
         await self.leading()
         if self._must_make_room(request):
             term = self._state.term
-
-            async def queue() -> None:
-                async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
-                    if self._log.term_as_leader() != term:
-                        await self.leading()
-
-            await in_task(queue)
+            async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
+                if self._log.term_as_leader() != term:
+                    await self.leading()
 
     def _read(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
@@ -388,7 +351,7 @@ class MdsService:
         """Return once a request that came before this call may be answered, with the memory of this leadership.
         Raises NotLeader."""
         if not self._log.may_serve_reads():
-            await in_task(self._log.read_barrier)
+            await self._log.read_barrier()
         term = self._log.term_as_leader()
         if term and term != self._state.term:
             with self._store.read() as txn:
@@ -554,12 +517,10 @@ class MdsService:
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:
-        if not request.at_once:
+        if (admission := self._coherence.admit_now(request.session, request.commands, self._store.read)) is None:
+            if request.at_once:
+                raise PosixError(errno.EWOULDBLOCK)
             admission = await self._coherence.admit(request.session, request.commands, self._store.read)
-        elif (admitted := self._coherence.admit_now(request.session, request.commands, self._store.read)) is None:
-            raise PosixError(errno.EWOULDBLOCK)
-        else:
-            admission = admitted
         answered = Signal()
         answer: StoredMutated | ShoalError = SessionGone()
 
@@ -574,18 +535,6 @@ class MdsService:
             raise answer
         await self._quotas.quotas_set(request.commands, answer.outcomes)
         return answer
-
-    def _prompt_mutate(self, call: Call, request: m.Mutate, payload: memoryview, done: Done[Any]) -> bool:
-        request = authorised(request, call.peer.role, call.connection.proved)
-        if not self.leads() or (not request.session and any(c.op == m.Op.SET_QUOTA for c in request.commands)):
-            return False
-        self._check_owner(call, request)
-        admission = self._coherence.admit_now(request.session, request.commands, self._store.read)
-        if admission is None:
-            return self._without_task(self._mutate, call, request, payload, done)
-        _count_written(call, request)
-        self._submit(request, admission, done)
-        return True
 
     def _check_owner(self, call: Call, request: m.Mutate) -> None:
         """Raises SessionGone, and NotAllowed if the session or the target belongs to another peer."""

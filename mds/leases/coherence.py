@@ -49,7 +49,6 @@ from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, View, alters_directory
-from shoalfs.mds.leases.signals import Signal
 from shoalfs.mds.leases.write_backs import WriteBack, WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
@@ -59,6 +58,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.mds.coherence")
 
@@ -533,7 +533,7 @@ class Coherence:
     def end(self, change: Change) -> None:
         self.sharing.end(change)
         self.table.end(change)
-        if self._ended.wakers:
+        if self._ended.parked:
             self._ended.set()
             self._ended = Signal()
 

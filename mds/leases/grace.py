@@ -1,14 +1,12 @@
 """Grace: lets requests wait until all other sessions have reported to a new leader what they hold."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 import trio
 
 from shoalfs.base.ids import SessionId
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.signals import in_task
 
 GRACE_LOOKERS_MAX: Final = 32  # requests that look whether the grace period is over; others wait behind them
 
@@ -26,9 +24,6 @@ class Grace:
         """Wait for the reports of all other sessions, or for the end of this leadership. All mounts may be waiting,
         while the thread is needed for their reports: so only a few tasks poll, and a few resume in each iteration of
         the event loop. The last session to report does not wait for itself, so it must not get behind those that do."""
-        await in_task(partial(self._wait, session))
-
-    async def _wait(self, session: SessionId) -> None:
         sessions = self._sessions
         with sessions.needs.waiting(session, lambda: sessions.unreported):  # any of them may hold what it needs
             await self._wait_while(lambda: len(sessions.unreported) > 1, self._before_last_report)

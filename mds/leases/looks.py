@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases
-from shoalfs.mds.leases.signals import Signal
+from shoalfs.transport.waiting import Signal
 
 
 def _rights(inode: m.Inode) -> tuple[object, ...]:

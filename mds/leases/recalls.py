@@ -38,7 +38,6 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.lease_table import Change
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.signals import Signal
 from shoalfs.mds.messages import (
     ALL_WRITES,
     INVALIDATE,
@@ -52,6 +51,7 @@ from shoalfs.mds.messages import (
 )
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.transport.rpc.server import Connection, Reply
+from shoalfs.transport.waiting import Signal
 
 RECALLED_PER_MESSAGE_MAX: Final = 4_096  # names and inodes in one invalidation, so that it fits a frame
 RECALL_ATTEMPT_MS: Final = 2_000  # the shortest wait for the acknowledgement of an invalidation

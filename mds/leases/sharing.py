@@ -38,7 +38,6 @@ from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.running_times import RunningTimes
-from shoalfs.mds.leases.signals import Signal
 from shoalfs.mds.leases.write_backs import WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
@@ -46,6 +45,7 @@ from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.waiting import Signal
 
 SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a whole
 PAUSE_MS: Final = 3_000  # without a change; then a directory's times stand still, and readers get leases

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.signals import Signal
+from shoalfs.transport.waiting import Signal
 
 
 @dataclass(slots=True, eq=False)

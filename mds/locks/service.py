@@ -29,7 +29,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
-from shoalfs.transport.rpc.service import Call, Done, Service
+from shoalfs.transport.rpc.service import Call, Service
 
 LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a new leader; ENOLCK beyond
 LOCK_WAITS_PER_SESSION_MAX: Final = 128  # lock requests that wait at the leader; half of CREDITS_DEFAULT; ENOLCK beyond
@@ -247,7 +247,6 @@ class LockService:
     ) -> None:
         self._files = files
         self._leads = leads
-        self._starting: set[SessionId] = set()  # with a request whose task may not have begun
         self.holdups = Holdups(now_ms)
         self._find = files.find
         self._locks = locks
@@ -258,33 +257,10 @@ class LockService:
         self._attempts: dict[tuple[SessionId, InodeId, int, bool], list[_Attempt]] = {}  # by owner; no empty lists
 
     def install(self, service: Service) -> None:
-        service.add(m.SET_LOCK, self._set, self._set_now)
+        service.add(m.SET_LOCK, self._set)
         service.add(m.GET_LOCK, self._test)
         service.add(m.CANCEL_LOCK, self._cancel)
         service.add(m.RECLAIM_LOCKS, self._reclaim)
-
-    def _set_now(self, call: Call, request: m.SetLock, payload: memoryview, done: Done[m.LockAnswer]) -> bool:
-        """As :meth:`_set`, for a request that waits for nothing, and overtakes none."""
-        session, lock = request.session, request.lock
-        is_alone = session not in self._starting and (session, lock.ino, lock.owner, lock.flock) not in self._attempts
-        if is_alone and self._leads():
-            if (early := self._refusal(call, session, request.term, lock)) is not None:
-                done(early)
-                return True
-            if lock.kind == m.LockKind.UNLOCK:
-                self._locks.about_to_release(session, lock, self._find, self._now_ms())
-            if lock.kind == m.LockKind.UNLOCK or not self._has_to_wait(request):
-                done(self._with_inode(request, self._decide(request)))
-                return True
-        if self._sessions.knows(session):
-            self._starting.add(session)
-        return False
-
-    def _has_to_wait(self, request: m.SetLock) -> bool:
-        session, lock, locks = request.session, request.lock, self._locks
-        if request.wait and (locks.is_locked(lock.ino) or locks.pause_ms(session, lock, self._find, self._now_ms())):
-            return True
-        return self._needs_recall(session, lock)
 
     def _decide(self, request: m.SetLock) -> m.LockAnswer:
         lock = request.lock
@@ -305,8 +281,6 @@ class LockService:
         attempts = self._attempts.setdefault(key := (request.session, lock.ino, lock.owner, lock.flock), [])
         attempts.append(attempt := _Attempt(lock))
         try:
-            await trio.lowlevel.checkpoint()  # the tasks of requests that arrive together start in any order
-            self._starting.discard(request.session)
             answer = await self._carry_out(call, request, attempt)
         finally:
             attempts.remove(attempt)
@@ -332,7 +306,7 @@ class LockService:
                 return early
         if attempt.is_overtaken:
             return self._answer(m.LockOutcome.GRACE)
-        if not request.wait or lock.kind == m.LockKind.UNLOCK:
+        if not request.wait or lock.kind == m.LockKind.UNLOCK or not self._locks.is_locked(lock.ino):
             return self._decide(request)
         term = self._locks.term
         parked = self._locks.wait(request.session, lock, request.wait)

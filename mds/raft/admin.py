@@ -34,7 +34,7 @@ from shoalfs.mds.messages.membership import (
 )
 from shoalfs.mds.raft.membership import moved, with_learner, without
 from shoalfs.mds.raft.node import RaftNode
-from shoalfs.transport.rpc.service import Call, Done, Service
+from shoalfs.transport.rpc.service import Call, Service
 
 ADDRESS_BYTES_MAX: Final = 262  # tcp:, a host name of 253 bytes and a port
 
@@ -58,7 +58,7 @@ class GroupService:
         service.add(LEAVE, self._leave)
         service.add(TRANSFER_LEADER, self._transfer_leader)
         service.add(GET_GROUP, self._get_group)
-        service.add(WHO_LEADS, self._who_leads, self._answer_who_leads)
+        service.add(WHO_LEADS, self._who_leads)
 
     async def _join(self, call: Call, request: Join, payload: memoryview, *, is_reader: bool = False) -> Joined:
         """Raises as RaftNode.change_members, and NotAllowed."""
@@ -131,11 +131,6 @@ class GroupService:
 
     async def _who_leads(self, call: Call, request: WhoLeads, payload: memoryview) -> LeaderIs:
         return self._leader()
-
-    def _answer_who_leads(self, call: Call, request: WhoLeads, payload: memoryview, done: Done[LeaderIs]) -> bool:
-        """Every idle mount asks once a second."""
-        done(self._leader())
-        return True
 
     def _leader(self) -> LeaderIs:
         members = tuple(member.client_address for member in self._raft.members.members)

@@ -46,7 +46,7 @@ from shoalfs.mds.raft.replication import PROMOTE_LAG_ENTRIES_MAX
 from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
 from shoalfs.transport.rpc.reactor import Trigger
-from shoalfs.transport.rpc.service import Call, Done, Service
+from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.raft")
 
@@ -319,16 +319,12 @@ class RaftNode:
 
     # --- peers ----------------------------------------------------------------------------------------------
     def install(self, service: Service) -> None:
-        def prompt(call: Call, message: PeerMessage, payload: memoryview, done: Done[Nothing]) -> bool:
-            self._receive(call, message, payload)
-            done(Nothing())
-            return True
 
         async def handle(call: Call, message: PeerMessage, payload: memoryview) -> Nothing:
             self._receive(call, message, payload)
             return Nothing()
 
-        service.add(PEER, handle, prompt)
+        service.add(PEER, handle)
 
     def _receive(self, call: Call, message: PeerMessage, payload: memoryview) -> None:
         """Process a message of another member. Invalid ones are counted and dropped."""

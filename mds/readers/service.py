@@ -22,7 +22,7 @@ from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn
-from shoalfs.transport.rpc.service import Call, Done, Service
+from shoalfs.transport.rpc.service import Call, Service
 
 Answer = tuple[msgspec.Struct, Payload]
 Read = Callable[[BulkTxn, Any], Answer]
@@ -86,16 +86,9 @@ class ReaderService:
 
     def install(self, service: Service) -> None:
         for method, read in _READS.items():
-            service.add(method, partial(self._handle, read), partial(self._prompt, read))
+            service.add(method, partial(self._handle, read))
 
     async def _handle(self, read: Read, call: Call, request: Any, payload: memoryview) -> Answer:
-        return self._answer(read, call, request)
-
-    def _prompt(self, read: Read, call: Call, request: Any, payload: memoryview, done: Done[Any]) -> bool:
-        done(self._answer(read, call, request))
-        return True
-
-    def _answer(self, read: Read, call: Call, request: Any) -> Answer:
         with self._view() as txn:
             if (name := call.connection.client_name) and grants.restrictions(txn, name) is not None:
                 raise NotAllowed("a restricted client reads from the leader only")

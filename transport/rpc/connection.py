@@ -1,7 +1,7 @@
 """One connection: :class:`Connection` makes calls and serves those of the peer, over a link and a session.
 
 Its driver calls it when bytes have come, and it acts on each frame at once. The task in :meth:`Connection.run` wakes
-only if receiving has to pause. Other tasks are timers, and handlers that may wait; the session's credits bound these.
+only if receiving has to pause. Other tasks are timers, and the workers of handlers; the session's credits bound these.
 
 Nothing that a peer sends disturbs another connection: a bad frame ends only its own, and is counted and logged once. A
 handler that raises anything but a ShoalError has a bug: the exception leaves :meth:`Connection.run`.
@@ -36,13 +36,13 @@ from shoalfs.base.metrics.timings import Timing
 from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts
 from shoalfs.transport.carriers.local_peer import Stranger
 from shoalfs.transport.native.payloads import extension
-from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.drivers import Driver, SocketDriver, TaskDriver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.progress import Progress
 from shoalfs.transport.rpc.responder import Responder
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.rpc.waiters import Finished, Reply, Waiters
+from shoalfs.transport.runner import Parked, is_cancelled, park, resume_woken, run_round, wake
 from shoalfs.transport.wire.frame import Kind, allocate_body
 from shoalfs.transport.wire.link import Link, buffers_of, size_of
 from shoalfs.transport.wire.link_status import LinkStatus
@@ -162,29 +162,26 @@ class Connection:
         If the call is cancelled, the peer may or may not carry out the request, and a late answer is dropped. The
         payload's buffers may still be queued then: they must not be changed afterwards.
         """
-        began, buffers = self._now(), buffers_of(payload)
+        began, buffers = self._now(), buffers_of(payload) if payload else []
         results: list[Reply[A] | ShoalError] = []
-        parked: trio.lowlevel.Task | None = None
-        await trio.lowlevel.checkpoint_if_cancelled()
+        caller: Parked = {}
+        if is_cancelled():
+            await trio.lowlevel.checkpoint()
         if not self._wire.may_request or (buffers and self._driver.backlogged):
             await self._wait_turn(method, timeout_ms, has_payload=bool(buffers))
 
         def done(result: "Reply[A] | ShoalError") -> None:
             results.append(result)
-            if parked is not None:
-                trio.lowlevel.reschedule(parked)
-            if on_answer is not None and not isinstance(result, ShoalError):
+            if caller and on_answer is not None and not isinstance(result, ShoalError):
                 on_answer(result.body)
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self._waiters.abandon(request_id)
-            return trio.lowlevel.Abort.SUCCEEDED
+            wake(caller)
 
         request_id = self._ask(method, request, buffers, timeout_ms, done, began)
-        reactor.current().run_until(results.__len__)
-        if not results:
-            parked = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(abort)
+        try:
+            await park(caller)
+        finally:
+            if not results:
+                self._waiters.abandon(request_id)
         if isinstance(result := results.pop(), ShoalError):
             raise result
         return result
@@ -380,7 +377,7 @@ class Connection:
             if self._is_held_back and self._service.gate is not None:
                 await self._service.gate.wait()
                 self._is_held_back = False
-            if not self._take_frames(self._now()):
+            if not run_round(self._take_frames, self._now()):
                 await self._make_room()
             elif not await self._driver.receive(self._received):
                 if self._wire.inside_frame:
@@ -454,6 +451,8 @@ class Connection:
             if self._want_credit:
                 self._want_credit.unpark()
             self._waiters.answered(event, now)
+            if self._wire.inside_frame:  # a recall should not overtake the reply that grants its lease
+                resume_woken()
         elif isinstance(event, Late):
             self._want_credit.unpark()
         elif isinstance(event, Waiting):

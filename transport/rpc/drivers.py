@@ -1,7 +1,7 @@
 """A driver moves the bytes between a connection's wire and its link.
 
 The reactor drives sockets, natively. Tasks drive all other links: RDMA, the memory of simulations, and any link until
-its hello.
+its hello. Both act on input in rounds (`transport/runner.py`).
 """
 
 from abc import ABC, abstractmethod
@@ -17,6 +17,7 @@ from shoalfs.transport.carriers.bare_link import SocketParts
 from shoalfs.transport.native.payloads import extension
 from shoalfs.transport.native.sockets import NEWS_END, NEWS_INPUT, NEWS_OUTPUT
 from shoalfs.transport.rpc import reactor
+from shoalfs.transport.runner import run_round
 from shoalfs.transport.wire.frame import Wire
 from shoalfs.transport.wire.link import Link, Stalled, size_of, stall_limit
 
@@ -219,7 +220,7 @@ class TaskDriver(Driver):
     async def receive(self, on_input: Callable[[], bool]) -> bool:
         while count := await self._link.receive_into(self._wire.writable()):
             self._wire.received(count)
-            if not on_input():
+            if not run_round(on_input):
                 return True
         return False
 

@@ -41,7 +41,7 @@ class Progress:
         self._frame_since = inf  # when the frame began of which a part is missing
         self._awaited_since = inf  # when this side began to wait for that part
         self._held_since = inf
-        self._working: dict[Call, Callable[[], bool]] = {}
+        self.working: dict[Call, Callable[[], bool]] = {}  # the responder removes those that have ended
         self._idle = trio.lowlevel.ParkingLot()
 
     @property
@@ -88,11 +88,8 @@ class Progress:
             self._held_since = inf
 
     def follow(self, call: Call, is_moving: Callable[[], bool]) -> None:
-        self._working[call] = is_moving
+        self.working[call] = is_moving
         self._wake()
-
-    def forget(self, call: Call) -> None:
-        self._working.pop(call, None)
 
     def _wake(self) -> None:
         if self._idle:
@@ -101,7 +98,7 @@ class Progress:
     async def run(self) -> Never:
         allows_pauses = False
         while True:
-            if not (allows_pauses or self._working or self.is_slow or min(self._frame_since, self._held_since) < inf):
+            if not (allows_pauses or self.working or self.is_slow or min(self._frame_since, self._held_since) < inf):
                 await self._idle.park()
             await trio.sleep(NOTICE_S)
             self._look(trio.current_time())
@@ -113,9 +110,9 @@ class Progress:
         if now >= self._awaited_since + STALL_TIMEOUT_MS / 1000:
             self._broken(PeerUnreachable(f"{self._link.name}: no byte moved for {STALL_TIMEOUT_MS} ms"))
         since = min(self._frame_since, self._held_since)
-        for call, is_moving in self._working.items():
-            if call.limit is not None and is_moving():
-                call.limit.deadline = now + call.timeout_s
+        for call, is_moving in self.working.items():
+            if is_moving():
+                call.moved_at = now
                 since = min(since, call.arrived)
         if now >= since + NOTICE_S:
             self._slow_at = now

@@ -14,6 +14,7 @@ from shoalfs.transport.rpc.drivers import Driver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.refusals import Refusals
 from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.runner import Timer, Workers, now
 from shoalfs.transport.wire.link import buffers_of, size_of
 from shoalfs.transport.wire.session import Asked, Rejected, Session
 
@@ -46,26 +47,25 @@ class Responder:
         self._session = session
         self._driver = driver
         self._service = service
-        self._prompts = service.prompts
         self._room = room
-        self._nursery = nursery
+        self._workers = Workers(nursery)
+        self._limits: dict[Call, Timer] = {}  # of the handlers that wait
         self._refusals = Refusals()
-        self._notifications: deque[Asked] = deque()  # a task is carrying out the first one
+        self._notifications: deque[tuple[Asked, Call]] = deque()  # a worker is carrying out the first one
         self._noted = trio.lowlevel.ParkingLot()
         self.is_full = False  # no further frame may be taken before `wait_for_room` has returned
 
     def take(self, asked: Asked) -> None:
+        call = Call(self._session.peer, asked.arrived, asked.deadline - asked.arrived, self._connection)
         if asked.request_id:
             self._service.counters["requests"] += 1
-            if not self._answer_promptly(asked):
-                self._nursery.start_soon(self._serve_request, asked)
+            if (scope := self._workers.start(self._serve_request(asked, call))) is not None:
+                self._limits[call] = Timer(asked.deadline, partial(self._expire, call, scope))
             return
         self._service.counters["notifications"] += 1
-        if not self._notifications:
-            if self._answer_promptly(asked):
-                return
-            self._nursery.start_soon(self._serve_notifications)
-        self._notifications.append(asked)
+        self._notifications.append((asked, call))
+        if len(self._notifications) == 1:
+            self._workers.start(self._serve_notifications())
         self.is_full = len(self._notifications) > NOTIFIES_QUEUED_MAX
 
     def reject(self, rejected: Rejected) -> None:
@@ -77,30 +77,6 @@ class Responder:
     async def wait_for_room(self) -> None:
         while self.is_full:
             await self._noted.park()
-
-    def _answer_promptly(self, asked: Asked) -> bool:
-        """Carry it out without a task. Returns False if that is not possible."""
-        prompt = self._prompts.get(asked.method.number)
-        if prompt is None or asked.deadline <= asked.arrived:
-            return False
-        call = Call(self._session.peer, asked.arrived, asked.deadline - asked.arrived, self._connection)
-        try:
-            return prompt(call, asked.request, asked.payload, partial(self._done, asked))
-        except ShoalError as error:
-            self._done(asked, error)
-            return True
-
-    def _done(self, asked: Asked, result: Any) -> None:
-        if asked.payload:
-            self._room.give_back(asked.payload.nbytes)
-        self._answer(asked, result)
-
-    def _answer(self, asked: Asked, result: Any) -> None:
-        if not asked.request_id:
-            if isinstance(result, ShoalError):
-                log.debug("%s from %s failed: %s", asked.method, self._connection, result)
-        elif self._connection.ended is None:
-            self._driver.send(self._frame_of(asked, result), True)
 
     def _frame_of(self, asked: Asked, result: Any) -> list[Buffer]:
         """The frame of a body, a body and a payload, or an error."""
@@ -121,42 +97,52 @@ class Responder:
         return [self._session.error(asked.request_id, result)]
 
     def _count(self, asked: Asked, failed: bool, sent_bytes: int) -> None:
-        took_s, received_bytes = trio.current_time() - asked.arrived, asked.payload.nbytes
+        took_s, received_bytes = now() - asked.arrived, asked.payload.nbytes
         REGISTRY.served[asked.method.name].add(took_s, failed, received_bytes, sent_bytes)
         self._connection.served.add(took_s, failed, received_bytes, sent_bytes)
 
-    async def _serve_request(self, asked: Asked) -> None:
+    def _expire(self, call: Call, scope: trio.CancelScope) -> None:
+        if (deadline := call.moved_at + call.timeout_s) > now():
+            self._limits[call] = Timer(deadline, partial(self._expire, call, scope))
+        else:
+            scope.cancel()
+
+    async def _serve_request(self, asked: Asked, call: Call) -> None:
+        result = None
         try:
-            with trio.move_on_at(asked.deadline) as limit:
-                return self._answer(asked, await self._handle(asked, limit))
-            self._service.counters["requests_expired"] += 1
-            self._answer(asked, DeadlineExceeded(f"{asked.method}: not done in time"))
+            if call.timeout_s <= 0:
+                raise DeadlineExceeded(f"{asked.method}: expired before it was begun")
+            result = await self._service.handlers[asked.method.number](call, asked.request, asked.payload)
+        except ShoalError as error:
+            result = error
         finally:
-            self._room.give_back(asked.payload.nbytes)
+            if (limit := self._limits.pop(call, None)) is not None:
+                if result is None and limit.callback is None:
+                    self._service.counters["requests_expired"] += 1
+                    result = DeadlineExceeded(f"{asked.method}: not done in time")
+                limit.callback = None
+            self._connection.progress.working.pop(call, None)
+            if asked.payload:
+                self._room.give_back(asked.payload.nbytes)
+            if result is not None and self._connection.ended is None:
+                self._driver.send(self._frame_of(asked, result), True)
 
     async def _serve_notifications(self) -> None:
         queue = self._notifications
         try:
             while queue:
-                await trio.lowlevel.checkpoint_if_cancelled()
-                result = await self._handle(queue[0])
-                self._done(queue.popleft(), result)
-                self.is_full = False
-                self._noted.unpark()
+                asked, call = queue[0]
+                try:
+                    await self._service.handlers[asked.method.number](call, asked.request, asked.payload)
+                except ShoalError as error:
+                    log.debug("%s from %s failed: %s", asked.method, self._connection, error)
+                queue.popleft()
+                self._room.give_back(asked.payload.nbytes)
+                if self.is_full:
+                    self.is_full = False
+                    self._noted.unpark()
                 if queue:
                     await trio.lowlevel.checkpoint()
         finally:
             while queue:
-                self._room.give_back(queue.pop().payload.nbytes)
-
-    async def _handle(self, asked: Asked, limit: trio.CancelScope | None = None) -> Any:
-        """What the handler returns, or its ShoalError."""
-        if trio.current_time() >= asked.deadline:
-            return DeadlineExceeded(f"{asked.method}: expired before it was begun")
-        call = Call(self._session.peer, asked.arrived, asked.deadline - asked.arrived, self._connection, limit)
-        try:
-            return await self._service.handler(asked.method)(call, asked.request, asked.payload)
-        except ShoalError as error:
-            return error
-        finally:
-            self._connection.progress.forget(call)
+                self._room.give_back(queue.pop()[0].payload.nbytes)

@@ -1,19 +1,15 @@
 """The methods that one side of a connection answers, and the functions that carry them out.
 
-There are two ways to carry out a request. A :data:`Handler` runs in a task of its own and may wait. A :data:`Prompt` is
-called by the reader and must not wait: it answers at once, or passes the request to another task that answers later.
-This saves a task, which costs more than a small answer does. A prompt may decline; then the handler is started.
+A :data:`Handler` begins as soon as its request is read, and may wait (`transport/runner.py`).
 """
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
 
-import trio
-
 from shoalfs.base.buffers import Payload
-from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import LINKS_REPORTED_MAX
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.families import Family, counter, gauge
@@ -36,24 +32,16 @@ class Call:
     arrived: float
     timeout_s: float
     connection: "Connection"
-    limit: trio.CancelScope | None = None  # around a handler; a prompt has none
+    moved_at: float = -inf  # see :meth:`wait_while`
 
     def wait_while(self, is_moving: Callable[[], bool]) -> None:
         """From now on the time in which ``is_moving`` holds counts as progress, for the handler and for its caller.
         It must become False when the work hangs. A caller of a release before 0.5.0 does not wait longer."""
-        if self.peer.takes_waits and self.limit is not None:
+        if self.peer.takes_waits and self.timeout_s < inf:
             self.connection.progress.follow(self, is_moving)
 
 
 Handler = Callable[[Call, Q, memoryview], Awaitable[A | tuple[A, Payload]]]
-
-Done = Callable[[A | tuple[A, Payload] | ShoalError], None]
-"""Answers one request. Call it exactly once, from trio's thread. It does no harm if the connection has ended or the
-deadline has passed."""
-
-Prompt = Callable[[Call, Q, memoryview, Done[A]], bool]
-"""Carries out a request without waiting. True: ``done`` was called or will be. False: nothing was done, and the
-method's handler has to do it. A ShoalError that it raises is the answer."""
 
 
 class Adopter(Protocol):
@@ -81,8 +69,7 @@ class Service:
         self.needs_roles = False
         self.gate: CrowdGate | None = None  # of a server that has timers to keep
         self.adopter: Adopter | None = None
-        self._handlers: dict[int, Handler[Any, Any]] = {}
-        self._prompts: dict[int, Prompt[Any, Any]] = {}
+        self.handlers: dict[int, Handler[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
         self.add(LINKS, self._links)
         self.add(ACTIVITY, self._activity)
@@ -91,32 +78,23 @@ class Service:
     def methods(self) -> Mapping[int, AnyMethod]:
         return self._methods
 
-    @property
-    def prompts(self) -> Mapping[int, Prompt[Any, Any]]:
-        """By the method's number. Not every method has one."""
-        return self._prompts
-
-    def add(self, method: Method[Q, A], handler: Handler[Q, A], prompt: Prompt[Q, A] | None = None) -> None:
+    def add(self, method: Method[Q, A], handler: Handler[Q, A]) -> None:
         """Answer ``method`` with what ``await handler(call, request, payload)`` returns: the answer, or the answer and
         a payload, whose buffers must not change any more.
 
         A ShoalError that the handler raises is the answer, too. The handler is cancelled as :class:`Call` says, and
         when the connection ends. Handlers of one connection run concurrently. Those of notifications run one after the
-        other, and must not wait for an answer over the same connection. ``prompt`` is tried first, unless a
-        notification would overtake another.
+        other, and must not wait for an answer over the same connection.
         """
         assert method.number not in self._methods, method
         assert method.roles, f"{method}: no role may call it: name some in its roles"
         self._methods[method.number] = method
-        self._handlers[method.number] = handler
-        if prompt is not None:
-            self._prompts[method.number] = prompt
+        self.handlers[method.number] = handler
 
-    def replace(self, method: Method[Q, A], handler: Handler[Q, A], prompt: Prompt[Q, A] | None) -> None:
+    def replace(self, method: Method[Q, A], handler: Handler[Q, A]) -> None:
         """As :meth:`add`, for a method that is answered already."""
         del self._methods[method.number]
-        self._prompts.pop(method.number, None)
-        self.add(method, handler, prompt)
+        self.add(method, handler)
 
     def require_roles(self, needs_roles: bool) -> None:
         """From now on refuse certificates that name no role, and close their connections; or accept them again."""
@@ -147,9 +125,6 @@ class Service:
     def _close_if_older(self, connection: "Connection") -> None:
         if connection.peer.version < self.oldest_version:
             connection.close(f"the cluster was upgraded to version {self.oldest_version}")
-
-    def handler(self, method: AnyMethod) -> Handler[Any, Any]:
-        return self._handlers[method.number]
 
     def collect(self) -> int:
         """Count what was served outside of Python. Returns how many requests are in flight there."""

@@ -17,10 +17,10 @@ from harness.in_process.echo_server import (
     ECHO,
     ECHO_OF_TEXT,
     FAIL,
+    HOLD,
     KEEP,
     MISSING,
     NOTE,
-    PROMPT,
     WAIT,
     Number,
     Server,
@@ -372,28 +372,14 @@ async def test_bulk_both_ways_over_one_connection(place, monkeypatch):
                     nursery.start_soon(network.call, server.address, ECHO, Number(n), payload)
 
 
-async def test_a_prompt_answers_fails_or_leaves_it_to_the_handler(place):
-    server = await place.start()
-    async with place.network() as network:
-        reply = await network.call(server.address, PROMPT, Number(2000), b"raw")
-        assert (reply.body, bytes(reply.payload)) == (Number(2000), b"raw")
-        with pytest.raises(PosixError) as refused:
-            await network.call(server.address, PROMPT, Number(1000))
-        assert refused.value.errno == errno.EPERM
-        with pytest.raises(PosixError) as handled:
-            await network.call(server.address, PROMPT, Number(errno.EXDEV))
-        assert handled.value.errno == errno.EXDEV
-    assert server.service.counters["requests"] == 3
-
-
-async def test_a_prompt_may_answer_later_and_in_another_order(place):
+async def test_a_handler_may_answer_later_and_in_another_order(place):
     server = await place.start()
     answers = []
     async with place.network() as network, trio.open_nursery() as nursery:
 
         async def ask():
             try:
-                answers.append((await network.call(server.address, PROMPT, Number(1001))).body)
+                answers.append((await network.call(server.address, HOLD, Number(1001))).body)
             except PosixError as error:
                 answers.append(error.errno)
 
@@ -401,7 +387,7 @@ async def test_a_prompt_may_answer_later_and_in_another_order(place):
             nursery.start_soon(ask)
         while len(server.held) < 3:
             await trio.sleep(0.001)
-        assert (await network.call(server.address, PROMPT, Number(2000))).body == Number(2000)
+        assert (await network.call(server.address, HOLD, Number(2000))).body == Number(2000)
         (first, request), (second, _), (third, _) = server.held
         third(PosixError(errno.EIO))
         second(request)
@@ -412,23 +398,23 @@ async def test_a_prompt_may_answer_later_and_in_another_order(place):
 async def test_an_answer_after_the_end_of_the_connection_is_dropped(place, until):
     server = await place.start()
     async with place.network() as network, trio.open_nursery() as nursery:
-        nursery.start_soon(network.call, server.address, PROMPT, Number(1001), bytes(1000))
+        nursery.start_soon(network.call, server.address, HOLD, Number(1001), bytes(1000))
         await until(lambda: server.held)
         nursery.cancel_scope.cancel()
     await until(lambda: not server.service.accepted)
     ((done, request),) = server.held
     done(request)
     async with place.network() as network:
-        assert (await network.call(server.address, PROMPT, Number(2000))).body == Number(2000)
+        assert (await network.call(server.address, HOLD, Number(2000))).body == Number(2000)
 
 
-async def test_an_answer_of_a_prompt_that_is_too_large_is_an_error(place, until):
+async def test_an_answer_of_a_handler_that_is_too_large_is_an_error(place, until):
     server = await place.start()
     async with place.network() as network, trio.open_nursery() as nursery:
 
         async def ask():
             with pytest.raises(BadMessage):
-                await network.call(server.address, PROMPT, Number(1001))
+                await network.call(server.address, HOLD, Number(1001))
 
         nursery.start_soon(ask)
         await until(lambda: server.held)

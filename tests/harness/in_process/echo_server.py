@@ -1,7 +1,7 @@
 """A small service for the tests of the transport, and a place (carrier and address) to run it at."""
 
 import errno
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,7 +14,7 @@ from shoalfs.base.method import Message, Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.server import serve
-from shoalfs.transport.rpc.service import Call, Done, Service
+from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import Hello
 
@@ -39,7 +39,7 @@ BUG = Method(6, "test.bug", Number, Number, roles=ANYBODY)
 NOTE = Method(7, "test.note", Number, Number, MIB, roles=ANYBODY)
 KEEP = Method(8, "test.keep", Number, Number, 4 * MIB, roles=ANYBODY)  # holds its payload until `released`
 CALL_BACK = Method(9, "test.call_back", Number, Number, roles=ANYBODY)
-PROMPT = Method(10, "test.prompt", Number, Number, MIB, MIB, roles=ANYBODY)  # see `Server.prompt`
+HOLD = Method(10, "test.hold", Number, Number, MIB, MIB, roles=ANYBODY)  # see `Server.hold`
 MISSING = Method(99, "test.missing", Number, Number, MIB, roles=ANYBODY)
 ECHO_OF_TEXT = Method(1, "test.echo", Text, Text, roles=ANYBODY)  # what a client with another idea of method 1 sends
 
@@ -56,7 +56,7 @@ class Server:
     notes: list[int] = field(default_factory=list)
     address: str = ""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    held: list[tuple[Done[Number], Number]] = field(default_factory=list)  # requests that a prompt has taken
+    held: list[tuple[Callable[[Any], None], Number]] = field(default_factory=list)  # each with what answers it
 
     def __post_init__(self) -> None:
         self.service.add(ECHO, self.echo)
@@ -68,7 +68,7 @@ class Server:
         self.service.add(NOTE, self.note)
         self.service.add(KEEP, self.wait)
         self.service.add(CALL_BACK, self.call_back)
-        self.service.add(PROMPT, self.fail, self.prompt)
+        self.service.add(HOLD, self.hold)
 
     async def echo(self, call: Call, request: Number, payload: memoryview) -> tuple[Number, memoryview]:
         return request, payload
@@ -98,17 +98,17 @@ class Server:
             await self.released.wait()
         return request
 
-    def prompt(self, call: Call, request: Number, payload: memoryview, done: Done[Number]) -> bool:
-        """Below 1,000 the handler is to do it; the rest are answered, kept in ``held``, or fail."""
-        if request.value < 1000:
-            return False
+    async def hold(self, call: Call, request: Number, payload: memoryview) -> Any:
+        """1,000 fails, 1,001 is kept in ``held``, and the rest are answered."""
         if request.value == 1000:
             raise PosixError(errno.EPERM)
-        if request.value == 1001:
-            self.held.append((done, request))
-        else:
-            done((request, payload))
-        return True
+        if request.value != 1001:
+            return request, payload
+        sender, receiver = trio.open_memory_channel[Any](1)
+        self.held.append((sender.send_nowait, request))
+        if isinstance(answer := await receiver.receive(), Exception):
+            raise answer
+        return answer
 
     async def bug(self, call: Call, request: Number, payload: memoryview) -> Number:
         raise ZeroDivisionError

@@ -1,8 +1,6 @@
 """Leases in the simulated world: whatever breaks, no mount is told what is no longer true; and the checker that says so
 finds planted mistakes."""
 
-from functools import partial
-
 import pytest
 import trio
 
@@ -13,7 +11,6 @@ from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.signals import in_task
 from sim.hunt import hunt
 from sim.leases.coherence_world import simulate
 from sim.seeds import seeds
@@ -92,7 +89,7 @@ def a_silent_session_is_not_waited_for(patch: pytest.MonkeyPatch) -> None:
         with trio.move_on_after(0.5):
             await real(self, change)
 
-    patch.setattr(Coherence, "_wait_recalled", lambda self, change: in_task(partial(impatient, self, change)))
+    patch.setattr(Coherence, "_wait_recalled", impatient)
 
 
 def the_kernel_keeps_for_minutes(patch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,6 @@ from shoalfs.base.buffers import aligned
 from shoalfs.base.errors import ChunkMissing, TargetDown
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.limits import DIRECT_BYTES_MIN
-from shoalfs.chunkserver.client.messages import PutChunk
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.faults import SyncFailed
@@ -69,15 +68,6 @@ async def put(target: Target, chunk: int, data, *, durable: bool = False):
     )
 
 
-async def put_without_task(target: Target):
-    sender, results = trio.open_memory_channel(1)
-    if not target.begin_put(PutChunk(target.id, 50, 1, 0, hash_of(SMALL), durable=True), SMALL, sender.send_nowait):
-        return await put(target, 50, SMALL, durable=True)
-    if isinstance(result := await results.receive(), Exception):
-        raise result
-    return result
-
-
 async def hangs(disk: HangingDisk, count: int = 1) -> None:
     with trio.fail_after(SOON_S):
         while disk.hung < count:
@@ -98,7 +88,6 @@ WORK = {
     "large put": ("pwritev_direct", lambda target: put(target, 50, aligned(DIRECT_BYTES_MIN))),
     "how much room": ("space", lambda target: put(target, 50, SMALL)),
     "durable put": ("fdatasync", lambda target: put(target, 50, SMALL, durable=True)),
-    "put without a task": ("fdatasync", put_without_task),
     "sync": ("fdatasync", lambda target: target.sync([CHUNK])),
     "get": ("preadv", lambda target: target.get(CHUNK, 0, 3)),
     "get many": ("preadv", lambda target: target.get_many([CHUNK])),

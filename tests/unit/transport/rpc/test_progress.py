@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.in_process.echo_server import ANYBODY, ECHO, KEEP, PROMPT, WAIT, Number, Place, Server, Text
+from harness.in_process.echo_server import ANYBODY, ECHO, HOLD, KEEP, WAIT, Number, Place, Server, Text
 from harness.in_process.memory_carrier import Host, Interface, MemoryFabric
 from shoalfs.base.errors import DeadlineExceeded
 from shoalfs.base.limits import KIB, MIB
@@ -134,7 +134,7 @@ async def test_progress_of_others_hides_no_handler_that_hangs(slow, autojump_clo
         assert await seconds_until_timeout(network, WAIT, Number(0)) == pytest.approx(10, abs=0.1)
 
 
-async def test_quick_answers_hide_no_prompt_that_hangs(slow, autojump_clock):
+async def test_quick_answers_hide_no_handler_that_hangs(slow, autojump_clock):
     async def ask(network):
         while True:
             await network.call("memory:server", ECHO, Number(0))
@@ -142,7 +142,7 @@ async def test_quick_answers_hide_no_prompt_that_hangs(slow, autojump_clock):
 
     async with slow.network() as network, trio.open_nursery() as calls:
         calls.start_soon(ask, network)
-        assert await seconds_until_timeout(network, PROMPT, Number(1001)) == pytest.approx(10, abs=0.1)
+        assert await seconds_until_timeout(network, HOLD, Number(1001)) == pytest.approx(10, abs=0.1)
         calls.cancel_scope.cancel()
 
 

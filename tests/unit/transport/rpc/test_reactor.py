@@ -4,7 +4,6 @@ import os
 import random
 import socket
 from collections import Counter
-from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ import trio
 import trio.testing
 
 from harness.frames import encode_head
-from harness.in_process.echo_server import ECHO, PROMPT, Number, Place
+from harness.in_process.echo_server import ECHO, HOLD, Number, Place
 from harness.in_process.gated_server import certified
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ProtocolViolation
 from shoalfs.base.limits import MIB
@@ -25,6 +24,7 @@ from shoalfs.transport.native import payloads
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.drivers import SocketDriver
 from shoalfs.transport.rpc.reactor import Trigger
+from shoalfs.transport.runner import PASSES_MAX
 from shoalfs.transport.wire.frame import Kind, allocate_body
 
 DATA = random.Random(1).randbytes(3 * MIB)
@@ -200,7 +200,7 @@ async def test_calls_take_no_turn_of_trio_and_do_not_starve_it(nursery, tmp_path
         calls[turns.count] += 1
         if calls.total() == 500:
             enough.set()
-        network.begin_call(server.address, PROMPT, Number(1000), again)
+        network.begin_call(server.address, HOLD, Number(1000), again)
 
     async with place.network() as network:
         await network.call(server.address, ECHO, Number(1))
@@ -217,7 +217,7 @@ async def test_a_call_without_a_task_ends_exactly_once(nursery, tmp_path_factory
     async with place.network() as network:
         await network.hello(server.address)
         begun = [
-            network.begin_call(server.address, PROMPT, Number(1001), results.append, timeout_ms=ms)
+            network.begin_call(server.address, HOLD, Number(1001), results.append, timeout_ms=ms)
             for ms in (60_000, 1, 1)
         ]
         assert begun == [True, True, False]
@@ -232,7 +232,7 @@ async def test_a_trigger_that_keeps_firing_leaves_turns_to_tasks(nursery):
     nursery.start_soon(trigger.run)
     for _ in range(5):
         await trio.lowlevel.checkpoint()
-    assert reactor.TRIGGERS_MAX < len(calls) <= 5 * reactor.TRIGGERS_MAX
+    assert PASSES_MAX < len(calls) <= 5 * (PASSES_MAX + 2)
 
 
 async def test_the_error_of_a_trigger_reaches_its_task_also_if_that_is_cancelled():
@@ -243,19 +243,4 @@ async def test_the_error_of_a_trigger_reaches_its_task_also_if_that_is_cancelled
     fd = os.eventfd(1)
     with pytest.raises(KeyError), trio.CancelScope() as scope:
         await Trigger(fail, fd).run()
-    os.close(fd)
-
-
-async def test_a_task_runs_rounds_in_its_step_without_lending_them_its_context():
-    mine, seen, fd, loop = ContextVar("mine", default=False), [], os.eventfd(0), reactor.current()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(Trigger(lambda: seen.append((os.eventfd_read(fd), mine.get())), fd).run)
-        await trio.testing.wait_all_tasks_blocked()
-        mine.set(True)
-        loop.sleep = lambda: True
-        loop.run_until(lambda: False)  # a round without news ends it
-        loop.sleep = lambda: os.eventfd_write(fd, 1) is None
-        loop.run_until(lambda: len(seen) == 2)
-        assert seen == [(1, False)] * 2
-        nursery.cancel_scope.cancel()
     os.close(fd)

@@ -1,0 +1,99 @@
+"""What requests wait for. A waiter is resumed in the round that wakes it (`transport/runner.py`).
+
+These work in any task, and can be cancelled like trio's. Unlike trio's they are no checkpoints: if there is nothing to
+wait for, the caller goes on, even if it was cancelled. So an endless loop needs a wait that really happens.
+"""
+
+from collections import OrderedDict
+from math import inf
+
+import trio
+
+from shoalfs.transport.runner import Parked, call_last, is_cancelled, park, wake
+
+
+class Signal:
+    """As trio.Event."""
+
+    __slots__ = ("_is_set", "parked")
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self.parked: Parked = {}
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        if self.parked:
+            wake(self.parked)
+
+    async def wait(self) -> None:
+        if not self._is_set:
+            await park(self.parked)
+            if is_cancelled():  # after it was woken: a request whose connection was replaced must not go on
+                await trio.lowlevel.checkpoint()
+
+    async def wait_until(self, deadline: float) -> bool:
+        """Returns whether it is set."""
+        if not self._is_set:
+            await park(self.parked, deadline)
+        return self._is_set
+
+
+class Bell:
+    """Wakes one loop when it has work. The loop runs last in the round, so it finds all the work of that round."""
+
+    __slots__ = ("_has_rung", "_parked")
+
+    def __init__(self) -> None:
+        self._has_rung = False
+        self._parked: Parked = {}
+
+    def ring(self) -> None:
+        if not self._has_rung:
+            self._has_rung = True
+            if self._parked and not call_last(self._wake):
+                self._wake()
+
+    def _wake(self) -> None:
+        if self._has_rung:
+            wake(self._parked)
+
+    async def wait(self, deadline: float = inf) -> bool:
+        """Returns whether it has rung since the last return."""
+        if not self._has_rung:
+            await park(self._parked, deadline)
+        has_rung, self._has_rung = self._has_rung, False
+        return has_rung
+
+
+class Lock:
+    """Has at most ``places`` holders, in the order of their arrival. Any task may release it."""
+
+    __slots__ = ("free", "waiting")
+
+    def __init__(self, places: int = 1) -> None:
+        self.free = places
+        self.waiting: Parked = OrderedDict()
+
+    def locked(self) -> bool:
+        return not self.free
+
+    async def acquire(self) -> None:
+        if self.free:
+            self.free -= 1
+        else:
+            await park(self.waiting)
+
+    def release(self) -> None:
+        if self.waiting:
+            wake(self.waiting, 1)
+        else:
+            self.free += 1
+
+    __aenter__ = acquire
+
+    async def __aexit__(self, *_: object) -> None:
+        self.release()
