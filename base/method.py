@@ -1,7 +1,7 @@
 """A remote method: its number on the wire, and the types of its request and its reply."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -45,10 +45,10 @@ class Method(Generic[Q, A]):
     roles: frozenset[str] = frozenset()
     has_long_reply: bool = False
     fetched_bytes: Callable[[Q], int] | None = None
+    reply_bytes_max: int = field(init=False)
 
-    @property
-    def reply_bytes_max(self) -> int:
-        return PAYLOAD_BYTES_MAX if self.has_long_reply else CONTROL_BYTES_MAX
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "reply_bytes_max", PAYLOAD_BYTES_MAX if self.has_long_reply else CONTROL_BYTES_MAX)
 
     def __repr__(self) -> str:
         return f"<{self.name}>"

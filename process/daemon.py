@@ -140,21 +140,24 @@ def run(
     settings: Settings | None = None,
     *,
     is_metadata_node: bool = False,
+    is_chunkserver: bool = False,
 ) -> None:
     """Run ``serve(task_status=...)`` until it returns or a signal ends it.
 
     When ``serve`` has started, ``readiness`` reports that. ``settings`` None: the process has no metrics, and nothing
-    to reload. ``is_metadata_node``: the loop should not stop for a tenth of a second, and most of its work needs no
-    task. Raises what ``serve`` raises, and UserError if the metrics cannot be served.
+    to reload. ``is_metadata_node``: the loop should not stop for a tenth of a second. Both kinds of server
+    work in rounds. Raises what ``serve`` raises, and UserError if the metrics cannot be served.
     """
     import trio
+
+    from shoalfs.transport.runner import Clock
 
     _take_descriptors()
     _collect_seldom(in_short_pauses=is_metadata_node)
     with ExitStack() as stack:
         if settings is not None:
             stack.enter_context(settings.followed_by(lambda new: log_format.choose(new.log.level, new.log.format)))
-        trio.run(_supervise, serve, readiness, settings, is_metadata_node)
+        trio.run(_supervise, serve, readiness, settings, is_metadata_node or is_chunkserver, clock=Clock())
 
 
 def _take_descriptors() -> None:

@@ -14,9 +14,11 @@ trio has no public way to step a task, or to wait in its place. All private name
 import heapq
 import itertools
 import threading
+import time
 import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from math import inf
@@ -35,6 +37,7 @@ Parked: TypeAlias = dict[Task, None]
 PASSES_MAX: Final = 64  # of a round: coroutines that keep waking each other then wait for a turn of trio
 
 _IDLE_WORKERS_MAX: Final = 32
+_CLOCK_OFFSET_S: Final = 100_000.0
 _IDLE_S_MAX: Final = 1.0
 _TIMERS_MIN: Final = 64  # fewer are not searched for cancelled ones
 
@@ -86,6 +89,14 @@ def park(parked: Parked, deadline: float = inf) -> Generator[Any, Any, Literal[T
         if timer is not None:
             timer.callback = None
     return True
+
+
+@types.coroutine
+def let_trio_turn() -> Generator[Any, Any, None]:
+    """As trio.lowlevel.checkpoint, at a third of its cost."""
+    yield _core.CancelShieldedCheckpoint
+    if _trio.task._cancel_status.effectively_cancelled:
+        yield from park({})
 
 
 def _abort(parked: Parked, task: Task, _: object) -> Abort:
@@ -225,6 +236,18 @@ class Workers:
 # --- time ------------------------------------------------------------------------------------------------------------
 
 
+class Clock(trio.abc.Clock):
+    """The real clock, for ``trio.run``. Like trio's own it begins long after 0, but reading it runs no Python."""
+
+    current_time = map(_CLOCK_OFFSET_S.__add__, iter(time.monotonic, None)).__next__
+
+    def start_clock(self) -> None:
+        pass
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        return deadline - self.current_time()
+
+
 class Timer:
     """Calls ``callback`` in a round at ``deadline``, unless that attribute was set to None. It must not raise."""
 
@@ -236,13 +259,15 @@ class Timer:
 
 
 class _Timers:
-    """Those of one trio run. They share a cancel scope, which changes only for a new earliest one."""
+    """Those of one trio run. They share a cancel scope, which rests during :meth:`IdleTrio.keeping_time`."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Timer]] = []
         self._numbers = itertools.count()
         self._count_max = _TIMERS_MIN
-        self._scope, self._next = trio.CancelScope(), inf
+        self._scope = trio.CancelScope()
+        self._is_watched = False
+        self.next = inf  # none is due earlier
         _timers.set(self)
         trio.lowlevel.spawn_system_task(self._run)
 
@@ -251,13 +276,20 @@ class _Timers:
             self._heap = sorted([entry for entry in self._heap if entry[2].callback is not None])
             self._count_max = 2 * len(self._heap) + _TIMERS_MIN
         heapq.heappush(self._heap, (deadline, next(self._numbers), timer))
-        if deadline < self._next:
-            self._next = self._scope.deadline = deadline
+        if deadline < self.next:
+            self.next = deadline
+            if not self._is_watched:
+                self._scope.deadline = deadline
 
-    def _ring(self) -> None:
+    def watch(self, is_watched: bool) -> None:
+        """``is_watched``: the caller will :meth:`ring` on time."""
+        self._is_watched, self._scope.deadline = is_watched, inf if is_watched else self.next
+
+    def ring(self) -> None:
         now_s, due = now(), []
         while self._heap and (self._heap[0][0] <= now_s or self._heap[0][2].callback is None):
             due.append(heapq.heappop(self._heap)[2])
+        self.next = self._heap[0][0] if self._heap else inf
         for timer in due:
             if (callback := timer.callback) is not None:
                 timer.callback = None
@@ -267,9 +299,8 @@ class _Timers:
         while True:
             with self._scope:
                 await park({})
-            run_round(self._ring)
-            self._next = self._heap[0][0] if self._heap else inf
-            self._scope = trio.CancelScope(deadline=self._next)
+            run_round(self.ring)
+            self._scope = trio.CancelScope(deadline=inf if self._is_watched else self.next)
 
 
 class IdleTrio(trio.abc.Instrument):
@@ -282,6 +313,7 @@ class IdleTrio(trio.abc.Instrument):
         vars(self).update(task_scheduled=self.runnable.add, before_task_step=self.runnable.discard)
         self._next_deadline: Callable[[], float] = _trio.runner.deadlines.next_deadline
         self._now = trio.lowlevel.current_clock().current_time
+        self._timers = _timers.get(None) or _Timers()
 
     @staticmethod
     def current() -> "IdleTrio":
@@ -290,10 +322,29 @@ class IdleTrio(trio.abc.Instrument):
             trio.lowlevel.add_instrument(idle)
         return idle
 
+    @contextmanager
+    def keeping_time(self) -> Iterator[None]:
+        """In this block the task rings the timers, at least once in each turn of trio."""
+        self._timers.watch(True)
+        try:
+            yield
+        finally:
+            self._timers.watch(False)
+
     def left_s(self) -> float:
-        """How long trio has nothing to do."""
+        """Run the timers that are due. Returns for how long the caller may sleep; 0: trio needs a turn."""
         assert not _round.is_open, "a round must not sleep"
-        return 0.0 if self.runnable else max(0.0, min(self._next_deadline() - self._now(), _IDLE_S_MAX))
+        if self._now() >= self._timers.next:
+            self.ring()
+        if self.runnable:
+            return 0.0
+        return max(0.0, min(min(self._next_deadline(), self._timers.next) - self._now(), _IDLE_S_MAX))
+
+    def ring(self) -> bool:
+        """Run the timers that are due. Returns whether there were any."""
+        if is_due := self._now() >= self._timers.next:
+            run_round(self._timers.ring)
+        return is_due
 
 
 _timers: Final = trio.lowlevel.RunVar[_Timers | None]("timers")

@@ -9,7 +9,11 @@ from math import inf
 
 import trio
 
-from shoalfs.transport.runner import Parked, call_last, is_cancelled, park, wake
+from shoalfs.transport.runner import Parked, call_last, is_cancelled, now, park, wake
+
+
+async def sleep(seconds: float) -> None:
+    await park({}, now() + seconds)
 
 
 class Signal:

@@ -18,6 +18,8 @@ from shoalfs.base.limits import CONDITION_TIMEOUT_MS
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubReport
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Signal
 
 
 class UsageReports:
@@ -27,19 +29,19 @@ class UsageReports:
         self._membership = membership
         self._scrub_report = scrub_report
         self._said: dict[bytes, Condition] = {}  # the last reports; without their inventory once that was sent
-        self._under_way: dict[bytes, trio.Event] = {}
+        self._under_way: dict[bytes, Signal] = {}
 
     async def look(self, targets: Iterable[Target], nursery: trio.Nursery) -> None:
         """Query those that are not being queried yet, and wait for them for a moment. ``nursery`` runs the queries."""
         asked = []
         for target in targets:
             if target.uuid not in self._under_way:
-                self._under_way[target.uuid] = trio.Event()
+                self._under_way[target.uuid] = Signal()
                 asked.append(self._under_way[target.uuid])
                 nursery.start_soon(self._ask, target)
-        with trio.move_on_after(CONDITION_TIMEOUT_MS / 1000):
-            for answered in asked:
-                await answered.wait()
+        deadline = now() + CONDITION_TIMEOUT_MS / 1000
+        for answered in asked:
+            await answered.wait_until(deadline)
 
     async def _ask(self, target: Target) -> None:
         uuid, epoch = target.uuid, target.epoch
@@ -59,8 +61,8 @@ class UsageReports:
                 usage.chunks,
                 "",
                 part,
-                tuple(chunk for chunk, _ in inventory),
-                b"".join(row.chunk_hash for _, row in inventory),
+                tuple([chunk for chunk, _ in inventory]),
+                b"".join([row.chunk_hash for _, row in inventory]),
                 reads=counters["gets"],
                 writes=counters["puts"],
             )

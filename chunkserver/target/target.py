@@ -64,6 +64,8 @@ from shoalfs.chunkserver.target.job_traffic import JobTraffic
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
+from shoalfs.transport.rpc.threads import Threads
+from shoalfs.transport.waiting import Bell, Signal, sleep
 
 DISK_THREADS_PER_TARGET: Final = 8
 OBJECT_THREADS_PER_TARGET: Final = 32  # an object store answers later than a disk, and any number at a time
@@ -78,6 +80,7 @@ _log: Final = logging.getLogger("shoal.chunkserver.target")
 _T = TypeVar("_T")
 
 
+_IDLE_POLL_S: Final = 0.002
 _ALL_SEGMENTS: Final = -1
 
 
@@ -85,7 +88,7 @@ _ALL_SEGMENTS: Final = -1
 class _SyncRound:
     """One sync of one segment, and the requests that wait for it. ``error``: why it failed; set before ``done``."""
 
-    done: trio.Event = field(default_factory=trio.Event)
+    done: Signal = field(default_factory=Signal)
     error: TargetDown | None = None
 
     async def wait(self) -> None:
@@ -127,19 +130,25 @@ class Target:
         self.hung_s = math.inf  # when its disk was last seen to hang
         self._store = store
         self._watch = watch
-        self._waiting: set[trio.CancelScope] = set()  # of the requests that wait for a thread
-        self._threads = trio.CapacityLimiter(threads)
-        self._direct_threads = trio.CapacityLimiter(DIRECT_PUT_THREADS)  # reads must not wait behind them
+        self._threads = Threads(threads)
+        self._direct_threads = Threads(DIRECT_PUT_THREADS)  # reads must not wait behind them
         self._small_puts = JobQueue()
         self._small_put_lock = threading.Lock()  # a lone PUT and a queued one must not both take the last room
         self._held_bytes = 0  # of PUTs that wait
         self._stream = _Stream()
-        self._small_thread = trio.CapacityLimiter(1)
-        self._sync_threads = trio.CapacityLimiter(1)  # a sync must not wait behind reads
-        self._look_threads = trio.CapacityLimiter(1)  # nor must the reports for heartbeats
+        self._small_thread = Threads(1)
+        self._sync_threads = Threads(1)  # a sync must not wait behind reads
+        self._look_threads = Threads(1)  # nor must the reports for heartbeats
+        self._all_threads = (
+            self._threads,
+            self._direct_threads,
+            self._small_thread,
+            self._sync_threads,
+            self._look_threads,
+        )
         self._next_rounds: dict[int, _SyncRound] = {}  # segment -> the round that has not begun
         self._rounds: dict[int, _SyncRound] = {}  # those that have begun, and are not done
-        self._sync_wanted = trio.Event()
+        self._sync_wanted = Bell()
         self._stopped = False
 
     @property
@@ -213,20 +222,12 @@ class Target:
 
     async def _wait_idle(self) -> bool:
         """Wait until no work is under way (True), or the disk hangs."""
-        limiters = (self._threads, self._direct_threads, self._small_thread, self._sync_threads, self._look_threads)
-        taken: list[tuple[trio.CapacityLimiter, object]] = []
-        with trio.CancelScope() as scope:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_cancel_when_late, self._watch, scope)
-                for limiter in limiters:
-                    for _ in range(int(limiter.total_tokens)):  # with all tokens taken, earlier work is done
-                        ours = object()
-                        await limiter.acquire_on_behalf_of(ours)
-                        taken.append((limiter, ours))
-                nursery.cancel_scope.cancel()
-        for limiter, ours in taken:
-            limiter.release_on_behalf_of(ours)
-        return not scope.cancel_called
+        while not self._watch.late:
+            await trio.lowlevel.checkpoint()  # the caller of a call that has just ended may make another
+            if not any(threads.is_busy for threads in self._all_threads):
+                return True
+            await sleep(_IDLE_POLL_S)
+        return False
 
     def _check_in_service(self) -> None:
         if self._stopped:
@@ -312,13 +313,13 @@ class Target:
         self._held_bytes += size_bytes
         try:
             if is_lone:
-                await self._in_thread(lambda: [*map(self._store.sync, store_small())], limiter=self._sync_threads)
+                await self._in_thread(lambda: [*map(self._store.sync, store_small())], threads=self._sync_threads)
                 return
             if size_bytes <= PUT_QUEUED_BYTES_MAX:
                 segments = await self._small_puts.run(store_small)
             else:
-                limiter = self._direct_threads if size_bytes >= DIRECT_BYTES_MIN else None
-                segments = await self._in_thread(store, limiter=limiter)
+                threads = self._direct_threads if size_bytes >= DIRECT_BYTES_MIN else None
+                segments = await self._in_thread(store, threads=threads)
             if is_streamed and self._stream.add(size_bytes) and not self._stopped:
                 self._join_round(*segments)
             for round_ in [self._join_round(segment) for segment in segments if durable]:
@@ -366,7 +367,7 @@ class Target:
 
     async def chunks_after(self, chunk: ChunkId, count: int) -> list[tuple[ChunkId, Row]]:
         """Up to ``count`` chunks with a higher id, in rising order."""
-        return await self._in_thread(self._store.chunks_after, chunk, count, limiter=self._look_threads)
+        return await self._in_thread(self._store.chunks_after, chunk, count, threads=self._look_threads)
 
     async def verify(self, chunk: ChunkId, *, deep: bool) -> Row:
         """The chunk's row of the index. ``deep``: after comparing every byte. Raises ChunkMissing, ChunkCorrupt."""
@@ -386,7 +387,7 @@ class Target:
         await self._in_thread(self._store.write_scrub, scrub)
 
     async def usage(self) -> Usage:
-        usage = self.last_usage = await self._in_thread(self._store.usage, limiter=self._look_threads)
+        usage = self.last_usage = await self._in_thread(self._store.usage, threads=self._look_threads)
         return usage
 
     def _receipt(self, chunk: ChunkId, chunk_hash: bytes, *, durable: bool) -> Receipt:
@@ -394,9 +395,7 @@ class Target:
         self._check_changing()
         return Receipt(chunk, self.id, self.epoch, durable, chunk_hash)
 
-    async def _in_thread(
-        self, work: Callable[..., _T], *arguments: object, limiter: trio.CapacityLimiter | None = None
-    ) -> _T:
+    async def _in_thread(self, work: Callable[..., _T], *arguments: object, threads: Threads | None = None) -> _T:
         """Raises what ``work`` raises, and TargetDown as soon as the disk hangs. After that, or a cancellation,
         ``work`` goes on in its thread if it has begun."""
         if self._stopped:
@@ -404,23 +403,18 @@ class Target:
         self._check_in_service()
         if self._store.given_up and (late := self._watch.late):
             raise TargetDown(f"{self.path}: {late}")
-        return await self._visit(partial(work, *arguments), limiter or self._threads)
+        return await self._visit(partial(work, *arguments), threads or self._threads)
 
-    async def _visit(self, work: Callable[[], _T], limiter: trio.CapacityLimiter) -> _T:
-        with trio.CancelScope() as scope:
-            self._waiting.add(scope)
-            try:
-                return await trio.to_thread.run_sync(work, limiter=limiter, abandon_on_cancel=True)
-            except (OSError, IndexDamaged) as error:
-                raise self._store.judge(error) from error
-            finally:
-                self._waiting.discard(scope)
-        raise TargetDown(f"{self.path} is out of service: {self.failed}")
+    async def _visit(self, work: Callable[[], _T], threads: Threads) -> _T:
+        try:
+            return await threads.run(work)
+        except (OSError, IndexDamaged) as error:
+            raise self._store.judge(error) from error
 
     async def watch_over(self) -> Never:
         """Fail all waiting requests as soon as the disk hangs. Runs until cancelled."""
         while True:
-            await trio.sleep(self._watch.look_s)
+            await sleep(self._watch.look_s)
             late = self._watch.late
             if not late:
                 continue
@@ -432,8 +426,8 @@ class Target:
             self._small_puts.abandon(error)
             _fail_rounds(self._next_rounds, error)
             _fail_rounds(self._rounds, error)
-            for scope in self._waiting:
-                scope.cancel()
+            for threads in self._all_threads:
+                threads.abandon(TargetDown(f"{self.path} is out of service: {self.failed}"))
 
     async def close(self) -> None:
         """Put it on disk and close it, once no work is under way. If its disk hangs, leave it as it is."""
@@ -454,7 +448,7 @@ class Target:
         """The sync of the segment that begins after this call. Raises TargetDown."""
         self._check_in_service()
         self._check_changing()
-        self._sync_wanted.set()
+        self._sync_wanted.ring()
         return self._next_rounds.setdefault(segment, _SyncRound())
 
     async def run_small_puts(self) -> Never:
@@ -471,9 +465,7 @@ class Target:
         """Carry out the requested syncs, and sync everything every SYNC_PERIOD_MS. Runs until cancelled."""
         next_full = trio.current_time() + SYNC_PERIOD_MS / 1000
         while True:
-            with trio.move_on_at(next_full):
-                await self._sync_wanted.wait()
-            self._sync_wanted = trio.Event()
+            await self._sync_wanted.wait(next_full)
             self._rounds, self._next_rounds = self._next_rounds, {}
             while self._rounds:
                 segment = next(iter(self._rounds))
@@ -486,7 +478,7 @@ class Target:
     async def run_reclaiming(self) -> Never:
         """Free the disk space of deleted chunks, a little at a time. Runs until cancelled."""
         while True:
-            await trio.sleep(SYNC_PERIOD_MS / 1000)
+            await sleep(SYNC_PERIOD_MS / 1000)
             if not self.failed and not self._stopped:
                 try:
                     await self._in_thread(self._store.reclaim_space)
@@ -525,12 +517,6 @@ def _fail_rounds(rounds: dict[int, _SyncRound], error: TargetDown) -> None:
             round_.error = error
             round_.done.set()
     rounds.clear()
-
-
-async def _cancel_when_late(watch: Watch, scope: trio.CancelScope) -> None:
-    while not watch.late:  # noqa: ASYNC110 - threads set no events
-        await trio.sleep(watch.look_s)
-    scope.cancel()
 
 
 @contextlib.asynccontextmanager

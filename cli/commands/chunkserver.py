@@ -61,7 +61,7 @@ def run(
     reuse_large_buffers()
     options = server_options(chosen, config)
     serve = partial(server.run, options, carriers_of(chosen))
-    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, is_chunkserver=True)
 
 
 @app.command()

@@ -37,6 +37,7 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
 from shoalfs.transport.native import loading
 from shoalfs.transport.rpc.path_state import PathState
+from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.read_engine")
 
@@ -184,7 +185,7 @@ class ReadEngine:
             changed = router.changed
             if self._placement is not None:
                 self._set_map(self.placement())
-            await trio.sleep(_REVIEW_S)  # a switch takes the paths to all servers with it
+            await sleep(_REVIEW_S)  # a switch takes the paths to all servers with it
             await changed.wait()
 
     async def run(self) -> Never:
@@ -221,7 +222,7 @@ class ReadEngine:
 
     async def _look_often(self) -> Never:
         while True:
-            await trio.sleep(_LOOK_S)
+            await sleep(_LOOK_S)
             if self._placement is not None:
                 self.placement()
             self.count()
@@ -232,7 +233,7 @@ class ReadEngine:
     async def _review_while_busy(self) -> Never:
         while True:
             await self._signalled.wait()
-            await trio.sleep(_REVIEW_S)
+            await sleep(_REVIEW_S)
             self._close_links()
             if not self.native.review():
                 self._signalled = trio.Event()

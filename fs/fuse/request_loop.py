@@ -8,6 +8,7 @@ turn when it has work, and at intervals. pyfuse3's own loop would take a lock an
 version. A worker that is resumed receives exactly one request.
 """
 
+import itertools
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -17,7 +18,8 @@ import trio
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
 from shoalfs.transport.rpc import reactor
-from shoalfs.transport.runner import IdleTrio, Parked, park, resume_now, start_now, wake
+from shoalfs.transport.runner import IdleTrio, Parked, let_trio_turn, park, resume_now, start_now, wake
+from shoalfs.transport.waiting import sleep
 
 _WORKERS_MAX: Final = 4096  # requests in progress; in an outage all wait, and others must pass them
 _ALL_BUSY_S: Final = 0.005
@@ -55,45 +57,53 @@ class RequestLoop:
 
     async def run(self, nursery: trio.Nursery) -> None:
         """Until the session ends. The workers run in ``nursery``."""
-        turns = 0
         try:
             while not self.ended.is_set():
-                turns += 1
-                if self._owed_turns:
-                    self._owed_turns = self._owed_turns - 1 if self._trio.runnable else 0
-                elif not self._idle and self._workers == _WORKERS_MAX:
-                    await trio.sleep(_ALL_BUSY_S)
-                elif not self._serve(nursery, _BETWEEN_TURNS if turns % _FULL_BATCH_TURNS else _FAIRNESS):
+                if self._shim.serve(0) == _UNABLE:
                     await trio.lowlevel.wait_readable(self._fd)
                     self._begin_request(nursery)
-                await trio.lowlevel.checkpoint()
+                else:
+                    with self._trio.keeping_time():
+                        await self._serve(nursery)
+                while not self._idle and not self.ended.is_set() and self._workers == _WORKERS_MAX:
+                    await sleep(_ALL_BUSY_S)
         except trio.Cancelled:
             if self._shim.serve(0) == _WAITING:  # its handler is cancelled too, and answers with an error
                 self._begin_request(nursery)
             raise
         wake(self._idle)
 
-    def _serve(self, nursery: trio.Nursery, busy_batch: int) -> bool:
-        """Run rounds until trio needs a turn. Returns False if libfuse receives the requests."""
+    async def _serve(self, nursery: trio.Nursery) -> None:
+        """While the extension receives the requests, and a worker can be had."""
+        for turn in itertools.count():
+            await let_trio_turn()
+            self._trio.ring()
+            if self._owed_turns:
+                self._owed_turns = self._owed_turns - 1 if self._trio.runnable else 0
+            elif not self._run_rounds(nursery, _BETWEEN_TURNS if turn % _FULL_BATCH_TURNS else _FAIRNESS):
+                return
+
+    def _run_rounds(self, nursery: trio.Nursery, busy_batch: int) -> bool:
+        """Until trio needs a turn. Returns whether to go on after that."""
         shim, idle_trio = self._shim, self._trio
         for _ in range(_FAIRNESS):
             outcome = shim.serve(busy_batch if idle_trio.runnable else _FAIRNESS)
-            if outcome == _EMPTY and (left_s := idle_trio.left_s()):
+            if outcome == _EMPTY and not idle_trio.runnable and (left_s := idle_trio.left_s()):
                 if shim.linger(idle_trio.fd, left_s):
                     outcome = _WAITING
-                elif self._reactor.run_round():
+                elif self._reactor.run_round() or idle_trio.ring():
                     continue
             if outcome != _WAITING:
-                return outcome != _UNABLE
+                break
             if self._idle:
                 resume_now(self._idle)
             elif self._workers < _WORKERS_MAX and not self.ended.is_set():
                 self._begin_request(nursery)
             else:
-                break
+                return False
             if self._owed_turns:
                 break
-        return True
+        return outcome != _UNABLE and not self.ended.is_set()
 
     def _begin_request(self, nursery: trio.Nursery) -> None:
         until_received = trio.CancelScope(shield=True)

@@ -16,6 +16,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.process import heap
+from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.memory_guard")
 
@@ -43,7 +44,7 @@ async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int) -> Non
             while True:
                 with trio.fail_after(_WRITING_S):
                     await files.pressed()
-                await trio.sleep(_AGAIN_S)
+                await sleep(_AGAIN_S)
         heap.reuse_large_buffers()
         heap.give_back()
 
@@ -63,7 +64,7 @@ class MemoryGuard:
     async def run(self) -> None:
         """Watch until cancelled."""
         while True:
-            await trio.sleep(_LOOK_S)
+            await sleep(_LOOK_S)
             if not self._is_above(_HIGH):
                 continue
             heap.give_back()
@@ -72,7 +73,7 @@ class MemoryGuard:
             with self._files.fetching_singly():
                 while self._is_above(_LOW):
                     self._drop()
-                    await trio.sleep(_AGAIN_S)
+                    await sleep(_AGAIN_S)
 
     def _is_above(self, share: float) -> bool:
         return self._used() > share * self._ceiling_bytes

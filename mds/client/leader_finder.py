@@ -31,6 +31,8 @@ from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.server import Reply
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import sleep
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
@@ -81,15 +83,11 @@ class LeaderFinder:
         self.network = network
         self._addresses = list(addresses)
         self._at = 0
+        self.address = addresses[0]  # the member that gets the next request
         self._moved = trio.Event()  # set when requests go to another member; then there is a new one
         self.retry_ms = retry_ms
         self._contact_at = self._reconnected_at = -inf
         self._on_silence: Callable[[str], None] = lambda address: None
-
-    @property
-    def address(self) -> str:
-        """The member that gets the next request."""
-        return self._addresses[self._at]
 
     async def wait_doubtful(self) -> None:
         """Return when this client may have to report its state again: requests go to another member now, or the
@@ -114,11 +112,11 @@ class LeaderFinder:
 
         Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
         """
-        began = trio.current_time()
+        began = asked_at = now()
         give_up = began + self.retry_ms / 1000
         hints, tried = 0, set[str]()
         while True:
-            asked, asked_at = self.address, trio.current_time()
+            asked = self.address
             left_ms = (give_up - asked_at) * 1000 if asked in tried else self.retry_ms
             timeout_ms = attempt_ms or max(1, int(min(_ATTEMPT_MS, left_ms)))
             try:
@@ -150,6 +148,7 @@ class LeaderFinder:
             if hints % len(self._addresses) == 0:
                 pause_s = pause_after(trio.current_time() - max(began, self._reconnected_at))
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
+            asked_at = now()
 
     async def reconnect_after_cuts(self) -> None:
         """Until cancelled. A member that is only slow accepts the first probe, and keeps its connection."""
@@ -186,7 +185,7 @@ class LeaderFinder:
     async def learn(self) -> None:
         """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""
         for turn in itertools.count():
-            await trio.sleep(_POLLS_PER_REFRESH * _POLL_MS / 1000)
+            await sleep(_POLLS_PER_REFRESH * _POLL_MS / 1000)
             await self._learn(turn)
 
     async def _learn(self, turn: int) -> None:
@@ -202,7 +201,7 @@ class LeaderFinder:
         busy_polls = 0  # an idle client learns from the question below
         idle_polls = 0
         while True:
-            await trio.sleep(_POLL_MS / 1000)
+            await sleep(_POLL_MS / 1000)
             address = self.address
             if trio.current_time() - self.network.heard_at(address) < _POLL_MS / 1000:
                 busy_polls += 1
@@ -280,6 +279,6 @@ class LeaderFinder:
 
     def _go(self, at: int) -> None:
         if at != self._at:
-            self._at = at
+            self._at, self.address = at, self._addresses[at]
             self._moved.set()
             self._moved = trio.Event()

@@ -2,7 +2,7 @@
 
 A request with twenty commands costs both sides little more than one with a single command. So a few workers send
 requests, and each takes all commands that have arrived while the others were busy. There is no timer: a single mutation
-is sent at once, by its caller, which saves two task switches. Each command has its own slot and its own outcome.
+is sent at once, by its caller. Each command has its own slot and its own outcome.
 
 **No command waits because another one does.** The leader refuses a worker's request if any command in it would have to
 wait for another client. The commands of each caller are then sent in a request of their own, which takes no worker.
@@ -10,12 +10,11 @@ wait for another client. The commands of each caller are then sent in a request 
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from errno import E2BIG, EWOULDBLOCK
 from itertools import groupby
-from operator import attrgetter
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import PosixError, ShoalError
@@ -24,6 +23,7 @@ from shoalfs.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES
 from shoalfs.base.method import Method
 from shoalfs.mds.messages import MUTATE, Command, Inode, Mutate, Mutated, Outcome
 from shoalfs.transport.rpc.server import Reply
+from shoalfs.transport.runner import Parked, park, wake
 
 SHARED_REQUESTS_MAX: Final = 3  # of one client at a time; mutations that come meanwhile share the next request
 SHARED_COMMANDS_MAX: Final = 64  # commands in one such request; their outcomes, below 1 KiB each, fit one reply
@@ -35,7 +35,7 @@ class Caller(Protocol):
     async def call(self, method: Method[Mutate, Mutated], request: Mutate) -> Reply[Mutated]: ...
 
 
-class Carried(NamedTuple):
+class Carried(msgspec.Struct, frozen=True):
     """``leased``: the session may cache the inodes in the outcome. ``directories``: those that this request has
     changed, as they are now, if the session may cache them."""
 
@@ -44,34 +44,19 @@ class Carried(NamedTuple):
     directories: tuple[Inode, ...]
 
 
-@dataclass(eq=False, slots=True)
-class _Mutation:
+class _Mutation(msgspec.Struct, eq=False):
     session: SessionId
     command: Command
     size_bytes: int
-    call: object  # the same for the commands of one caller
+    caller: Parked  # the same for the commands of one caller
     may_wait: bool
-    done: trio.Event = field(default_factory=trio.Event)
-    outcome: Outcome | None = None
-    leased: bool = False
-    directories: tuple[Inode, ...] = ()
+    result: Carried | ShoalError | None = None
     settled: Callable[[], None] | None = None  # set if the caller was cancelled
-    error: ShoalError | None = None
-
-    def result(self) -> Carried | ShoalError:
-        if self.error is not None:
-            return self.error
-        assert self.outcome is not None
-        return Carried(self.outcome, self.leased, self.directories)
 
 
 def would_wait(result: object) -> bool:
     """Whether the leader has refused a request because it would have had to wait for another client."""
     return isinstance(result, PosixError) and result.errno == EWOULDBLOCK
-
-
-def _size_bytes(command: Command) -> int:
-    return len(memoryview(command.body)) + COMMAND_OVERHEAD_BYTES
 
 
 def _take(queue: deque[_Mutation]) -> list[_Mutation]:
@@ -93,7 +78,7 @@ class RequestBatcher:
         self._leader = leader
         self._queue: deque[_Mutation] = deque()
         self._in_flight = 0  # requests of workers, and the one of a caller
-        self._work = trio.lowlevel.ParkingLot()
+        self._work = trio.lowlevel.ParkingLot()  # the commands of a whole turn of trio share a request
 
     async def carry_out(
         self,
@@ -106,12 +91,13 @@ class RequestBatcher:
         PosixError(E2BIG) if it is too large, what the leader's call raises, and without ``may_wait`` one for which
         :func:`would_wait` holds. Cancelled: they may still be applied; ``settled`` is called, perhaps several times,
         when more of them are answered or have failed."""
-        call = object()
-        mutations = [_Mutation(session, command, _size_bytes(command), call, may_wait) for command in commands]
-        for mutation in mutations:
-            if mutation.size_bytes > COMMAND_BYTES_MAX:
-                mutation.error = PosixError(E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
-                mutation.done.set()
+        caller: Parked = {}
+        mutations, results = [], []
+        for command in commands:
+            size_bytes = len(memoryview(command.body)) + COMMAND_OVERHEAD_BYTES
+            mutations.append(mutation := _Mutation(session, command, size_bytes, caller, may_wait))
+            if size_bytes > COMMAND_BYTES_MAX:
+                mutation.result = PosixError(E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
             else:
                 self._queue.append(mutation)
         try:
@@ -120,13 +106,14 @@ class RequestBatcher:
             else:
                 self._work.unpark(count=len(mutations))
             for mutation in mutations:
-                if not mutation.done.is_set():
-                    await mutation.done.wait()
+                while mutation.result is None:
+                    await park(caller)
+                results.append(mutation.result)
         except trio.Cancelled:
             for mutation in mutations:
                 mutation.settled = settled
             raise
-        return [mutation.result() for mutation in mutations]
+        return results
 
     async def run(self) -> None:
         """Send commands until cancelled."""
@@ -147,7 +134,7 @@ class RequestBatcher:
             if not would_wait(reply):
                 _answer(taken, reply)
                 continue
-            for _, group in groupby(taken, attrgetter("call")):
+            for _, group in groupby(taken, lambda mutation: id(mutation.caller)):
                 own = list(group)
                 if own[0].may_wait:
                     nursery.start_soon(self._send_waiting, own)
@@ -158,7 +145,7 @@ class RequestBatcher:
         """Cancelled: a worker repeats the command, to learn when it is decided. Its session applies it only once."""
         self._in_flight += 1
         try:
-            await self._send_waiting([mutation])
+            _answer([mutation], await self._ask([mutation], at_once=False))
         except trio.Cancelled:
             self._queue.appendleft(mutation)
             self._work.unpark()
@@ -170,7 +157,7 @@ class RequestBatcher:
         _answer(own, await self._ask(own, at_once=False))
 
     async def _ask(self, taken: list[_Mutation], *, at_once: bool) -> Mutated | ShoalError:
-        request = Mutate(taken[0].session, tuple(one.command for one in taken), at_once)
+        request = Mutate(taken[0].session, tuple([one.command for one in taken]), at_once)
         try:
             return (await self._leader.call(MUTATE, request)).body
         except ShoalError as error:
@@ -178,15 +165,14 @@ class RequestBatcher:
 
 
 def _answer(taken: list[_Mutation], reply: Mutated | ShoalError) -> None:
-    if isinstance(reply, ShoalError):
-        for mutation in taken:
-            mutation.error = reply
-    else:
-        for mutation, outcome in zip(taken, reply.outcomes, strict=True):
-            mutation.outcome, mutation.directories = outcome, reply.directories
-        for mutation, leased in zip(taken, reply.leased, strict=False):
-            mutation.leased = leased
-    for mutation in taken:
-        mutation.done.set()
+    for at, mutation in enumerate(taken):
+        if isinstance(reply, ShoalError):
+            mutation.result = reply
+        else:
+            mutation.result = Carried(
+                reply.outcomes[at], at < len(reply.leased) and reply.leased[at], reply.directories
+            )
+        if mutation.caller:
+            wake(mutation.caller)
         if mutation.settled is not None:
             mutation.settled()

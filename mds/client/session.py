@@ -208,30 +208,30 @@ class MdsClient:
         self.takes_xattrs = self.takes_data_steps = False
         self.steps_max = 0  # as in Mutated
         self.voters, self.room = 0, Room()  # as in Renewed
-        self._map = opened.map
+        self.map = opened.map  # the newest that was seen
         self._slots = Slots(self._ledger.opened(opened.session))
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
         self._next_sequence = self._end_sequence = 0
         self._next_ino = self._end_ino = 0
 
-    @property
-    def map(self) -> ClusterMap:
-        """The newest cluster map seen."""
-        return self._map
-
     async def refresh_map(self) -> ClusterMap:
         """Fetch what has changed in the cluster map. Raises as :meth:`read`."""
-        reply = await self._leader.call(GET_MAP, GetMap(self._map.epoch))
-        self._map = map_updates.updated(self._map, reply.body)
-        return self._map
+        reply = await self._leader.call(GET_MAP, GetMap(self.map.epoch))
+        self.map = map_updates.updated(self.map, reply.body)
+        return self.map
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request to the leader. Raises ShoalError: what the service answers, or a transport error after
         ``retry_ms``; SessionGone if the session in the request has ended (a new one is open when this raises)."""
         session = self.session
-        is_bounded = method.number == SET_LOCK.number  # the leader lets only some of these wait
         try:
-            reply = await (self._leader.call if is_bounded else self._places.read)(method, request)
+            if method.number == SET_LOCK.number:  # the leader lets only some of these wait
+                reply = await self._leader.call(method, request)
+            elif self._places.free or (brief := await self._places.read_briefly(method, request)) is None:
+                async with self._places:
+                    reply = await self._leader.call(method, request)
+            else:
+                reply = brief
         except SessionGone:
             await self._reopen(session)
             raise
@@ -287,24 +287,29 @@ class MdsClient:
         session, slots = session or self.session, self._slots
         if session != self.session:
             return [(SessionGone(), False)] * len(requests), ()
-        results: list[Carried | ShoalError | None] = [None] * len(requests)
-        if self._places.is_full:
-            results = await self._send(session, slots, op, requests, settled, may_wait=False)
-        if left := [at for at, result in enumerate(results) if result is None]:
+        if self._places.free:
             async with self._places:
-                sent = await self._send(session, slots, op, [requests[at] for at in left], settled, may_wait=True)
-            for at, result in zip(left, sent, strict=True):
-                results[at] = result
+                results = await self._send(session, slots, op, requests, settled, may_wait=True)
+        else:
+            results = await self._send(session, slots, op, requests, settled, may_wait=False)
+            if left := [at for at, result in enumerate(results) if result is None]:
+                async with self._places:
+                    sent = await self._send(session, slots, op, [requests[at] for at in left], settled, may_wait=True)
+                for at, result in zip(left, sent, strict=True):
+                    results[at] = result
         answers: list[tuple[M | ShoalError, bool]] = []
         directories: dict[InodeId, Inode] = {}
+        is_gone = False
         for result in results:
             assert result is not None
             if isinstance(result, ShoalError):
                 answers.append((result, False))
             else:
                 answers.append((_answer(result.outcome, reply), result.leased))
-                directories.update((inode.ino, inode) for inode in result.directories)
-        if any(isinstance(answer, SessionGone) for answer, _ in answers):
+                for inode in result.directories:
+                    directories[inode.ino] = inode
+            is_gone |= isinstance(answers[-1][0], SessionGone)
+        if is_gone:
             await self._reopen(session)
         return answers, tuple(directories.values())
 
@@ -396,11 +401,14 @@ class MdsClient:
         session = self.session
         sent = [command_of(Op.STEPS, Steps(tuple(one)), STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
         self._ledger.sending(session, sent)
-        with suppress(SessionGone):
+        try:
             reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body
+        except SessionGone:
+            pass
+        else:
             self.steps_max = reply.steps_max
             answers = [_answer(outcome, Stepped) for outcome in reply.outcomes]
-            if not any(isinstance(answer, SessionGone) for answer in answers):
+            if SessionGone not in map(type, answers):
                 return answers, bool(reply.leased) and all(reply.leased), reply.directories
         await self._reopen(session)
         return [SessionGone()] * len(sent), False, ()
@@ -477,7 +485,7 @@ class MdsClient:
                 session=session,
                 reported_term=term,
                 used=self._owner.take_used(),
-                map_epoch=self._map.epoch,
+                map_epoch=self.map.epoch,
                 read_bytes=self._owner.read_bytes(),
                 slow=self._owner.slow(),
                 grants=self.ids.serials,
@@ -512,8 +520,8 @@ class MdsClient:
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             self._awaiting_lease.unpark_all()
             if reply.map_update is not None:
-                self._map = map_updates.updated(self._map, reply.map_update)
-            if reply.map_epoch > self._map.epoch:
+                self.map = map_updates.updated(self.map, reply.map_update)
+            if reply.map_epoch > self.map.epoch:
                 await self.refresh_map()
             if self.ids.serials != renew.grants:
                 continue  # the leader holds leases back until it knows that

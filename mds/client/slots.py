@@ -3,9 +3,8 @@
 from collections.abc import Mapping
 from typing import Final
 
-import trio
-
 from shoalfs.base.limits import SLOTS_PER_SESSION, STEP_COMMANDS_MAX
+from shoalfs.transport.waiting import Lock
 
 STEPS_SLOTS: Final = range(STEP_COMMANDS_MAX)  # their sequence numbers are those of :meth:`MdsClient.take_steps`
 
@@ -18,13 +17,10 @@ class Slots:
         self.doubtful = dict(used)
         self._free = [slot for slot in range(SLOTS_PER_SESSION) if slot not in STEPS_SLOTS]
         self._seq = [used.get(slot, 0) for slot in range(SLOTS_PER_SESSION)]
-        self._room = trio.Semaphore(len(self._free))
+        self._room = Lock(len(self._free))
 
     async def take(self) -> tuple[int, int]:
-        try:
-            self._room.acquire_nowait()
-        except trio.WouldBlock:
-            await self._room.acquire()
+        await self._room.acquire()
         slot = self._free.pop()
         self._seq[slot] += 1
         return slot, self._seq[slot]

@@ -16,6 +16,7 @@ from shoalfs.base.limits import CREDITS_DEFAULT
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.transport.rpc.server import Reply
+from shoalfs.transport.waiting import Lock
 
 PLACES: Final = 3 * CREDITS_DEFAULT // 8  # requests for locks may take half of the credits
 
@@ -23,33 +24,16 @@ _BRIEF_READS_MAX: Final = CREDITS_DEFAULT // 16
 _BRIEF_MS: Final = 100
 
 
-class WaitingPlaces:
-    """``async with`` holds a place, and switches tasks only if none is free."""
-
+class WaitingPlaces(Lock):
     def __init__(self, leader: LeaderFinder) -> None:
+        super().__init__(PLACES)
         self._leader = leader
-        self._places = trio.Semaphore(PLACES)
         self._brief = trio.Semaphore(_BRIEF_READS_MAX)
 
-    @property
-    def is_full(self) -> bool:
-        return not self._places.value
-
-    async def __aenter__(self) -> None:
-        try:
-            self._places.acquire_nowait()
-        except trio.WouldBlock:
-            await self._places.acquire()
-
-    async def __aexit__(self, *_: object) -> None:
-        self._places.release()
-
-    async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
-        """As :meth:`LeaderFinder.call`."""
-        if self.is_full:
-            async with self._brief:
-                if self.is_full:
-                    with trio.move_on_after(_BRIEF_MS / 1000), suppress(DeadlineExceeded):
-                        return await self._leader.call(method, request, _BRIEF_MS)
-        async with self:
-            return await self._leader.call(method, request)
+    async def read_briefly(self, method: Method[Q, A], request: Q) -> Reply[A] | None:
+        """As :meth:`LeaderFinder.call`, without a place. None: it needs one, or one has become free."""
+        async with self._brief:
+            if not self.free:
+                with trio.move_on_after(_BRIEF_MS / 1000), suppress(DeadlineExceeded):
+                    return await self._leader.call(method, request, _BRIEF_MS)
+        return None

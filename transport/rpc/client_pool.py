@@ -15,11 +15,11 @@ one connection, which ends when its path is down, and is dialled again over anot
 """
 
 import secrets
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, closing, suppress
 from functools import cached_property, partial
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -115,7 +115,7 @@ class Network:
         network.router = self.router
         return network
 
-    async def call(
+    def call(
         self,
         address: str,
         method: Method[Q, A],
@@ -123,13 +123,22 @@ class Network:
         payload: Payload = b"",
         *,
         timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT,
-    ) -> Reply[A]:
+    ) -> Coroutine[Any, Any, Reply[A]]:
         """Call the peer at ``address``, as :meth:`Connection.call`. A new connection counts as progress.
 
         Also raises WrongCluster, VersionMismatch and NotAllowed if the peer refuses this process, UserError if the
         address can never work, Overloaded if there are too many connections. Repeats a call only on another path, and
         only if its method allows that.
         """
+        peer = self._peers.get(address)
+        if peer is None or peer.connection is None or method.fetched_bytes or method.number in self._parallel:
+            return self._route(address, method, request, payload, timeout_ms)
+        return peer.connection.call(method, request, payload, timeout_ms=timeout_ms)
+
+    async def _route(
+        self, address: str, method: Method[Q, A], request: Q, payload: Payload, timeout_ms: int
+    ) -> Reply[A]:
+        """A call whose connection has to be dialled or chosen."""
         peer = self._peer(address)
         if peer.connection is None:
             self._dial(peer)

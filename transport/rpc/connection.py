@@ -10,7 +10,8 @@ handler that raises anything but a ShoalError has a bug: the exception leaves :m
 import itertools
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from math import inf
+from typing import Final
 
 import msgspec
 import trio
@@ -29,6 +30,7 @@ from shoalfs.base.limits import (
     LINK_REASON_CHARS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
     REQUEST_TIMEOUT_MS_MAX,
+    SEND_QUEUED_BYTES_MAX,
 )
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.registry import REGISTRY
@@ -41,7 +43,7 @@ from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.progress import Progress
 from shoalfs.transport.rpc.responder import Responder
 from shoalfs.transport.rpc.service import Service
-from shoalfs.transport.rpc.waiters import Finished, Reply, Waiters
+from shoalfs.transport.rpc.waiters import Finished, Reply, Waiter, Waiters
 from shoalfs.transport.runner import Parked, is_cancelled, park, resume_woken, run_round, wake
 from shoalfs.transport.wire.frame import Kind, allocate_body
 from shoalfs.transport.wire.link import Link, buffers_of, size_of
@@ -98,7 +100,7 @@ class Connection:
         self._driver: Driver = TaskDriver(link, self._wire, self._broken, self.progress.is_peer_slow)
         self._responder: Responder  # once it runs
         self._waiters = Waiters(link, self._session, self.progress)
-        self._want_credit = trio.lowlevel.ParkingLot()
+        self._want_credit: Parked = {}
         self._reserved_bytes = 0  # of the payload budget, for the large frame that is being received
         self._is_held_back = False  # by the service's gate
 
@@ -136,12 +138,12 @@ class Connection:
 
     @property
     def queued_bytes(self) -> int:
-        return self._driver.queued_bytes
+        return self._driver.output.queued_bytes
 
     @property
     def backlogged(self) -> bool:
         """Whether more than SEND_QUEUED_BYTES_MAX is queued for this peer."""
-        return self._driver.backlogged
+        return self._driver.output.queued_bytes > SEND_QUEUED_BYTES_MAX
 
     # --- the calling side --------------------------------------------------------------------------------------------
     async def call(
@@ -163,27 +165,19 @@ class Connection:
         payload's buffers may still be queued then: they must not be changed afterwards.
         """
         began, buffers = self._now(), buffers_of(payload) if payload else []
-        results: list[Reply[A] | ShoalError] = []
-        caller: Parked = {}
         if is_cancelled():
             await trio.lowlevel.checkpoint()
-        if not self._wire.may_request or (buffers and self._driver.backlogged):
+        if not self._wire.may_request or (buffers and self.backlogged):
             await self._wait_turn(method, timeout_ms, has_payload=bool(buffers))
-
-        def done(result: "Reply[A] | ShoalError") -> None:
-            results.append(result)
-            if caller and on_answer is not None and not isinstance(result, ShoalError):
-                on_answer(result.body)
-            wake(caller)
-
-        request_id = self._ask(method, request, buffers, timeout_ms, done, began)
+        request_id = self._ask(waiter := Waiter(method, timeout_ms, began, on_answer=on_answer), request, buffers)
         try:
-            await park(caller)
+            await park(waiter.caller)
         finally:
-            if not results:
+            if (result := waiter.result) is None:
                 self._waiters.abandon(request_id)
-        if isinstance(result := results.pop(), ShoalError):
+        if isinstance(result, ShoalError):
             raise result
+        assert result is not None
         return result
 
     def begin_call(
@@ -197,10 +191,10 @@ class Connection:
     ) -> bool:
         """As :meth:`call`, without a task: ``done`` gets the result later, at the latest from :meth:`close`. False: the
         call would have to wait or the connection has ended, and nothing was sent. Raises BadMessage."""
-        buffers = buffers_of(payload)
-        if self.ended or not self._wire.may_request or (buffers and self._driver.backlogged):
+        buffers = buffers_of(payload) if payload else []
+        if self.ended or not self._wire.may_request or (buffers and self.backlogged):
             return False
-        self._ask(method, request, buffers, timeout_ms, done, self._now())
+        self._ask(Waiter(method, timeout_ms, self._now(), done), request, buffers)
         return True
 
     def notify_now(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
@@ -218,8 +212,8 @@ class Connection:
             return
         self.ended = f"{self._link.name}: {reason}"
         self._session.close()
-        self._want_credit.unpark_all()
-        self._driver.shrunk.unpark_all()
+        wake(self._want_credit)
+        wake(self._driver.shrunk)
         self._interrupt()
         self._interrupt = self._scope.cancel
         self._waiters.end(self.ended)
@@ -228,38 +222,28 @@ class Connection:
         """Wait for credit; with a payload also for a short queue, so that small requests overtake it and a cancelled
         one is never sent. Raises DeadlineExceeded."""
         began = trio.current_time()
-        while self.ended is None and (not self._wire.may_request or (has_payload and self._driver.backlogged)):
+        while self.ended is None and (not self._wire.may_request or (has_payload and self.backlogged)):
             deadline = self.progress.deadline(began, timeout_ms / 1000)
             if trio.current_time() >= deadline:
                 lack = "the peer takes no bytes" if self._wire.may_request else "no credit in time"
                 raise DeadlineExceeded(f"{method} to {self._link.name}: {lack}")
+            if self._wire.may_request:
+                wake(self._want_credit, 1)  # this caller may have been woken for that credit
             with trio.move_on_at(deadline):
-                if self._wire.may_request:
-                    self._want_credit.unpark()  # this caller may have been woken for that credit
-                    await self._driver.shrunk.park()
-                else:
-                    await self._want_credit.park()
+                await park(self._driver.shrunk if self._wire.may_request else self._want_credit)
                 began = trio.current_time()
 
-    def _ask(
-        self,
-        method: AnyMethod,
-        request: msgspec.Struct,
-        buffers: list[Buffer],
-        timeout_ms: int,
-        done: Finished[Any],
-        began: float,
-    ) -> int:
+    def _ask(self, waiter: Waiter, request: msgspec.Struct, buffers: list[Buffer]) -> int:
         """Send a request; returns its id. Raises as :meth:`call`."""
-        assert 0 < timeout_ms <= REQUEST_TIMEOUT_MS_MAX, timeout_ms
-        size_bytes = size_of(buffers) if buffers else 0
+        assert 0 < waiter.timeout_ms <= REQUEST_TIMEOUT_MS_MAX, waiter.timeout_ms
+        waiter.sent_bytes = size_bytes = size_of(buffers) if buffers else 0
         try:
-            request_id, head = self._session.request(method, request, size_bytes, timeout_ms, self._now())
+            request_id, head = self._session.request(waiter.method, request, size_bytes, waiter.timeout_ms, self._now())
         except ShoalError:
-            self._want_credit.unpark()  # another caller may use the credit for which this one was woken
+            wake(self._want_credit, 1)  # another caller may use the credit for which this one was woken
             raise
         self._driver.send([head, *buffers])
-        self._waiters.add(request_id, done, method, timeout_ms, size_bytes, began)
+        self._waiters.add(request_id, waiter)
         return request_id
 
     # --- the life of the connection ----------------------------------------------------------------------------------
@@ -352,14 +336,14 @@ class Connection:
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         if (parts := socket_parts(self._link)) is not None:
-            assert not self._driver.queued_bytes
+            assert not self._driver.output.queued_bytes
             try:
                 self._driver = SocketDriver(self._link, self._wire, self._broken, self.progress.is_peer_slow, parts)
             except OSError as error:
                 log.warning("closing %s: %s", self._link.name, error.strerror)
                 return self.close(str(error.strerror))
         self._responder = Responder(self, self._session, self._driver, self._service, self._room, nursery)
-        for part in (self._driver, self._waiters, self.progress):
+        for part in (self._driver, self.progress):
             nursery.start_soon(part.run)
         try:
             await self._read_loop()
@@ -387,7 +371,8 @@ class Connection:
     def _received(self) -> bool:
         """The wire has more bytes. Returns whether further ones may be received."""
         self.heard_at = now = self._now()
-        self.progress.received(now)
+        if self.progress.frame_since < inf:
+            self.progress.received(now)
         if (gate := self._service.gate) is not None and gate.holds_back(self._session.peer.role):
             self._is_held_back = True
             return False
@@ -405,15 +390,29 @@ class Connection:
                 return False
             if (event := self._session.next_event(now)) is None:
                 break
-            self.progress.frame_ended()
-            self._dispatch(event, now)
-        if self.ended or self._driver.unfetched or not self._has_room():
+            self.progress.frame_since = inf
+            if type(event) is Asked:
+                if event.payload:
+                    self._room.take(event.payload.nbytes - self._reserved_bytes)
+                    self._reserved_bytes = 0
+                self._responder.take(event)
+            elif type(event) is Answered:
+                if self._want_credit:
+                    wake(self._want_credit, 1)
+                self._waiters.finish(event, now)
+                if wire.inside_frame:  # a recall should not overtake the reply that grants its lease
+                    resume_woken()
+            else:
+                self._take_other(event)
+        if self.ended or self._driver.output.answer_bytes > SEND_QUEUED_BYTES_MAX:
+            return False
+        if (self._room.held_bytes or wire.inside_frame) and not self._has_room():
             return False
         if wire.inside_frame:
             self._allocate()
             self.progress.await_rest()
         else:
-            self.progress.frame_ended()  # also one whose payload was skipped
+            self.progress.frame_since = inf  # also after a frame whose payload was skipped
         return True
 
     def _has_room(self) -> bool:
@@ -434,27 +433,16 @@ class Connection:
     async def _make_room(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         await self._responder.wait_for_room()
-        while self._driver.unfetched:
-            await self._driver.shrunk.park()
+        while self._driver.output.answer_bytes > SEND_QUEUED_BYTES_MAX:
+            await park(self._driver.shrunk)
         if not self._has_room():
             with self.progress.holding():
                 await self._room.wait_for(self._wanted_bytes())
         self._allocate()
 
-    def _dispatch(self, event: Event, now: float) -> None:
-        if type(event) is Asked:
-            if event.payload:
-                self._room.take(event.payload.nbytes - self._reserved_bytes)
-                self._reserved_bytes = 0
-            self._responder.take(event)
-        elif type(event) is Answered:
-            if self._want_credit:
-                self._want_credit.unpark()
-            self._waiters.answered(event, now)
-            if self._wire.inside_frame:  # a recall should not overtake the reply that grants its lease
-                resume_woken()
-        elif isinstance(event, Late):
-            self._want_credit.unpark()
+    def _take_other(self, event: Event) -> None:
+        if isinstance(event, Late):
+            wake(self._want_credit, 1)
         elif isinstance(event, Waiting):
             self.progress.heard_wait()
         elif isinstance(event, Rejected):
@@ -474,5 +462,5 @@ class Connection:
 
     def _say_wait(self) -> None:
         """Bytes that are queued already say as much when they arrive."""
-        if not self.is_for_reads and self.peer.takes_waits and not self._driver.queued_bytes:
+        if not self.is_for_reads and self.peer.takes_waits and not self._driver.output.queued_bytes:
             self._driver.send([self._wire.one_way(Kind.WAIT, 0, b"", 0)])

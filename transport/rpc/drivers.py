@@ -6,18 +6,17 @@ its hello. Both act on input in rounds (`transport/runner.py`).
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PeerUnreachable, ShoalError
-from shoalfs.base.limits import SEND_QUEUED_BYTES_MAX
 from shoalfs.transport.carriers.bare_link import SocketParts
 from shoalfs.transport.native.payloads import extension
 from shoalfs.transport.native.sockets import NEWS_END, NEWS_INPUT, NEWS_OUTPUT
 from shoalfs.transport.rpc import reactor
-from shoalfs.transport.runner import run_round
+from shoalfs.transport.runner import Parked, run_round, wake
 from shoalfs.transport.wire.frame import Wire
 from shoalfs.transport.wire.link import Link, Stalled, size_of, stall_limit
 
@@ -25,9 +24,21 @@ _FEW_IN_FLIGHT: Final = 3  # the calls of one program, beside two of the backgro
 _STALL_POLL_S: Final = 1.0
 
 
+class Output(Protocol):
+    """What is not sent yet, and how much of that is answers."""
+
+    @property
+    def queued_bytes(self) -> int: ...
+
+    @property
+    def answer_bytes(self) -> int: ...
+
+
 class Driver(ABC):
     """``broken`` is called when sending fails; it must not raise. ``is_alive``: whether a peer that takes no bytes is
     worth waiting for."""
+
+    output: Output
 
     def __init__(
         self, link: Link, wire: Wire, broken: Callable[[ShoalError], None], is_alive: Callable[[], bool]
@@ -37,20 +48,7 @@ class Driver(ABC):
         self._broken = broken
         self._is_alive = is_alive
         self._idle = trio.lowlevel.ParkingLot()  # the task in `run`
-        self.shrunk = trio.lowlevel.ParkingLot()  # woken when some of a long queue is sent
-
-    @property
-    @abstractmethod
-    def queued_bytes(self) -> int: ...
-
-    @property
-    def backlogged(self) -> bool:
-        return self.queued_bytes > SEND_QUEUED_BYTES_MAX
-
-    @property
-    @abstractmethod
-    def unfetched(self) -> bool:
-        """Whether the peer does not fetch its answers."""
+        self.shrunk: Parked = {}  # woken when some of a long queue is sent
 
     @abstractmethod
     def send(self, frame: list[Buffer], is_answer: bool = False) -> None:
@@ -88,18 +86,11 @@ class SocketDriver(Driver):
         super().__init__(link, wire, broken, is_alive)
         self._reactor, self._fd = reactor.current(), parts.sock.fileno()
         self._socket = extension().Socket(self._fd, self._reactor.poller, wire, parts.session, parts.cipher)
+        self.output = self._socket
         self._reader: tuple[trio.lowlevel.Task, Callable[[], bool]] | None = None  # None: the socket is paused
         self._has_ended = False
         self._failure: Exception | None = None  # of ``on_input``
         self._reactor.callbacks[self._fd] = self._hear
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._socket.queued_bytes
-
-    @property
-    def unfetched(self) -> bool:
-        return self._socket.answer_bytes > SEND_QUEUED_BYTES_MAX
 
     def send(self, frame: list[Buffer], is_answer: bool = False) -> None:
         self._socket.send(frame, self._wire.in_flight <= _FEW_IN_FLIGHT, is_answer)
@@ -139,9 +130,9 @@ class SocketDriver(Driver):
         if news & NEWS_OUTPUT:
             if failure := self._socket.output_failure:
                 self._broken(PeerUnreachable(f"{self._link.name}: {failure}"))
-            if self.queued_bytes:
+            if self._socket.queued_bytes:
                 self._idle.unpark()
-            self.shrunk.unpark_all()
+            wake(self.shrunk)
 
     def _wake_reader(self) -> None:
         if (reader := self._reader) is not None:
@@ -173,31 +164,24 @@ class TaskDriver(Driver):
         self, link: Link, wire: Wire, broken: Callable[[ShoalError], None], is_alive: Callable[[], bool]
     ) -> None:
         super().__init__(link, wire, broken, is_alive)
-        # Invariant: `_queued_bytes` is the size of `_queue`, plus `_link_bytes`, which were given to the link and are
+        # Invariant: `queued_bytes` is the size of `_queue`, plus `_link_bytes`, which were given to the link and are
         # not sent in full. The two counts of answer bytes say how much of each is answers.
         self._queue: list[Buffer] = []
-        self._queued_bytes = 0
-        self._queued_answer_bytes = 0
+        self.queued_bytes = 0
+        self.answer_bytes = 0
         self._link_bytes = 0
         self._link_answer_bytes = 0
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._queued_bytes
-
-    @property
-    def unfetched(self) -> bool:
-        return self._queued_answer_bytes > SEND_QUEUED_BYTES_MAX
+        self.output = self
 
     def send(self, frame: list[Buffer], is_answer: bool = False) -> None:
-        if self._queued_bytes or self._wire.in_flight > _FEW_IN_FLIGHT:
+        if self.queued_bytes or self._wire.in_flight > _FEW_IN_FLIGHT:
             self._queue += frame
             self._count(size_of(frame), is_answer)
         else:
             self._send_now(frame, is_answer)
 
     def send_last(self, head: bytes) -> None:
-        if not self._queued_bytes:
+        if not self.queued_bytes:
             self._send_now([head], is_answer=False)
 
     def _send_now(self, frame: list[Buffer], is_answer: bool) -> None:
@@ -209,13 +193,13 @@ class TaskDriver(Driver):
             self._broken(error)
 
     def _count(self, size_bytes: int, is_answer: bool) -> None:
-        self._queued_bytes += size_bytes
-        self._queued_answer_bytes += size_bytes if is_answer else 0
+        self.queued_bytes += size_bytes
+        self.answer_bytes += size_bytes if is_answer else 0
         self._idle.unpark()
 
     def _link_has_all(self) -> None:
-        self._link_bytes = self._queued_bytes
-        self._link_answer_bytes = self._queued_answer_bytes
+        self._link_bytes = self.queued_bytes
+        self._link_answer_bytes = self.answer_bytes
 
     async def receive(self, on_input: Callable[[], bool]) -> bool:
         while count := await self._link.receive_into(self._wire.writable()):
@@ -235,7 +219,7 @@ class TaskDriver(Driver):
     async def run(self) -> None:
         try:
             while True:
-                if not self._queued_bytes:
+                if not self.queued_bytes:
                     await self._idle.park()
                 if self._link_bytes:
                     await self._drain()
@@ -244,9 +228,9 @@ class TaskDriver(Driver):
                     self._link_has_all()
                     if not self._link.send_now(batch):
                         await self._drain()
-                self._queued_bytes -= self._link_bytes
-                self._queued_answer_bytes -= self._link_answer_bytes
+                self.queued_bytes -= self._link_bytes
+                self.answer_bytes -= self._link_answer_bytes
                 self._link_bytes = self._link_answer_bytes = 0
-                self.shrunk.unpark_all()
+                wake(self.shrunk)
         except ShoalError as error:
             self._broken(error)

@@ -15,11 +15,11 @@ from contextlib import contextmanager
 from math import inf
 from typing import Final, Never
 
-import trio
-
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import STALL_TIMEOUT_MS
 from shoalfs.transport.rpc.service import Call
+from shoalfs.transport.runner import Parked, now, park, wake
+from shoalfs.transport.waiting import sleep
 from shoalfs.transport.wire.link import Link
 
 NOTICE_MS: Final = 250  # a quarter of the shortest timeout of a call
@@ -38,50 +38,47 @@ class Progress:
         self._say_wait = say_wait
         self._broken = broken
         self._slow_at = -inf  # the last WAIT, in either direction
-        self._frame_since = inf  # when the frame began of which a part is missing
+        self.frame_since = inf  # when the frame began of which a part is missing
         self._awaited_since = inf  # when this side began to wait for that part
         self._held_since = inf
         self.working: dict[Call, Callable[[], bool]] = {}  # the responder removes those that have ended
-        self._idle = trio.lowlevel.ParkingLot()
+        self._idle: Parked = {}
 
     @property
     def is_slow(self) -> bool:
         """Whether either side has had to wait for the other lately."""
-        return trio.current_time() < self._slow_at + _SLOW_S
+        return now() < self._slow_at + _SLOW_S
 
     def is_peer_slow(self) -> bool:
         """Whether the peer is alive, and has had a reason lately not to take this side's bytes."""
-        return self.is_slow and trio.current_time() < self.moved_at + _SLOW_S
+        return self.is_slow and now() < self.moved_at + _SLOW_S
 
     def deadline(self, began: float, timeout_s: float) -> float:
         return max(began, self.moved_at) + timeout_s
 
     def await_rest(self) -> None:
         """The reader begins to wait for more of a frame."""
-        self._awaited_since = now = trio.current_time()
-        self._frame_since = min(self._frame_since, now)
-        self._wake()
+        self._awaited_since = now_s = now()
+        self.frame_since = min(self.frame_since, now_s)
+        wake(self._idle)
 
-    def received(self, now: float) -> None:
+    def received(self, now_s: float) -> None:
         if self._awaited_since < inf:
-            self.moved_at, self._awaited_since = now, inf
-
-    def frame_ended(self) -> None:
-        self._frame_since = inf
+            self.moved_at, self._awaited_since = now_s, inf
 
     def note_slow(self) -> None:
         """For a connection that native code serves."""
-        self._slow_at = trio.current_time()
+        self._slow_at = now()
 
     def heard_wait(self) -> None:
-        self.moved_at = self._slow_at = trio.current_time()
-        self._wake()
+        self.moved_at = self._slow_at = now()
+        wake(self._idle)
 
     @contextmanager
     def holding(self) -> Iterator[None]:
         """The reader does not read during the ``with`` block."""
-        self._held_since = trio.current_time()
-        self._wake()
+        self._held_since = now()
+        wake(self._idle)
         try:
             yield
         finally:
@@ -89,31 +86,27 @@ class Progress:
 
     def follow(self, call: Call, is_moving: Callable[[], bool]) -> None:
         self.working[call] = is_moving
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._idle:
-            self._idle.unpark()
+        wake(self._idle)
 
     async def run(self) -> Never:
         allows_pauses = False
         while True:
-            if not (allows_pauses or self.working or self.is_slow or min(self._frame_since, self._held_since) < inf):
-                await self._idle.park()
-            await trio.sleep(NOTICE_S)
-            self._look(trio.current_time())
+            if not (allows_pauses or self.working or self.is_slow or min(self.frame_since, self._held_since) < inf):
+                await park(self._idle)
+            await sleep(NOTICE_S)
+            self._look(now())
             if allows_pauses != self.is_peer_slow():
                 allows_pauses = not allows_pauses
                 self._link.allow_pauses(allows_pauses)
 
-    def _look(self, now: float) -> None:
-        if now >= self._awaited_since + STALL_TIMEOUT_MS / 1000:
+    def _look(self, now_s: float) -> None:
+        if now_s >= self._awaited_since + STALL_TIMEOUT_MS / 1000:
             self._broken(PeerUnreachable(f"{self._link.name}: no byte moved for {STALL_TIMEOUT_MS} ms"))
-        since = min(self._frame_since, self._held_since)
+        since = min(self.frame_since, self._held_since)
         for call, is_moving in self.working.items():
             if is_moving():
-                call.moved_at = now
+                call.moved_at = now_s
                 since = min(since, call.arrived)
-        if now >= since + NOTICE_S:
-            self._slow_at = now
+        if now_s >= since + NOTICE_S:
+            self._slow_at = now_s
             self._say_wait()

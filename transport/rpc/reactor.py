@@ -5,8 +5,11 @@ woken requests and fired triggers run, and the poller sends all output. One syst
 must not wait; what one raises goes to the task that owns it.
 """
 
+import os
 import select
 import time
+import weakref
+from collections import deque
 from collections.abc import Callable
 from functools import cached_property
 from typing import Final, Never
@@ -16,11 +19,31 @@ import trio
 from shoalfs.base.machine_processors import processors
 from shoalfs.transport.native import payloads
 from shoalfs.transport.native.sockets import Poller
-from shoalfs.transport.runner import IdleTrio, Parked, call_last, park, run_round, wake
+from shoalfs.transport.runner import IdleTrio, Parked, call_last, let_trio_turn, park, run_round, wake
 
 PROCESSORS_PER_CREW_THREAD: Final = 4
 
 _FLUSH_S: Final = 0.002  # in a long round, replies wait no longer for the requests of other connections
+
+
+class Mailbox:
+    """Brings the results of other threads into a round. It lasts as long as one of them has it."""
+
+    def __init__(self) -> None:
+        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._posted: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
+        weakref.finalize(self, os.close, self.fd).atexit = False
+
+    def post(self, callback: Callable[..., None], *arguments: object) -> None:
+        """From any thread. ``callback`` must not raise."""
+        self._posted.append((callback, arguments))
+        os.eventfd_write(self.fd, 1)
+
+    def deliver(self, _news: int) -> None:
+        os.eventfd_read(self.fd)
+        for _ in range(len(self._posted)):
+            callback, arguments = self._posted.popleft()
+            callback(*arguments)
 
 
 class Reactor:
@@ -29,7 +52,6 @@ class Reactor:
     def __init__(self) -> None:
         self.callbacks: dict[int, Callable[[int], None]] = {}
         self._idle: IdleTrio | None = None
-        self._both = select.poll()
 
     @cached_property
     def poller(self) -> Poller:
@@ -37,6 +59,13 @@ class Reactor:
         poller = payloads.extension().Poller(payloads.JOBS_MAX, processors() // PROCESSORS_PER_CREW_THREAD)
         trio.lowlevel.spawn_system_task(self._run, poller)
         return poller
+
+    @cached_property
+    def mailbox(self) -> Mailbox:
+        """Raises OSError."""
+        self.poller.watch((mailbox := Mailbox()).fd, True)
+        self.callbacks[mailbox.fd] = mailbox.deliver
+        return mailbox
 
     @property
     def fd(self) -> int:
@@ -47,8 +76,6 @@ class Reactor:
         """From now on wait for the next round without returning to trio, until that has something to do. This needs
         the real clock."""
         self._idle = IdleTrio.current()
-        self._both.register(self.fd, select.POLLIN)
-        self._both.register(self._idle.fd, select.POLLIN)
 
     def run_round(self) -> bool:
         """Never waits. Callbacks must not call it. Returns whether there were any."""
@@ -69,15 +96,25 @@ class Reactor:
             self.callbacks[fd](news)
 
     async def _run(self, poller: Poller) -> Never:
-        only_poller = [(poller.fd, select.POLLIN)]
         try:
-            while True:
+            while self._idle is None:
                 await trio.lowlevel.wait_readable(poller.fd)
                 self.run_round()
-                while self._idle and (left_s := self._idle.left_s()) and self._both.poll(1000 * left_s) == only_poller:
-                    self.run_round()
+            with self._idle.keeping_time():
+                await self._linger(self._idle)
         finally:
             poller.close()
+
+    async def _linger(self, idle: IdleTrio) -> Never:
+        both = select.poll()
+        both.register(*(for_round := (self.fd, select.POLLIN)))
+        both.register(*(for_trio := (idle.fd, select.POLLIN)))
+        while True:
+            ready = both.poll(1000 * (left_s := idle.left_s()))
+            if for_round in ready:
+                self.run_round()
+            if for_trio in ready or not left_s or idle.runnable:
+                await let_trio_turn()
 
 
 _current: Final = trio.lowlevel.RunVar[Reactor]("reactor")

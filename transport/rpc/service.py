@@ -5,9 +5,10 @@ A :data:`Handler` begins as soon as its request is read, and may wait (`transpor
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
 
 from shoalfs.base.buffers import Payload
 from shoalfs.base.limits import LINKS_REPORTED_MAX
@@ -23,8 +24,7 @@ if TYPE_CHECKING:
     from shoalfs.transport.rpc.crowd_gate import CrowdGate
 
 
-@dataclass(slots=True, eq=False)
-class Call:
+class Call(msgspec.Struct, eq=False):
     """What a handler knows about a request besides its message. ``arrived`` is on trio's clock. The handler is
     cancelled after ``timeout_s`` without progress, when its caller stops waiting; a notification has no limit (inf)."""
 

@@ -146,6 +146,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _NO_PAYLOAD: Final = memoryview(b"")
 _CARRY_REQUESTS: Final = frozenset({Kind.REQUEST.value, Kind.NOTIFY.value})
 _REPLY: Final = Kind.REPLY.value
+_CLOSED: Final = "the connection is closed"
 _OPEN: Final = State.OPEN.value
 _decoders: Final[dict[type[Any], Callable[[bytes], Any]]] = {}  # one for each type of message, made at its first use
 
@@ -192,7 +193,8 @@ class Session:
     ) -> tuple[int, bytes]:
         """A request and its id. Needs credit. Raises PeerUnreachable if the connection is closed, BadMessage if it is
         too large."""
-        self._require_open()
+        if self.wire.state != _OPEN:
+            raise PeerUnreachable(_CLOSED)
         assert 0 <= timeout_ms <= REQUEST_TIMEOUT_MS_MAX, timeout_ms
         control = _encode_bounded(method, body, payload_bytes, method.request_payload_bytes_max)
         request = self.wire.request(
@@ -209,7 +211,8 @@ class Session:
 
     def notification(self, method: AnyMethod, body: msgspec.Struct, payload_bytes: int) -> bytes:
         """Encode a one-way message. Raises as :meth:`request`."""
-        self._require_open()
+        if self.wire.state != _OPEN:
+            raise PeerUnreachable(_CLOSED)
         control = _encode_bounded(method, body, payload_bytes, method.request_payload_bytes_max)
         return self.wire.one_way(Kind.NOTIFY, method.number, control, payload_bytes)
 
@@ -244,7 +247,8 @@ class Session:
         kind, number, request_id, control, payload, time = frame
         if kind in _CARRY_REQUESTS:
             try:
-                method = self._method(number)
+                if (method := self._methods.get(number)) is None or self.peer.role not in method.roles:
+                    raise self._refusal_of(number)
                 return Asked(request_id, method, _decode(method.request, control), payload or _NO_PAYLOAD, time, now)
             except ShoalError as error:
                 return Rejected(self.error(request_id, error) if request_id else b"", error)
@@ -296,18 +300,11 @@ class Session:
         server, caller = (peer, own) if self._dialler else (own, peer)
         return f"the server {what} {server}, who calls it {what} {caller}"
 
-    def _method(self, number: int) -> AnyMethod:
-        method = self._methods.get(number)
-        if method is None:
-            raise UnknownMethod(f"method {number} is not offered here")
-        if self.peer.role not in method.roles:
-            allowed = " and ".join(sorted(method.roles))
-            raise NotAllowed(f"{method.name} is for {allowed}, not for a peer of role {self.peer.role[:20]!r}")
-        return method
-
-    def _require_open(self) -> None:
-        if self.wire.state != _OPEN:
-            raise PeerUnreachable("the connection is closed")
+    def _refusal_of(self, number: int) -> ShoalError:
+        if (method := self._methods.get(number)) is None:
+            return UnknownMethod(f"method {number} is not offered here")
+        allowed = " and ".join(sorted(method.roles))
+        return NotAllowed(f"{method.name} is for {allowed}, not for a peer of role {self.peer.role[:20]!r}")
 
 
 def _encode_bounded(

@@ -29,8 +29,7 @@ from shoalfs.mds.ops.state_machine import Machine
 from shoalfs.process import daemon
 from shoalfs.process.config import MdsTable
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.rpc.connection import Connection
-from shoalfs.transport.wire.session import Asked
+from shoalfs.transport.rpc.responder import Responder
 
 KINDS = {
     "heartbeats": [(Heartbeats, "heartbeat")],
@@ -113,18 +112,16 @@ def timed_requests(meter, dispatch):
     """Those that a program or an operator has asked for, from their message to their encoded reply. Waking up
     and moving their bytes is not included."""
 
-    def dispatched(connection, event, now):
+    def dispatched(responder, event):
         began, meter.is_asked = meter.now(), True
         try:
-            dispatch(connection, event, now)
+            dispatch(responder, event)
         finally:
             meter.is_asked = False
         meter.note("asked", began)
 
-    def either(connection, event, now):
-        return (dispatched if type(event) is Asked and event.method.number in ASKED else dispatch)(
-            connection, event, now
-        )
+    def either(responder, event):
+        return (dispatched if event.method.number in ASKED else dispatch)(responder, event)
 
     return either
 
@@ -172,7 +169,7 @@ def main():
         for owner, name in places:
             setattr(owner, name, (sampled if kind in SAMPLED else timed)(meter, kind, getattr(owner, name)))
     BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
-    Connection._dispatch = timed_requests(meter, Connection._dispatch)
+    Responder.take = timed_requests(meter, Responder.take)
     for name in ("_status", "_statfs", "_lookup_many"):
         setattr(MdsService, name, timed_later(meter, getattr(MdsService, name)))
     daemon._collect_seldom(in_short_pauses=True)

@@ -34,8 +34,8 @@ from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
-from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.crowd_gate import READERS_PER_TURN
+from shoalfs.transport.rpc.responder import Responder
 from shoalfs.transport.wire.session import Hello
 
 ADDRESS = "memory:mds"
@@ -125,19 +125,19 @@ async def test_while_raft_is_overdue_heartbeats_are_answered_a_few_in_each_turn_
 
 
 async def test_while_raft_is_overdue_a_crowd_of_connections_is_read_a_few_in_each_turn(tmp_path, monkeypatch):
-    turns, read, dispatch = Turns(), Counter(), Connection._dispatch
+    turns, read, dispatch = Turns(), Counter(), Responder.take
     trio.lowlevel.add_instrument(turns)
     monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
 
-    def counted(self, event, now):
-        read[turns.count] += self.peer.role == m.CHUNKSERVER
-        return dispatch(self, event, now)
+    def counted(self, event):
+        read[turns.count] += self._session.peer.role == m.CHUNKSERVER
+        return dispatch(self, event)
 
     async with node(tmp_path) as connect:
         servers = [await connect(m.CHUNKSERVER) for _ in range(5 * READERS_PER_TURN)]
         for server in servers:
             await server.call(m.GET_MAP, m.GetMap())
-        monkeypatch.setattr(Connection, "_dispatch", counted)
+        monkeypatch.setattr(Responder, "take", counted)
         async with trio.open_nursery() as nursery:
             for server in servers:
                 nursery.start_soon(server.call, m.GET_MAP, m.GetMap())
@@ -154,7 +154,7 @@ async def test_read_that_has_made_room_for_raft_does_not_wait_for_the_group_agai
         monkeypatch.setattr(RaftNode, "may_serve_reads", lambda self: False)
         monkeypatch.setattr(RaftNode, "read_barrier", lambda self: barriers.append(current_task()) or barrier(self))
         await server.call(m.GET_MAP, m.GetMap())
-    assert sum(task.name.endswith("_serve_request") for task in barriers) == 1
+    assert sum(task.name.endswith("Workers._work") for task in barriers) == 1
 
 
 @pytest.mark.parametrize(("carried_bytes_max", "asks"), [(state.CARRIED_BYTES_MAX, False), (1, True)])

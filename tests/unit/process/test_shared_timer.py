@@ -5,7 +5,7 @@ import trio
 from shoalfs.process.shared_timer import next_period
 
 
-async def test_tasks_wake_on_time_also_if_the_one_with_the_timer_is_cancelled(autojump_clock):
+async def test_tasks_wake_on_time_also_if_the_first_is_cancelled(autojump_clock):
     woken = []
 
     async def sleep(period_s, within_s):

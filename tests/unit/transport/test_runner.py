@@ -1,5 +1,6 @@
 """Requests run within rounds, and behave as tasks of trio do."""
 
+import threading
 from contextvars import ContextVar
 
 import pytest
@@ -7,6 +8,7 @@ import trio
 import trio.testing
 
 from shoalfs.transport import runner
+from shoalfs.transport.rpc.threads import Threads
 from shoalfs.transport.runner import IdleTrio, Timer, Workers, park, run_round, wake
 from shoalfs.transport.waiting import Bell, Lock, Signal
 
@@ -142,3 +144,32 @@ async def test_of_tasks_that_are_woken_together_only_the_last_may_sleep(autojump
             for _ in range(3):
                 nursery.start_soon(look)
     assert seen == [0, 0, 0.25]
+
+
+async def test_timers_return_to_trio_when_no_task_keeps_their_time(autojump_clock):
+    idle, seen = IdleTrio.current(), []
+    await trio.sleep(1)
+    with idle.keeping_time():
+        for deadline in (1.5, 4):
+            Timer(deadline, lambda: seen.append(runner.now()))
+        autojump_clock.jump(idle.left_s())
+        assert idle.ring()
+    await trio.sleep(9)
+    assert seen == [1.5, 4]
+
+
+async def test_an_abandoned_call_keeps_its_thread_and_queued_ones_never_begin(nursery):
+    threads, workers, release, begun = Threads(1), Workers(nursery), threading.Event(), []
+
+    async def fails(work):
+        with pytest.raises(KeyError):
+            await threads.run(work)
+
+    workers.start(fails(release.wait))
+    workers.start(fails(lambda: begun.append("abandoned")))
+    run_round(threads.abandon, KeyError())
+    workers.start(fails(lambda: begun.append("cancelled"))).cancel()
+    assert threads.is_busy
+    release.set()
+    assert await threads.run(lambda: begun) == []
+    assert not threads.is_busy

@@ -46,7 +46,7 @@ async def test_handlers_that_wait_let_other_workers_read_up_to_a_limit(autojump_
 
 async def test_endless_requests_keep_one_worker_and_leave_turns_to_tasks(autojump_clock, nursery):
     kernel = Kernel(nursery, autojump_clock, 1 << 60, 0)
-    for _ in range(3):
+    for _ in range(4):
         await trio.lowlevel.checkpoint()
     assert 100 < len(kernel.answered) < 200
     assert kernel.workers == 1

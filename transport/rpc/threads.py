@@ -1,0 +1,80 @@
+"""Blocking calls for requests: the end of one begins a round, which resumes its caller (`transport/runner.py`)."""
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+import outcome
+import trio
+
+from shoalfs.transport.rpc import reactor
+from shoalfs.transport.runner import Parked, is_cancelled, park, wake
+
+T = TypeVar("T")
+
+
+class _Job(msgspec.Struct, eq=False):
+    work: Callable[[], Any]
+    caller: Parked = {}
+    result: "outcome.Outcome[Any] | None" = None
+
+
+class Threads:
+    """Makes at most ``count`` calls at a time, in the order of their arrival."""
+
+    def __init__(self, count: float) -> None:
+        self._count = count
+        self._queued: OrderedDict[_Job, None] = OrderedDict()
+        self._running: dict[_Job, None] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        """Also with a call that no caller waits for any more."""
+        return bool(self._running)
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Returns or raises what ``work`` does. Cancelled: it goes on if it has begun, and else never begins."""
+        if is_cancelled():
+            await trio.lowlevel.checkpoint()
+        job = _Job(work)
+        if len(self._running) < self._count:
+            self._begin(job)
+        else:
+            self._queued[job] = None
+        try:
+            while job.result is None:
+                await park(job.caller)
+        finally:
+            self._queued.pop(job, None)
+        result: T = job.result.unwrap()
+        return result
+
+    def abandon(self, error: Exception) -> None:
+        """Raise ``error`` in all callers. Calls that have begun go on."""
+        for job in (*self._running, *self._queued):
+            _answer(job, outcome.Error(error))
+        self._queued.clear()
+
+    def _begin(self, job: _Job) -> None:
+        try:
+            trio.lowlevel.start_thread_soon(job.work, partial(reactor.current().mailbox.post, self._ended, job))
+        except (OSError, RuntimeError) as error:  # the process is at a limit
+            _answer(job, outcome.Error(error))
+        else:
+            self._running[job] = None
+
+    def _ended(self, job: _Job, result: "outcome.Outcome[Any]") -> None:
+        del self._running[job]
+        _answer(job, result)
+        while self._queued and len(self._running) < self._count:
+            job, _ = self._queued.popitem(last=False)
+            if job.caller:
+                self._begin(job)
+
+
+def _answer(job: _Job, result: "outcome.Outcome[Any]") -> None:
+    if job.result is None:
+        job.result = result
+        wake(job.caller)
