@@ -51,7 +51,7 @@ from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.membership import founders, founding
 from shoalfs.mds.raft.messages import peer_name
-from shoalfs.mds.raft.node import RaftNode, boot_clock
+from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.readers.native import NativeReaders
 from shoalfs.mds.readers.service import ReaderService
@@ -442,4 +442,4 @@ def _background_plan(store: LmdbStore, state: LeaderState, raft: RaftNode, table
 
 
 def _now_ms() -> int:
-    return int(boot_clock() * 1000)
+    return int(time.clock_gettime(time.CLOCK_BOOTTIME) * 1000)

@@ -7,7 +7,7 @@ The few other rows that each renewal, heartbeat or request of a client needs are
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from itertools import takewhile
 from typing import Any, Final, TypeVar
 
@@ -54,19 +54,20 @@ class MapCache:
         self.read = store.read
         self.durable_applied = store.durable_applied
 
-    @contextmanager
-    def write(self) -> Iterator[Txn]:
+    def write(self) -> AbstractContextManager[Txn]:
         """The store's write transaction."""
-        try:
-            with self._store.write() as txn:
-                noting = _Noting(txn, self, self._unread)
-                yield noting
-                if noting.settings:
-                    self._settings.clear()
-                epoch = map_store.load_epoch(txn) if noting.written else 0
-        except BaseException:
-            self._index = None  # it may contain changes that are undone
-            raise
+        return _Noting(self._store.write(), self, self._unread)
+
+    def undone(self) -> None:
+        """A transaction has failed, and the index may contain its changes."""
+        self._index = None
+
+    def written(self, noting: "_Noting") -> None:
+        """A transaction has changed the map or settings."""
+        with self.read() as txn:
+            epoch = map_store.load_epoch(txn) if noting.written else 0
+        if noting.settings:
+            self._settings.clear()
         for key in noting.written:
             self._changed_in.pop(key, None)
             self._changed_in[key] = epoch
@@ -137,15 +138,29 @@ def _numbered(written: Iterable[bytes], kind: int) -> Iterator[tuple[int, bytes]
 class _Noting(LayeredTxn):
     """A transaction that records which rows of the map are written."""
 
-    def __init__(self, below: Txn, cache: MapCache, unread: set[bytes]) -> None:
-        self._write_many = below.write_many
+    def __init__(self, writing: AbstractContextManager[Txn], cache: MapCache, unread: set[bytes]) -> None:
+        self._writing = writing
         self._unread = unread
         self.cache = cache
         self.written: set[bytes] = set()
         self.has_removed = False
         self.settings: tuple[bytes, ...] = ()  # the keys of those that were written
-        self.get = below.get
-        self.range = below.range
+
+    def __enter__(self) -> Txn:
+        below = self._writing.__enter__()
+        self.get, self.range, self.decoded, self._write_many = below.get, below.range, below.decoded, below.write_many
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *error: Any) -> None:
+        is_done = False
+        try:
+            self._writing.__exit__(kind, *error)
+            is_done = kind is None
+        finally:
+            if not is_done:
+                self.cache.undone()
+        if is_done and (self.written or self.settings):
+            self.cache.written(self)
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
         for key in rows:

@@ -175,7 +175,8 @@ def requests_with(*effects: Effect) -> tuple[type[Message], ...]:
 
 def names_of(request: Message) -> Sequence[tuple[InodeId, bytes]]:
     """The names that a mutation changes, each with its directory."""
-    return [get(request) for get in _NAME_GETTERS.get(type(request), ())]
+    getters = _NAME_GETTERS.get(type(request))
+    return [get(request) for get in getters] if getters else []
 
 
 class Command(Message, frozen=True):

@@ -5,6 +5,7 @@ change itself clears them. As file_remove_privs() of Linux, but also for root, b
 wrote.
 """
 
+import stat
 from typing import Any
 
 from shoalfs.mds.messages import Inode
@@ -15,6 +16,8 @@ from shoalfs.mds.store.txn import Txn
 
 def dropped(txn: Txn, inode: Inode) -> dict[str, Any]:
     """The fields of ``inode`` that change when a program writes to it. Removes the row of its capabilities."""
+    if not (inode.mode & (stat.S_ISUID | stat.S_ISGID) or inode.xattr_bytes):
+        return {}
     return {"mode": permission.without_set_id(inode.mode)} | without_capability(txn, inode)
 
 

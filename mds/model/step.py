@@ -20,6 +20,7 @@ _FEATURES: Final = {
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }
+_OF_NO_NAME: Final = frozenset({int(m.Op.COMMIT_INLINE), int(m.Op.COMMIT_EXTENTS)})
 _OF_ONE_NAME: Final = frozenset({int(m.Op.CREATE), int(m.Op.UNLINK)})
 
 
@@ -36,6 +37,8 @@ _named: Final = msgspec.msgpack.Decoder(_Named).decode
 
 def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
     """Those that it changes, unless it is refused. May raise BadMessage."""
+    if step.op in _OF_NO_NAME and step.ino > 0:
+        return ()
     if step.op not in _OF_ONE_NAME or step.ino <= 0:
         return m.names_of(request_of(step))
     try:

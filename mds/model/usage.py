@@ -11,7 +11,7 @@ An inode without a name counts only if it ``is_held``. A removed directory passe
 """
 
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -39,7 +39,7 @@ counted_fields: Final = attrgetter("used_bytes", "nlink", "parent", "uid", "gid"
 """The fields of an inode on which usage depends, besides those that never change."""
 
 
-class _Known(NamedTuple):
+class _Known(msgspec.Struct):
     """The unsaved rows of all accounts of a place, and the keys of those that have a quota, and a soft one."""
 
     rows: list[Usage]
@@ -176,7 +176,7 @@ def count(txn: Txn, before: Inode | None, after: Inode | None, now_ns: int) -> N
 
 def count_files(txn: Txn, place: Attribution, size_bytes: int, files: int, now_ns: int) -> None:
     """As :func:`count`: the place has this many more bytes and files."""
-    known = _known(txn).get(place) or _keep(txn, place)
+    known = (txn.derived[_TABLE].get(place) or _keep(txn, place)) if isinstance(txn, WriteBatch) else None
     if known is not None and (files >= 0 or min(map(_files, known.rows)) > -files):
         for row in known.rows:
             row.size_bytes += size_bytes
@@ -187,20 +187,20 @@ def count_files(txn: Txn, place: Attribution, size_bytes: int, files: int, now_n
     apply(txn, dict.fromkeys(keys_of(txn, place), (size_bytes, files, 0)), now_ns)
 
 
-def _keep(txn: Txn, place: Attribution) -> _Known | None:
+def _keep(txn: WriteBatch, place: Attribution) -> _Known | None:
     """Have the rows of this place saved with the batch, and keep them until then. Places share the rows that they have
     in common. None: an account has no file yet."""
-    if not isinstance(txn, WriteBatch):
-        return None
     changed = keys_of(txn, place)
-    rows = [load(txn, key) for key in changed]
-    if not all(row.files > 0 for row in rows):
+    rows = [txn.decoded.get(key) or load(txn, key) for key in changed]
+    if min(map(_files, rows)) <= 0:
         return None
-    for key, row in zip(changed, rows, strict=True):
-        records.USAGE.store(txn, key, row)
-    quotas = {key: quota for key in changed if (quota := quota_of(txn, key)) is not None} if has_quotas(txn) else {}
-    soft = [key for key, one in quotas.items() if (one.limits.soft_size_bytes, one.limits.soft_files) != (None, None)]
-    known = _known(txn)[place] = _Known(rows, list(quotas), soft)
+    txn.put_in_place(changed, records.USAGE.encode)
+    known = txn.derived[_TABLE][place] = _Known(rows, [], [])
+    for key in changed if has_quotas(txn) else ():
+        if (quota := quota_of(txn, key)) is not None:
+            known.limited.append(key)
+            if (quota.limits.soft_size_bytes, quota.limits.soft_files) != (None, None):
+                known.soft.append(key)
     return known
 
 

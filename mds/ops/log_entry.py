@@ -31,7 +31,8 @@ sent. An empty entry is the no-op with which a leader begins its term; it is nev
 """
 
 from collections.abc import Sequence
-from typing import Final
+from functools import cache
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -41,7 +42,6 @@ from shoalfs.base.method import Message
 from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION
 from shoalfs.mds.messages import Command
 
-_UNBOUNDED_VERSION: Final = b"\x01"
 _VERSION: Final = b"\x08"
 _AHEAD: Final = _VERSION[0] - FIRST_VERSION  # by so much the number of an entry is above the version of its cluster
 _KNOWN_VERSIONS: Final = frozenset(bytes([number]) for number in range(1, NEWEST_VERSION + _AHEAD + 1))
@@ -56,27 +56,23 @@ class LogEntry(Message, frozen=True):
 
 def cluster_version_of(data: bytes) -> int:
     """The version that the cluster has at least, from this entry on."""
-    return max(data[0] - _AHEAD, FIRST_VERSION)
+    return rules_of(data[0]).cluster_version
 
 
-def is_bounded(data: bytes) -> bool:
-    """Whether the commands of this entry are bounded."""
-    return data[:1] != _UNBOUNDED_VERSION
+class Rules(NamedTuple):
+    """What the version of an entry means for its commands."""
+
+    cluster_version: int  # at least, from this entry on
+    is_bounded: bool
+    has_v6_rules: bool
+    has_large_pools: bool
+    has_grants: bool
 
 
-def has_v6_rules(data: bytes) -> bool:
-    """Whether commands of this entry may use what version 6 added."""
-    return data[0] >= 6
-
-
-def has_large_pools(data: bytes) -> bool:
-    """Whether commands of this entry follow the rule for large pools that version 7 added."""
-    return data[0] >= 7
-
-
-def has_grants(data: bytes) -> bool:
-    """Whether commands of this entry follow the rules that version 8 added."""
-    return data[0] >= 8
+@cache
+def rules_of(version: int) -> Rules:
+    """``version``: the first byte of the entry."""
+    return Rules(max(version - _AHEAD, FIRST_VERSION), version >= 2, version >= 6, version >= 7, version >= 8)
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -14,7 +14,7 @@ from the others (``stop``). A single node refuses the command and continues (``r
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 
@@ -30,7 +30,7 @@ from shoalfs.base.errors import (
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
 from shoalfs.base.versions import PROMISES
-from shoalfs.mds.messages import Command, CommitInline, Op, Outcome
+from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.change_log import Phase
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model.changes.names import Place, load_state
@@ -39,14 +39,7 @@ from shoalfs.mds.model.history import recorder
 from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.model.store_format import check_format, load_applied
 from shoalfs.mds.ops.history import refusals
-from shoalfs.mds.ops.log_entry import (
-    cluster_version_of,
-    decode_entry,
-    has_grants,
-    has_large_pools,
-    has_v6_rules,
-    is_bounded,
-)
+from shoalfs.mds.ops.log_entry import decode_entry, rules_of
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED
@@ -142,12 +135,12 @@ class Machine:
                 now_ns, entry_outcomes = applied.now_ns, []
                 if data:
                     entry = decode_entry(data)
-                    if cluster_version_of(data) > made.cluster_version:
-                        made = msgspec.structs.replace(made, cluster_version=cluster_version_of(data))
+                    version, is_bounded, v6_rules, large_pools, grants = rules_of(data[0])
+                    if version > made.cluster_version:
+                        made = msgspec.structs.replace(made, cluster_version=version)
                         records.FORMAT.store(batch, keys.FORMAT, made)
                     now_ns = max(now_ns, entry.now_ns)
-                    bounds = BOUNDS if is_bounded(data) else UNBOUNDED
-                    v6_rules, large_pools, grants = has_v6_rules(data), has_large_pools(data), has_grants(data)
+                    bounds = BOUNDS if is_bounded else UNBOUNDED
                     for position, (session, command) in enumerate(entry.commands):
                         place = (index, position)
                         if place in refused:
@@ -171,7 +164,7 @@ class Machine:
             if members is not None:
                 records.MEMBERS.store(batch, keys.MEMBERS, members)
             batch.save()
-        self._applied, self._format, self.history = applied, made, recorder.recorder_of(batch).history
+        self._applied, self._format, self.history = applied, made, recorder.history_of(batch)
         self._members = members or self._members
         self._logs_changes, self._places = logs_changes, places
         return outcomes
@@ -224,11 +217,11 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     if op is None:
         return _outcome_of(BadMessage("there is no such operation"))
     try:
-        request = _DECODERS[op].decode(body)
+        request: Any = _DECODERS[op].decode(body)
     except msgspec.DecodeError as error:
         return _outcome_of(BadMessage(f"{op.name} does not decode: {error}"))
     writes = txn.writes
-    if op in _COMMITS and cast("CommitInline", request).is_promised and PROMISES.is_in(context.cluster_version):
+    if op in _COMMITS and request.is_promised and PROMISES.is_in(context.cluster_version):
         context = msgspec.structs.replace(context, quotas=Quotas.PROMISED, is_full=False)
     try:
         if context.is_full and txn.watcher is not None:

@@ -103,6 +103,9 @@ class RaftMember:
     ``chance`` returns numbers in [0, 1). Times are from one monotonic clock that includes suspension.
     """
 
+    term: int
+    is_leader: bool
+
     def __init__(
         self,
         node: NodeId,
@@ -149,13 +152,6 @@ class RaftMember:
             self._core.election_deadline = NOW_OR_NEVER
 
     # --- its state ------------------------------------------------------------------------------------------
-    @property
-    def is_leader(self) -> bool:
-        return self._core.is_leader
-
-    @property
-    def term(self) -> int:
-        return self._core.term
 
     @property
     def leader(self) -> NodeId | None:
@@ -699,7 +695,7 @@ class RaftMember:
     # --- applying -------------------------------------------------------------------------------------------
     def apply_committed(self) -> int:
         """Called by the core: apply what is committed and durable here. Returns the new applied index."""
-        first = self.applied_index + 1
+        first = self._core.applied_index + 1
         end = min(self._core.commit_index, self._journal.durable_index)
         while first <= end:
             entries = self._journal.slice(first, min(end - first + 1, APPEND_ENTRIES_MAX))

@@ -14,6 +14,7 @@ import random
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -70,11 +71,6 @@ class PeerNetwork(Protocol):
     ) -> None: ...
 
 
-def boot_clock() -> float:
-    """Seconds since boot, including suspension, so that a machine that was asleep knows that its lease has expired."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
 class _Waiter:
     """A task's wait for its proposal."""
 
@@ -120,7 +116,8 @@ class RaftNode:
         self._held_index = held_index
         self._backlog = backlog
         self._unloaded = trio.Event()
-        self._clock = boot_clock
+        # It includes suspension, so that a machine that was asleep knows that its lease has expired.
+        self._clock: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
         self._wall_ns = time.time_ns
         self._group_clock = GroupClock()
         self._leads_since = -math.inf
@@ -139,6 +136,7 @@ class RaftNode:
         self._announced_index = 0
         self._has_unsent = False
         self._must_step = False  # for a message
+        self._must_settle = False  # more has happened than proposals
         self._reports = Reports(self._guard, journal, self._group_clock, self._clock())
         self.counters: Counter[str] = Counter()
         self.syncs = self._writer.syncs
@@ -155,7 +153,8 @@ class RaftNode:
         if len(self._waiting) >= PROPOSALS_QUEUED_MAX:
             raise Overloaded("too many entries wait for the group")
         self._waiting[self._guard.propose(entry, self._clock())] = done
-        self._send_soon()
+        self._has_unsent = True
+        self._trigger.fire()
 
     async def propose(self, entry: bytes) -> tuple[int, Any]:
         """As :meth:`begin_proposal`, for a task. Cancelled: the entry may still be applied."""
@@ -266,7 +265,7 @@ class RaftNode:
         term = self._guard.term
         self._guard.hand_over(node, self._clock())
         self._serves_reads_until = self._guard.serves_reads_until(self._clock())
-        self._trigger.fire()
+        self._settle_soon()
         while self._guard.is_leader and self._guard.term == term:
             if not self._guard.is_handing_over:
                 raise DeadlineExceeded(
@@ -287,7 +286,7 @@ class RaftNode:
         if guard.followers and guard.applied_index > self._announced_index:
             self._announced_index = guard.applied_index
             guard.ask_round(self._clock())
-            self._trigger.fire()
+            self._settle_soon()
         least = max(1, guard.applied_index - PROMOTE_LAG_ENTRIES_MAX)
         near = self.alive() & {peer for peer, follower in guard.followers.items() if follower.match_index >= least}
         return tuple(member.client_address for member in guard.members.members if member.node in near)
@@ -345,7 +344,7 @@ class RaftNode:
             self._serves_reads_until = -math.inf
         may_apply = guard.applied_index < self._journal.durable_index
         self._must_step |= may_apply or type(message.body) is not Appended or guard.is_handing_over
-        self._trigger.fire()
+        self._settle_soon()
 
     # --- tasks ----------------------------------------------------------------------------------------------
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -427,6 +426,10 @@ class RaftNode:
     # --- steps ----------------------------------------------------------------------------------------------
     def _send_soon(self) -> None:
         self._has_unsent = True
+        self._settle_soon()
+
+    def _settle_soon(self) -> None:
+        self._must_settle = True
         self._trigger.fire()
 
     def _advance(self) -> None:
@@ -441,20 +444,27 @@ class RaftNode:
         if self._has_unsent:
             self._has_unsent = False
             guard.flush(now)
-        self._settle()
+        if self._must_settle:
+            self._settle()
+        else:
+            self._send()
 
     def _synced(self) -> None:
         self._guard.synced(self._clock())
         self._settle()
 
+    def _send(self) -> None:
+        for message, payload in self._guard.take_outgoing():
+            if (address := self._address_of(message.receiver)) is not None:
+                timed = msgspec.structs.replace(message, clock_ns=self._wall_ns())
+                self._network.notify_now(address, PEER, timed, payload)
+
     def _settle(self) -> None:
         """Pass on what a step of the member has left."""
         guard = self._guard
         self._serves_reads_until = guard.serves_reads_until(self._clock())
-        for message, payload in guard.take_outgoing():
-            if (address := self._address_of(message.receiver)) is not None:
-                timed = msgspec.structs.replace(message, clock_ns=self._wall_ns())
-                self._network.notify_now(address, PEER, timed, payload)
+        self._must_settle = False
+        self._send()
         for applied in guard.take_applied():
             if (done := self._waiting.pop((applied.index, applied.term), None)) is not None:
                 done((applied.index, applied.result))

@@ -55,6 +55,8 @@ class Guard(Protocol):
     """What pysyncobj's replaced methods call."""
 
     node: NodeId
+    term: int  # the core keeps these two up to date
+    is_leader: bool
 
     def election_timeout(self) -> float: ...
     def term_changed(self) -> None: ...
@@ -128,6 +130,8 @@ class _JournalPort:
 class _Outlet(Transport):  # type: ignore[misc]
     """pysyncobj's transport: passes its messages to the guard, and accepts only what the guard delivers."""
 
+    ready = True
+
     def __init__(self, guard: Guard) -> None:
         super().__init__(None, None, [])
         self._guard = guard
@@ -149,8 +153,9 @@ class Core(library.SyncObj):  # type: ignore[misc]
 
     def __init__(self, guard: Guard, times: RaftTimes, journal: Journal, applied_index: int) -> None:
         _check_library()
-        self.is_leader = False
+        self.is_leader = guard.is_leader = False
         self._guard = guard
+        self._journal = journal
         self._outlet = _Outlet(guard)
         self._nodes: dict[NodeId, Any] = {}
         self._heartbeat = times.heartbeat
@@ -170,6 +175,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
         )
         super().__init__(Node(guard.node), [], conf, transport=self._outlet)
         require("pysyncobj", self, *(f"_SyncObj__{name}" for name in _PRIVATE_FIELDS))
+        guard.term = self.term
         self._SyncObj__raftLastApplied = applied_index
         self._SyncObj__serializer = None  # dumps are never made; an attempt to make one fails
 
@@ -246,6 +252,9 @@ class Core(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__lastResponseTime[self._node(peer)] = now
 
     # what replaces its private methods
+    def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
+        return self._journal.last_index
+
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
         return self._guard.election_timeout()
 
@@ -253,10 +262,11 @@ class Core(library.SyncObj):  # type: ignore[misc]
         if term != self.term:
             self._guard.term_changed()
         super()._SyncObj__setCurrentTerm(term, voted_for)
+        self._guard.term = self.term
 
     def _SyncObj__setState(self, state: int) -> None:  # noqa: N802
         super()._SyncObj__setState(state)
-        self.is_leader = bool(self._isLeader())
+        self.is_leader = self._guard.is_leader = bool(self._isLeader())
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self._guard.leadership_begins()

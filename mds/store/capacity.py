@@ -9,6 +9,7 @@ The file may exceed the limit: LMDB keeps pages that a checkpoint or a reader us
 applied in any case.
 """
 
+from functools import lru_cache
 from typing import Final
 
 from shoalfs.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, MIB, STORE_FULL_PERCENT
@@ -27,6 +28,7 @@ def slack_bytes(bytes_max: int) -> int:
     return max(bytes_max // 4, STORE_SLACK_BYTES)
 
 
+@lru_cache(maxsize=1)  # each log entry asks, and the answer changes only with a commit
 def room(used_bytes: int, bytes_max: int, disk_free_bytes: int, disk_bytes: int) -> StoreRoom:
     """``used_bytes``: taken by rows. ``disk_bytes``: the size of the disk that holds the store."""
     is_full = is_filled(used_bytes, bytes_max) or lacks_disk(disk_free_bytes, disk_bytes)

@@ -46,7 +46,8 @@ key   fields (bits)                  value
 """
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import repeat
 from operator import itemgetter
 from typing import Final
@@ -76,80 +77,39 @@ KEPT_TABLES: Final = frozenset(b"ADEHILX")
 """The tables of which snapshots keep rows. Each key begins with an inode, and none has a zero byte in a name."""
 
 
+# Their arguments are the fields in the table above.
+listing: Final[Callable[[InodeId, int], bytes]] = partial(_U64_U64.pack, b"E")
+inode: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"I")
+inline: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"L")
+extent: Final[Callable[[InodeId, int], bytes]] = partial(_U64_U64.pack, b"X")
+cut_off: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"C")
+links: Final[Callable[[InodeId, InodeId], bytes]] = partial(_U64_U64.pack, b"H")
+usage: Final[Callable[[int, int], bytes]] = partial(_U8_U64.pack, b"V")
+orphan: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"O")
+trash: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"Q")
+trash_by_time: Final[Callable[[int, InodeId], bytes]] = partial(_U64_U64.pack, b"q")
+chunk_use: Final[Callable[[ChunkId], bytes]] = partial(_U64.pack, b"K")
+garbage: Final[Callable[[ChunkId], bytes]] = partial(_U64.pack, b"Z")
+garbage_by_time: Final[Callable[[int, ChunkId], bytes]] = partial(_U64_U64.pack, b"z")
+chunk_range: Final[Callable[[int], bytes]] = partial(_U64.pack, b"N")
+chunk_range_of: Final[Callable[[SessionId, int], bytes]] = partial(_U64_U64.pack, b"n")
+session: Final[Callable[[SessionId], bytes]] = partial(_U64.pack, b"S")
+slot: Final[Callable[[SessionId, int], bytes]] = partial(_U64_U16.pack, b"R")
+target: Final[Callable[[TargetId], bytes]] = partial(_U32.pack, b"T")
+pool: Final[Callable[[PoolId], bytes]] = partial(_U32.pack, b"P")
+group: Final[Callable[[PgId], bytes]] = partial(_U16.pack, b"G")
+
+
 def dentry(parent: InodeId, name: bytes) -> bytes:
     return _U64.pack(b"D", parent) + name
-
-
-def listing(parent: InodeId, cookie: int) -> bytes:
-    return _U64_U64.pack(b"E", parent, cookie)
-
-
-def inode(ino: InodeId) -> bytes:
-    return _U64.pack(b"I", ino)
-
-
-def inline(ino: InodeId) -> bytes:
-    return _U64.pack(b"L", ino)
-
-
-def extent(ino: InodeId, offset_bytes: int) -> bytes:
-    return _U64_U64.pack(b"X", ino, offset_bytes)
-
-
-def cut_off(ino: InodeId) -> bytes:
-    return _U64.pack(b"C", ino)
 
 
 def xattr(ino: InodeId, name: bytes) -> bytes:
     return _U64.pack(b"A", ino) + name
 
 
-def links(ino: InodeId, directory: InodeId) -> bytes:
-    return _U64_U64.pack(b"H", ino, directory)
-
-
-def usage(kind: int, ident: int) -> bytes:
-    return _U8_U64.pack(b"V", kind, ident)
-
-
 def quota_beside(usage_key: bytes) -> bytes:
     return b"W" + usage_key[1:]
-
-
-def orphan(ino: InodeId) -> bytes:
-    return _U64.pack(b"O", ino)
-
-
-def trash(ino: InodeId) -> bytes:
-    return _U64.pack(b"Q", ino)
-
-
-def trash_by_time(deleted_ns: int, ino: InodeId) -> bytes:
-    return _U64_U64.pack(b"q", deleted_ns, ino)
-
-
-def chunk_use(chunk: ChunkId) -> bytes:
-    return _U64.pack(b"K", chunk)
-
-
-def garbage(chunk: ChunkId) -> bytes:
-    return _U64.pack(b"Z", chunk)
-
-
-def garbage_by_time(since_ns: int, chunk: ChunkId) -> bytes:
-    return _U64_U64.pack(b"z", since_ns, chunk)
-
-
-def chunk_range(first_sequence: int) -> bytes:
-    return _U64.pack(b"N", first_sequence)
-
-
-def chunk_range_of(session: SessionId, first_sequence: int) -> bytes:
-    return _U64_U64.pack(b"n", session, first_sequence)
-
-
-def session(session: SessionId) -> bytes:
-    return _U64.pack(b"S", session)
 
 
 def nonce(nonce: bytes) -> bytes:
@@ -157,25 +117,9 @@ def nonce(nonce: bytes) -> bytes:
     return b"s" + nonce
 
 
-def slot(session: SessionId, slot: int) -> bytes:
-    return _U64_U16.pack(b"R", session, slot)
-
-
-def target(target: TargetId) -> bytes:
-    return _U32.pack(b"T", target)
-
-
 def target_uuid(uuid: bytes) -> bytes:
     assert len(uuid) == 16, uuid
     return b"U" + uuid
-
-
-def pool(pool: PoolId) -> bytes:
-    return _U32.pack(b"P", pool)
-
-
-def group(group: PgId) -> bytes:
-    return _U16.pack(b"G", group)
 
 
 def grants(name: str) -> bytes:

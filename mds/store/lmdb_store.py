@@ -34,12 +34,13 @@ must not keep a transaction open for long, because it pins pages as a checkpoint
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice, repeat, takewhile
 from typing import Any, Final
 
 import lmdb
+import msgspec
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed
 from shoalfs.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
@@ -47,7 +48,7 @@ from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
 from shoalfs.mds.store.long_values import PIECE_BYTES
 from shoalfs.mds.store.read_around import read_around
-from shoalfs.mds.store.recent_rows import RecentTxn, RecentView, Rows
+from shoalfs.mds.store.recent_rows import PresentRows, RecentView, Rows
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import BulkTxn, LayeredTxn, Txn
@@ -249,6 +250,7 @@ class WatchedTxn(LayeredTxn):
     def __init__(self, below: Txn, written: Callable[[bytes], None]) -> None:
         self._below = below
         self._written = written
+        self.decoded = below.decoded
         self.get = below.get
         self.range = below.range
 
@@ -258,8 +260,21 @@ class WatchedTxn(LayeredTxn):
         self._below.write_many(rows)
 
 
+class _Writing(msgspec.Struct):
+    store: "LmdbStore"
+
+    def __enter__(self) -> Txn:
+        return self.store.begin_write()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self.store.end_write(error)
+
+
 class LmdbStore:
     """The rows of one metadata node, for one process at a time, with one thread that writes.
+
+    That thread reads from ``now`` without any transaction: nothing changes between two of its own steps. Others, and
+    readers that wait in between, need :meth:`read`.
 
     Invariant: whenever a write transaction runs, ``_pin`` pins the pages of the state in the file ``checkpoint``.
     """
@@ -279,7 +294,11 @@ class LmdbStore:
         self._checkpointing = False
         self._checkpoint_file_bytes = 0  # when the last checkpoint began
         self._writing = False
-        self._recent = _NONE_RECENT
+        self._large: ExitStack | None = None  # has the transaction of LMDB, once the present write needs one
+        view = env.begin()
+        self._recent: _Recent = view.id(), {}
+        self._present = PresentRows(LmdbTxn(view, env), self._begin_large)
+        self.now: Final[BulkTxn] = self._present
         self.commits_later = False  # True: small transactions stay in memory, and the owner calls :meth:`commit`
         self._sync_failure = ""  # why no further checkpoint is made
         self.on_write: Callable[[bytes], None] | None = None  # is called with each key that is put or deleted
@@ -328,29 +347,50 @@ class LmdbStore:
         """A consistent view of the present state, for the length of the ``with`` block. For any thread."""
         return LmdbView(self._env, self._recent)
 
-    @contextmanager
-    def write(self) -> Iterator[Txn]:
+    def write(self) -> AbstractContextManager[Txn]:
         """A write transaction: it takes effect at the end of the block, unless the block raises.
 
         Raises StorageFailed when the disk is full or failing; then it has no effect.
         """
+        return _Writing(self)
+
+    def begin_write(self) -> Txn:
+        """For :meth:`write`."""
         assert not self._writing, "one writer at a time"
         assert self._pin is not None, "no write before the first checkpoint"
+        txn: Txn = self._present if self.commits_later else self._begin_large()
         self._writing = True
+        return txn if self.on_write is None else WatchedTxn(txn, self.on_write)
+
+    def end_write(self, error: BaseException | None) -> None:
+        """For :meth:`write`."""
+        large, self._large, self._writing = self._large, None, False
+        number, rows = self._recent
+        if large is None and error is None:
+            self._recent = number, self._present.rows
+            return
         try:
-            if not self.commits_later:
-                with self._committing() as txn:
-                    yield self._watched(txn)
-                return
-            with ExitStack() as large, self._env.begin() as view:
-                number = view.id()
-                recent = RecentTxn(LmdbTxn(view), self._recent[1], lambda: large.enter_context(self._committing()))
-                yield self._watched(recent)
-            self._recent = number, recent.rows
+            if large is not None and error is not None:
+                large.__exit__(type(error), error, error.__traceback__)
+            elif large is not None:
+                large.close()
+                rows = {}
+        finally:
+            self._show(rows)
+
+    def _begin_large(self) -> LmdbTxn:
+        large = ExitStack()
+        txn, self._large = large.enter_context(self._committing()), large
+        return txn
+
+    def _show(self, rows: Rows) -> None:
+        """The present state is the last commit of LMDB, with these rows."""
+        try:
+            view = self._env.begin()  # it ends with its last reference, which a range in progress may have
         except lmdb.Error as error:
             raise _failed("read from", error) from error
-        finally:
-            self._writing = False
+        self._recent = view.id(), rows
+        self._present.reset(LmdbTxn(view, self._env), rows)
 
     def commit(self) -> None:
         """Write the recent rows to LMDB, where other processes see them. Raises StorageFailed: then they stay."""
@@ -358,13 +398,10 @@ class LmdbStore:
         if rows := self._recent[1]:
             with self._committing() as txn:
                 txn.write_many(rows)
-            self._recent = _NONE_RECENT
-
-    def _watched(self, txn: Txn) -> Txn:
-        return txn if self.on_write is None else WatchedTxn(txn, self.on_write)
+        self._show({})  # also without any, so that what was read does not pile up
 
     @contextmanager
-    def _committing(self) -> Iterator[Txn]:
+    def _committing(self) -> Iterator[LmdbTxn]:
         try:
             with self._env.begin(write=True) as txn:
                 recording = RecordingTxn(txn) if self.undo_logs else None

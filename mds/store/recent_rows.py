@@ -2,18 +2,22 @@
 
 A small log entry changes the same few rows as the one before it, and a commit of LMDB copies every page above them. The
 log has made the entry durable already. So its rows stay in memory, and are committed with those of the next entries.
+
+Requests read the same few rows, too. So the thread that writes has one lasting view, which remembers what it has read.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from operator import ge, le
-from typing import Final
+from typing import Any, Final, Protocol
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.store.txn import BulkTxn, LayeredTxn, ReadTxn, Txn
 
 RECENT_ROWS_MAX: Final = 256  # few enough to copy them for each transaction, and to search them for each range
+_KNOWN_ROWS_MAX: Final = 16_384
+_KNOWN_BYTES_MAX: Final = 1_024  # of one value: longer ones are contents, which a client reads once
 
 Rows = Mapping[bytes, bytes | None]
 """None: the row is deleted."""
@@ -22,23 +26,24 @@ Rows = Mapping[bytes, bytes | None]
 class RecentView:
     """A BulkTxn in which ``rows`` replace those of ``below``."""
 
-    decoded: Final = None
+    decoded: dict[bytes, Any] | None = None
 
     def __init__(self, below: BulkTxn, rows: Rows) -> None:
         self._below = below
-        self._rows = rows
+        self.rows = rows
 
     def get(self, key: bytes) -> bytes | None:
-        return self._rows[key] if key in self._rows else self._below.get(key)
+        return self.rows[key] if key in self.rows else self._below.get(key)
 
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        return _range(self._below, self._rows, first, end, reverse=reverse)
+        return _range(self._below, self.rows, first, end, reverse=reverse)
 
     def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        return list(map(self._rows.get, keys, self._below.get_many(keys)))
+        are_recent = all(map(self.rows.__contains__, keys))
+        return list(map(self.rows.get, keys, repeat(None) if are_recent else self._below.get_many(keys)))
 
     def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
-        if not _keys_in(self._rows, first, end):
+        if not _keys_in(self.rows, first, end):
             return self._below.page(first, end, count)
         found = dict(islice(self.range(first, end), count))
         return list(found), list(found.values())
@@ -47,29 +52,57 @@ class RecentView:
         self._below.read_ahead(keys)
 
 
-class RecentTxn(LayeredTxn):
-    """A Txn that changes a copy of the recent rows, ``rows``. Beyond RECENT_ROWS_MAX it calls ``begin``, moves them
-    all into that transaction, and writes there from then on."""
+class _KnownRows(dict[bytes, bytes | None]):
+    """All recent rows, and some of those ``below``."""
 
-    def __init__(self, below: ReadTxn, rows: Rows, begin: Callable[[], Txn]) -> None:
-        self.rows = dict(rows)
-        self._below = below
+    below: ReadTxn
+
+    def __missing__(self, key: bytes) -> bytes | None:
+        value = self.below.get(key)
+        if len(self) < _KNOWN_ROWS_MAX and len(value or b"") <= _KNOWN_BYTES_MAX:
+            self[key] = value
+        return value
+
+
+class LargeTxn(BulkTxn, Txn, Protocol):
+    """A write transaction of the store below."""
+
+
+class PresentRows(RecentView, LayeredTxn):
+    """A BulkTxn that always shows the present state, and the Txn that changes it. For one thread.
+
+    A write replaces ``rows``, so other threads may keep the earlier ones. Beyond RECENT_ROWS_MAX it calls ``begin``,
+    moves them all into that transaction, and writes there until the next :meth:`reset`."""
+
+    decoded: dict[bytes, Any]
+
+    def __init__(self, below: BulkTxn, begin: Callable[[], LargeTxn]) -> None:
         self._begin = begin
+        self._known = _KnownRows()
+        self.get = self._known.__getitem__  # type: ignore[method-assign, assignment]  # a known row takes no bytecode
+        self.decoded = {}
+        self.reset(below, {})
+
+    def reset(self, below: BulkTxn, rows: Rows) -> None:
+        """Show this state, and forget what was read."""
+        self._below = self._known.below = below
         self._begun: Txn | None = None
-
-    def get(self, key: bytes) -> bytes | None:
-        return self.rows[key] if key in self.rows else self._below.get(key)
-
-    def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        return _range(self._below, self.rows, first, end, reverse=reverse)
+        self.rows = rows
+        self._known.clear()
+        self._known.update(rows)
+        self.decoded.clear()
 
     def write_many(self, rows: Rows) -> None:
+        for key in self.decoded.keys() & rows.keys():
+            del self.decoded[key]
         if self._begun is None:
-            self.rows.update(rows)
+            self.rows = {**self.rows, **rows}
             if len(self.rows) <= RECENT_ROWS_MAX:
+                self._known.update(rows)
                 return
-            self._below = self._begun = self._begin()
+            self._below = self._known.below = self._begun = self._begin()
             rows, self.rows = self.rows, {}
+        self._known.clear()
         self._begun.write_many(rows)
 
 

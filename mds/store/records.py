@@ -24,6 +24,7 @@ from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 T = TypeVar("T", bound=Message)
+_NONE: Final[dict[bytes, Any]] = {}
 
 
 class Dentry(Message, frozen=True, gc=False):
@@ -217,7 +218,7 @@ class Codec(Generic[T]):
 
     def require(self, txn: ReadTxn, key: bytes) -> T:
         """A record that must exist. Raises DamagedRecord if it does not."""
-        record = self.load(txn, key)
+        record: T | None = (txn.decoded or _NONE).get(key) or self.load(txn, key)
         if record is None:
             raise DamagedRecord(f"the metadata record {readable(key)} is missing", key)
         return record

@@ -7,7 +7,7 @@ plus a record's header. These are the limits over LMDB; every implementation ass
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from shoalfs.base.errors import DamagedRecord
 
@@ -17,8 +17,8 @@ class ReadTxn(Protocol):
 
     @property
     def decoded(self) -> dict[bytes, Any] | None:
-        """The present records by key, decoded, if this transaction keeps any. For shoalfs.mds.store.records.Codec
-        only."""
+        """The present records by key, decoded, if this transaction keeps any. Only
+        shoalfs.mds.store.records.Codec adds to them."""
 
     def get(self, key: bytes) -> bytes | None:
         """The value, or None. Raises DamagedRecord if it does not match its checksum."""
@@ -61,7 +61,7 @@ class Txn(ReadTxn, Protocol):
 class LayeredTxn:
     """The base of a Txn on top of another one: each write goes through its ``write_many``."""
 
-    decoded: Final = None
+    decoded: dict[bytes, Any] | None = None
 
     def put(self: Txn, key: bytes, value: bytes) -> None:
         self.write_many({key: value})

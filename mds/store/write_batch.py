@@ -5,7 +5,7 @@ Each sees what those before it have done, decoded and in memory; the store below
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from shoalfs.mds.store.keys import KEPT_TABLES
@@ -31,7 +31,7 @@ class WriteBatch:
     def __init__(self, below: Txn) -> None:
         self.below = below
         self._rows: dict[bytes, bytes | None] = {}
-        self.decoded: dict[bytes, Any] = {}
+        self.decoded = {} if below.decoded is None else below.decoded  # that one drops them if it is undone
         # With the function that encodes a decoded record.
         self._unsaved: defaultdict[int, dict[bytes, Callable[[Any], bytes] | None]] = defaultdict(dict)
         self.derived: defaultdict[int, dict[Any, Any]] = defaultdict(dict)
@@ -67,6 +67,11 @@ class WriteBatch:
         self.writes += 1
         self.decoded[key] = record
         self._unsaved[key[0]][key] = encode
+
+    def put_in_place(self, keys: Sequence[bytes], encode: Callable[[Any], bytes]) -> None:
+        """The caller changes these decoded records, of one table that snapshots do not keep, until they are saved."""
+        self.writes += len(keys)
+        self._unsaved[keys[0][0]].update(dict.fromkeys(keys, encode))
 
     def delete(self, key: bytes) -> bool:
         if self.watcher is not None and key[0] in KEPT_TABLES:
@@ -105,11 +110,16 @@ class WriteBatch:
         self._save(*self._unsaved)
 
     def _save(self, *tables: int) -> None:
-        rows, decoded, values = self._rows, self.decoded, {}
+        rows, decoded, values, saved = self._rows, self.decoded, {}, {}
         for table in tables:
             for key, encode in self._unsaved.pop(table, {}).items():
-                values[key] = rows[key] if encode is None else encode(decoded[key])
+                if encode is None:
+                    values[key] = rows[key]
+                else:
+                    saved[key] = record = decoded[key]
+                    values[key] = encode(record)
             self.derived.pop(table, None)
         if values:
             rows.update(values)
             self.below.write_many(values)
+            decoded.update(saved)  # the transaction below has seen only their bytes

@@ -80,6 +80,10 @@ def recorder_of(txn: Txn) -> Recorder:
     return txn.watcher if isinstance(txn.watcher, Recorder) else Recorder(NO_HISTORY)
 
 
+def history_of(batch: WriteBatch) -> History:
+    return batch.watcher.history if isinstance(batch.watcher, Recorder) else NO_HISTORY
+
+
 def follow(batch: Txn, history: History | None = None) -> None:
     """Keep rows for these snapshots from now on; None: for those that the batch has now."""
     assert isinstance(batch, WriteBatch), "the state machine applies all commands in one"

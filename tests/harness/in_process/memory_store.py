@@ -75,9 +75,19 @@ class MemoryTxn:
                 self._rows[key] = stored
 
 
+class _Present(MemoryTxn):
+    def __init__(self, store: "MemoryStore") -> None:
+        self._store = store
+
+    @property
+    def _rows(self) -> SortedDict:
+        return self._store.rows
+
+
 class MemoryStore:
     def __init__(self) -> None:
         self.rows = SortedDict()  # key -> value with its checksum; tests damage it
+        self.now = _Present(self)
         self._readers = 0
         self._writing = False
 

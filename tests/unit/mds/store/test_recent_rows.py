@@ -6,8 +6,9 @@ from contextlib import closing, suppress
 import pytest
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed
-from shoalfs.mds.store import recent_rows
+from shoalfs.mds.store import recent_rows, records
 from shoalfs.mds.store.lmdb_store import LmdbStore, LmdbTxn, LmdbView
+from shoalfs.mds.store.write_batch import WriteBatch
 
 KEYS = [b"k%02d" % number for number in range(40)]
 
@@ -57,10 +58,12 @@ def history(store, seed):
                 raise KeyError("the transaction is undone")
         with store.read() as txn:
             seen.append(observed(txn, first, end))
+        assert observed(store.now, first, end) == seen[-1]
         if round_ % 10 == 0:
             store.commit()
             with store._env.begin(write=True) as raw:
                 raw.put(chance.choice(KEYS), b"not what its checksum says")
+            store.commit()
     return seen
 
 
@@ -101,3 +104,23 @@ def test_rows_outlast_a_failed_commit(store, monkeypatch):
             store.commit()
     store.commit()
     assert committed(store, b"a") == b"new"
+
+
+@pytest.mark.parametrize("rows", [0, 1_000])
+def test_decoded_records_follow_writes_and_undone_batches(store, rows):
+    def write(epoch, *, fails=False):
+        with suppress(KeyError), store.write() as txn:
+            batch = WriteBatch(txn)
+            records.MAP_EPOCH.store(batch, b"e", records.MapEpoch(epoch))
+            batch.write_many({b"k%d" % number: b"" for number in range(rows)})
+            batch.save()
+            if fails:
+                raise KeyError("the transaction is undone")
+        return records.MAP_EPOCH.load(store.now, b"e").epoch
+
+    assert [write(1), write(2, fails=True), write(3)] == [1, 1, 3]
+    put(store, b"e", records.MAP_EPOCH.encode(records.MapEpoch(4)))
+    assert records.MAP_EPOCH.load(store.now, b"e").epoch == 4
+    with store.write() as txn:
+        txn.delete(b"e")
+    assert records.MAP_EPOCH.load(store.now, b"e") is None

@@ -18,7 +18,7 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.model import store_format
 from shoalfs.mds.model.upgrade import _INODES_PER_STEP, upgrade
-from shoalfs.mds.ops.log_entry import encode_entry, is_bounded
+from shoalfs.mds.ops.log_entry import encode_entry, rules_of
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
@@ -203,7 +203,7 @@ def test_entries_of_an_older_release_are_not_bounded(md):
     ino = scattered(md, b"f", 10)
     request = m.SetAttr(ROOT, ino, size_bytes=0)
     entry = encode_entry(md.now_ns + 1, [(md.session, command(request, slot=1, seq=1))])
-    assert is_bounded(entry)
+    assert rules_of(entry[0]).is_bounded
     with bounded(2, extents_max=3):
         (outcome,) = md.apply(b"\x01" + entry[1:])
         assert outcome.code == 0
