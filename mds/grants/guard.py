@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from shoalfs.base.errors import BadMessage, NotAllowed, SessionGone
+from shoalfs.base.errors import BadMessage, NotAllowed
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import ENTRY_COMMANDS_MAX
 from shoalfs.base.method import AnyMethod
@@ -98,7 +98,7 @@ class Guard:
                 raise NotAllowed(f"{method.name} is not allowed for a restricted client")
             session = SessionId(getattr(request, "session", 0))
             if session:
-                self._check_session(call, session)
+                self._sessions.check(session, call.connection.proved)
             applied = self._applied.get(session)
             if method is m.RENEW and self._state.setting(txn, reads.takes_commit_times):
                 applied = request.grants  # in an older cluster the next leader might refuse the session's steps
@@ -114,12 +114,6 @@ class Guard:
             self._note_use(session, reach.used)
             self._applied[session] = applied
         return admitted, finish
-
-    def _check_session(self, call: Call, session: SessionId) -> None:
-        if not self._sessions.accepts(session):
-            raise SessionGone
-        if not self._sessions.belongs(session, call.connection.proved):
-            raise NotAllowed(f"session {session} belongs to another client: open a session of your own")
 
     def _note_use(self, session: SessionId, serials: set[int]) -> None:
         if len(self._used) > 2 * SESSIONS_MAX:

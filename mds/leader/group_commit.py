@@ -12,7 +12,7 @@ nor does Raft. With one for each entry, slow syncs would let all wait until thei
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 import trio
@@ -37,6 +37,7 @@ REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server
 QUICK_REGISTRATIONS_MAX: Final = 16  # in one entry
 
 _E2BIG = 7
+_NO_OUTCOME: Final = Outcome(0)
 
 
 Done = Callable[[int, list[Outcome]], None]
@@ -49,28 +50,23 @@ class _Submission(msgspec.Struct):
     done: Done
     failed: Failed
     is_valid: Callable[[], bool]
-    outcomes: list[Outcome | None]
+    outcomes: list[Outcome]
     missing: int  # commands without an outcome yet
     index: int = 0
     error: ShoalError | None = None
 
-    def fail(self, error: ShoalError) -> None:
-        self.error = self.error or error
-        self._one_less()
-
-    def answer(self, position: int, index: int, outcome: Outcome) -> None:
-        self.outcomes[position] = outcome
-        self.index = max(self.index, index)
-        self._one_less()
-
-    def _one_less(self) -> None:
+    def answer(self, position: int, index: int, outcome: Outcome | ShoalError) -> None:
+        if isinstance(outcome, ShoalError):
+            self.error = self.error or outcome
+        else:
+            self.outcomes[position], self.index = outcome, max(self.index, index)
         self.missing -= 1
         if self.missing:
             return
         if self.error is not None:
             self.failed(self.error)
         else:
-            self.done(self.index, cast("list[Outcome]", self.outcomes))
+            self.done(self.index, self.outcomes)
 
 
 def _always() -> bool:
@@ -174,7 +170,7 @@ class GroupCommit:
         registers = commands[0].op == Op.REGISTER_TARGET
         if registers and len(self._registrations) >= REGISTRATIONS_QUEUED_MAX:
             raise Overloaded("too many targets are registering")
-        submission = _Submission(done, failed, is_valid, [None] * len(commands), len(commands))
+        submission = _Submission(done, failed, is_valid, [_NO_OUTCOME] * len(commands), len(commands))
         waiting = []
         for position, command in enumerate(commands):
             size_bytes = len(command.body) + COMMAND_OVERHEAD_BYTES
@@ -203,15 +199,16 @@ class GroupCommit:
                 break
         return taken
 
-    def _propose(self, batch: list[_Waiting]) -> None:
-        refused = [w for w in batch if not w.submission.is_valid()]
-        if refused:
-            batch = [w for w in batch if w not in refused]
-            for w in refused:
-                w.submission.fail(NotLeader())
-            if not batch:
-                return
-        commands = [(w.session, w.command) for w in batch]
+    def _propose(self, taken: list[_Waiting]) -> None:
+        batch, commands = [], []
+        for w in taken:
+            if w.submission.is_valid():
+                batch.append(w)
+                commands.append((w.session, w.command))
+            else:
+                w.submission.answer(w.position, 0, NotLeader())
+        if not batch:
+            return
         entry = encode_entry(self.now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
         self._in_flight += 1
@@ -226,7 +223,7 @@ class GroupCommit:
             self._trigger.fire()
         if isinstance(result, ShoalError):
             for w in batch:
-                w.submission.fail(result)
+                w.submission.answer(w.position, 0, result)
             return
         index, outcomes = result
         assert len(outcomes) == len(batch), (len(outcomes), len(batch))

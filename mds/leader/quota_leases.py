@@ -17,7 +17,7 @@ What arrives until then is accepted (`mds/model/quota.py`). A new leader finds a
 import errno
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
@@ -87,12 +87,10 @@ class _Room:
 
 
 class QuotaLeases:
-    """``view`` opens a view of the store. All methods are for a node that leads."""
+    """``txn`` always shows the present state. All methods are for a node that leads."""
 
-    def __init__(
-        self, view: Callable[[], AbstractContextManager[ReadTxn]], state: LeaderState, now_ms: Callable[[], int]
-    ) -> None:
-        self._view = view
+    def __init__(self, txn: ReadTxn, state: LeaderState, now_ms: Callable[[], int]) -> None:
+        self._txn = txn
         self._state = state
         self._now_ms = now_ms
         # For each session the tight users and groups for which it has created something, and when it last did.
@@ -128,20 +126,6 @@ class QuotaLeases:
         """Whether the file counts in an account that has room for less than FULL_BYTES."""
         return (room_bytes := self.room_bytes(txn, file)) is not None and room_bytes < FULL_BYTES
 
-    def without_full(
-        self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]
-    ) -> tuple[bool, ...]:
-        """``leased`` of a reply, but False for files that were created in a full account. The mount then asks for the
-        write lease before it writes."""
-        created = [at for at, is_leased in enumerate(leased) if is_leased and commands[at].op == m.Op.CREATE]
-        if not created:
-            return leased
-        full = set()
-        with self._view() as txn, suppress(DamagedRecord):  # the next operation that needs the record reports it
-            if usage.has_quotas(txn):
-                full = {at for at in created if self.is_full(txn, _entry(outcomes[at].body).inode)}
-        return tuple(is_leased and at not in full for at, is_leased in enumerate(leased))
-
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         """As :meth:`Coherence.lease_free`, without what is :meth:`refused`."""
         refused = self.refused(txn, request.session, (*request.needed, *request.wanted))
@@ -164,14 +148,18 @@ class QuotaLeases:
 
     # --- recalling ---------------------------------------------------------------------------------------------------
 
-    def applied(self, session: SessionId, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
-        """These mutations were applied. If they have made something for a tight account, recall the session's leases
-        under which it could make more."""
-        if _MAY_MAKE.isdisjoint(map(_op_of, commands)):
-            return
-        with self._view() as txn, suppress(DamagedRecord):  # the next operation that needs the record reports it
-            if usage.has_quotas(txn):
-                self._look_at(txn, session, set(_made(txn, commands, outcomes)))
+    def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]) -> tuple[bool, ...]:
+        """If the commands have made something for a tight account, recall the session's leases under which it could
+        make more. Returns ``leased`` of the reply, but False for files that were created in a full account: the mount
+        then asks for the write lease before it writes."""
+        txn, commands, full = self._txn, request.commands, set()
+        if _MAY_MAKE.isdisjoint(map(_op_of, commands)) or not may_have_quotas(txn):
+            return leased
+        with suppress(DamagedRecord):  # the next operation that needs the record reports it
+            self._look_at(txn, request.session, set(_made(txn, commands, outcomes)))
+            created = [at for at, is_leased in enumerate(leased) if is_leased and commands[at].op == m.Op.CREATE]
+            full = {at for at in created if self.is_full(txn, _entry(outcomes[at].body).inode)}
+        return tuple(is_leased and at not in full for at, is_leased in enumerate(leased))
 
     def _look_at(self, txn: ReadTxn, session: SessionId, made: set[tuple[InodeId, int, int]]) -> None:
         room, table = _Room(txn), self._coherence.table
@@ -201,17 +189,16 @@ class QuotaLeases:
         ]
         if not accounts:
             return
-        with self._view() as txn:
-            room, coherence = _Room(txn), self._coherence
-            tight = {one.kind for one in accounts if room.is_tight(keys.usage(one.kind, one.id))}
-            is_first = records.COUNTERS.require(txn, keys.COUNTERS).quotas <= len(accounts)
-            takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
-            recalls = [
-                coherence.recall_write(session, directory).answered
-                for session in (coherence.table.sessions() if takes_all or tight else ())
-                for directory in self._written_directories(txn, session)
-                if takes_all or room.is_tight_in(directory)
-            ]
+        room, coherence = _Room(self._txn), self._coherence
+        tight = {one.kind for one in accounts if room.is_tight(keys.usage(one.kind, one.id))}
+        is_first = records.COUNTERS.require(self._txn, keys.COUNTERS).quotas <= len(accounts)
+        takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
+        recalls = [
+            coherence.recall_write(session, directory).answered
+            for session in (coherence.table.sessions() if takes_all or tight else ())
+            for directory in self._written_directories(self._txn, session)
+            if takes_all or room.is_tight_in(directory)
+        ]
         with trio.move_on_after(_RECALLS_S):
             async with trio.open_nursery() as nursery:
                 for session in self._state.sessions.live():
@@ -221,10 +208,11 @@ class QuotaLeases:
 
 
 def may_have_quotas(txn: ReadTxn) -> bool:
-    """For a renewal, which must succeed even if that record is damaged."""
-    with suppress(DamagedRecord):
+    """For a request that must succeed even if that record is damaged."""
+    try:
         return usage.has_quotas(txn)
-    return True
+    except DamagedRecord:
+        return True
 
 
 def _directories(txn: ReadTxn, inos: Iterable[InodeId]) -> set[InodeId]:

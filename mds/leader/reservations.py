@@ -6,6 +6,7 @@
 import errno
 from collections import Counter
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Final
 
 from shoalfs.base.errors import PosixError
@@ -70,12 +71,12 @@ class Reservations:
 
     def admit(self, session: SessionId, commands: Sequence[m.Command], is_store_full: Callable[[], bool]) -> None:
         """A full store takes promised commits. Raises ENOSPC beyond what a client can have promised."""
-        if not (size_bytes := sum([len(command.body) for command in commands if command.op in _COMMITS])):
+        if _COMMITS.isdisjoint(map(attrgetter("op"), commands)):
             return
         if not is_store_full():
             self._overdrawn.clear()
             return
-        self._overdrawn[session] += size_bytes
+        self._overdrawn[session] += sum(len(command.body) for command in commands if command.op in _COMMITS)
         if self._overdrawn[session] > FULL_STORE_BYTES_MAX:
             raise PosixError(errno.ENOSPC, "the metadata service has no room for more: see `shoal status`")
 

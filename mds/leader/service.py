@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Payload
-from shoalfs.base.errors import NotAllowed, NotLeader, Overloaded, PosixError, SessionGone, ShoalError
+from shoalfs.base.errors import NotLeader, Overloaded, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
@@ -25,7 +25,6 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
-from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.directory_grants import StoredTree, lease_directories
 from shoalfs.mds.leader.group_commit import GroupCommit
@@ -36,7 +35,7 @@ from shoalfs.mds.leader.locked_files import LockedFiles
 from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
-from shoalfs.mds.leader.state import LeaderState, ShownStore
+from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leader.turns import BULK_ITEMS, Turns
 from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
@@ -45,6 +44,7 @@ from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.messages.readers import LEASE_DIRECTORIES, LeaseDirectories
+from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.ops.write_set import child_of
@@ -84,51 +84,47 @@ _SMALL = {m.Lookup, m.GetAttr, m.Open, m.Claim}
 """Requests for which a program waits."""
 _PERIODIC = {m.Renew, m.Heartbeat, m.GetStatus}
 """Requests whose number depends on time, and not on what programs do."""
+_REMEMBERED = {m.Op.CREATE, m.Op.TMPFILE, m.Op.OPEN_SESSION, m.Op.REGISTER_TARGET, m.Op.SET_SCRATCH, m.Op.END_SESSION}
+_RECALLING = {m.GetAttr, m.Claim, m.LeaseFree}
 _LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
 _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
 
-def _settled_before(
-    store: Readable, coherence: Coherence, request: Any
-) -> tuple[SessionId, Iterable[tuple[InodeId, bytes | None]]]:
-    """The session, and what other sessions must have committed first: inodes, each with a name in it as for
-    :meth:`Coherence.settle`. A listing need not show files that were created after its first page."""
+def _unsettled(txn: ReadTxn, coherence: Coherence, request: Any) -> Iterator[tuple[SessionId, InodeId, bytes | None]]:
+    """What other sessions must commit before the read, as the arguments of :meth:`Coherence.settle`. Each is looked
+    for only after the caller has settled the one before. Raises PosixError."""
+    session: SessionId = getattr(request, "session", SessionId(0))
+    concerned: Iterable[tuple[InodeId, bytes | None]] = ()
     if type(request) is m.Lookup:
-        if request.parent in coherence.sharing.inodes:
-            return request.session, _name_and_file(store, coherence, request)
-        return request.session, ((request.parent, request.name),)
-    if type(request) is m.LookupMany and request.session:
-        return request.session, request.items
-    if type(request) is m.ResolvePath:
-        return SessionId(0), _names_of(store, request.path)
-    if type(request) not in _SETTLING:
-        return SessionId(0), ()
-    return request.session, ((request.ino, None if type(request) is m.ReadDir and not request.cookie else ATTRIBUTES),)
-
-
-def _name_and_file(store: Readable, coherence: Coherence, request: m.Lookup) -> Iterator[tuple[InodeId, bytes]]:
-    """In a shared directory, a small file that is about to be opened comes with its name, even if it is new."""
-    yield request.parent, request.name
-    if request.with_content:
-        with store.read() as txn:
-            ino = child_of(txn, request.parent, request.name)
-        file = _find(store, ino) if ino is not None and coherence.must_settle(request.session, ino) else None
+        concerned = ((request.parent, request.name),)
+    elif type(request) in _SETTLING:  # a listing need not show files that were created after its first page
+        concerned = ((request.ino, None if type(request) is m.ReadDir and not request.cookie else ATTRIBUTES),)
+    elif type(request) is m.LookupMany and session:
+        concerned = request.items
+    elif type(request) is m.ResolvePath:
+        concerned = _names_of(txn, request.path)
+    for ino, name in concerned:
+        if coherence.must_settle(session, ino, name):
+            yield session, ino, name
+    if type(request) is m.Lookup and request.with_content and request.parent in coherence.sharing.inodes:
+        # A small file that is about to be opened comes with its name, even if it is new.
+        child = child_of(txn, request.parent, request.name)
+        file = _find(txn, child) if child is not None and coherence.must_settle(session, child) else None
         if file is not None and file.is_file and file.size_bytes <= CLOSED_BYTES_MAX:
-            yield file.ino, ATTRIBUTES
+            yield session, file.ino, ATTRIBUTES
 
 
-def _names_of(store: Readable, path: bytes) -> Iterator[tuple[InodeId, bytes]]:
+def _names_of(txn: ReadTxn, path: bytes) -> Iterator[tuple[InodeId, bytes]]:
     """Each is looked up only after the caller has settled it. Raises PosixError."""
     ino = ROOT_INODE
     for name in reads.names_of(path):
         yield ino, name
-        with store.read() as txn:
-            ino = reads.lookup(txn, m.Lookup(m.ROOT_CREDENTIALS, ino, name)).inode.ino
+        ino = reads.lookup(txn, m.Lookup(m.ROOT_CREDENTIALS, ino, name)).inode.ino
 
 
-def _find(store: Readable, ino: InodeId) -> m.Inode | None:
-    with store.read() as txn, suppress(PosixError):
+def _find(txn: ReadTxn, ino: InodeId) -> m.Inode | None:
+    with suppress(PosixError):
         return inodes.load(txn, ino)
     return None
 
@@ -158,6 +154,8 @@ async def _date(batcher: GroupCommit, is_current: Callable[[], bool], ino: Inode
 
 
 class MdsService:
+    _coherence: Coherence  # of the last leadership of this node
+
     def __init__(
         self,
         store: LmdbStore,
@@ -169,7 +167,7 @@ class MdsService:
         is_overdue: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
-        self._shown = ShownStore(store, state)
+        self._txn = store.now
         self._log = log
         self._batcher = batcher
         self._state = state
@@ -178,8 +176,8 @@ class MdsService:
         self._late_reads = trio.Semaphore(LATE_READS_PER_TURN)
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
-        self._quotas = QuotaLeases(store.read, state, now_ms)
-        self._writes = WriteLeases(store.read, state, self._quotas, self.leading, self._hear, now_ms)
+        self._quotas = QuotaLeases(store.now, state, now_ms)
+        self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self._turns = Turns()
@@ -224,7 +222,7 @@ class MdsService:
             (m.REPORT_REPLICAS, self._heartbeats.report_replicas),
         ]
         for method, function in answers:
-            service.add(method, self._reader(function))
+            service.add(method, partial(self._answer, function))
         service.add(m.MUTATE, self._mutate)
         locks = LockService(
             self._state.locks,
@@ -232,7 +230,7 @@ class MdsService:
             self.leading,
             self._hear,
             self._now_ms,
-            LockedFiles(self._state, partial(_find, self._shown)),
+            LockedFiles(self._state, lambda ino: _find(self._state.shown(self._txn), ino)),
             self.leads,
         )
         locks.install(service)
@@ -250,47 +248,38 @@ class MdsService:
 
     # --- answering with and without waiting --------------------------------------------------------------------------
 
-    def _reader(self, function: Callable[[BulkTxn, Q], Any]) -> Callable[[Call, Q, memoryview], Any]:
-        """Answers from one consistent view of the store, once this is known to have everything that was acknowledged
-        before."""
-
-        async def handle(call: Call, request: Q, payload: memoryview) -> Any:
-            if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
-                raise NotLeader(self._log.leader_address())
-            if self._writes.needs_recall(request):
-                await self._writes.recall_first(call, request)
+    async def _answer(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q, _: memoryview) -> Any:
+        """Answers a read, once the store is known to have everything that was acknowledged before."""
+        if type(request) in _RECALLING and self._writes.needs_recall(request):
+            await self._writes.recall_first(call, request)
+        if not (has_lease := self.leads() and not self._is_overdue()):
             await self._lead_with_room(request)
-            session, concerned = _settled_before(self._shown, self._coherence, request)
-            if not any(self._coherence.must_settle(session, *one) for one in concerned) and self.leads():
-                reply = self._read(function, call, request)
-                if self._log.may_serve_reads():  # again, because the process may have been stopped in between
-                    return reply
-                await self._lead_with_room(request)
-            if (reply := await self._look(function, call, request)) is not None:
+        txn, coherence = self._state.shown(self._txn), self._coherence
+        for session, ino, name in _unsettled(txn, coherence, request):
+            self._hear_asking(call, request)
+            if coherence.may_look(session, ino) and (reply := await self._look(function, call, request, ino)):
                 return reply
-            session, concerned = _settled_before(self._shown, self._coherence, request)
-            for ino, name in concerned:
-                if self._coherence.must_settle(session, ino, name):
-                    self._hear_asking(call, request)
-                    await self._coherence.settle(session, ino, name)
-                    await self._lead_with_room(request)
-            return self._read(function, call, request)
+            await self._coherence.settle(session, ino, name)
+            await self._lead_with_room(request)
+            if self._coherence is not coherence:
+                raise NotLeader  # the writers of the rest are not known any more
+            txn, has_lease = self._state.shown(self._txn), False
+        reply = self._read(function, txn, call, request)
+        if has_lease and not self._log.may_serve_reads():  # the process was stopped in between
+            return await self._answer(function, call, request, _)
+        return reply
 
-        return handle
-
-    async def _look(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any) -> Any:
+    async def _look(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any, ino: InodeId) -> Any:
         """The reply to a read of a directory whose holder keeps its write lease; else None."""
-        if type(request) not in _LOOKING or not request.session:
+        if type(request) not in _LOOKING or not request.session or not getattr(_find(self._txn, ino), "is_dir", False):
             return None
-        coherence, ino = self._coherence, request.parent if type(request) is m.Lookup else request.ino
-        if not coherence.may_look(request.session, ino) or not getattr(_find(self._store, ino), "is_dir", False):
-            return None
-        self._hear_asking(call, request)
+        coherence = self._coherence
 
         def read() -> Any:
-            return self._read(function, call, request) if self.leads() and not coherence.is_over else None
+            is_current = self.leads() and not coherence.is_over
+            return self._read(function, self._state.shown(self._txn), call, request) if is_current else None
 
-        reply = await coherence.looks.answer(request, ino, read, partial(_find, self._store, ino))
+        reply = await coherence.looks.answer(request, ino, read, partial(_find, self._txn, ino))
         if reply is None or not self.leads():
             await self._lead_with_room(request)
             return None
@@ -305,6 +294,8 @@ class MdsService:
 
     async def _lead_with_room(self, request: object) -> None:
         """As :meth:`leading`. The group is not asked again in the queue: only a few would pass in each round."""
+        if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
+            raise NotLeader(self._log.leader_address())
         await self.leading()
         if self._must_make_room(request):
             term = self._state.term
@@ -312,16 +303,15 @@ class MdsService:
                 if self._log.term_as_leader() != term:
                     await self.leading()
 
-    def _read(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q) -> Any:
+    def _read(self, function: Callable[[BulkTxn, Q], Any], txn: BulkTxn, call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
         if type(request) in _PERIODIC:
             self.counters["periodic"] += 1
         self._state.sessions.hear(self._now_ms())
         self._hear_asking(call, request)
-        with self._store.read() as txn:
-            if isinstance(request, m.Heartbeat):
-                check_reports(self._state.map_index(txn), request, call.connection.proved)
-            return function(self._state.shown(txn), request)
+        if isinstance(request, m.Heartbeat):
+            check_reports(self._state.map_index(txn), request, call.connection.proved)
+        return function(txn, request)
 
     def _hear_asking(self, call: Call, request: Any) -> None:
         if type(request) in _OF_SESSION or (type(request) in _LEASING and request.session):
@@ -332,16 +322,8 @@ class MdsService:
     def _hear(self, call: Call, session: SessionId) -> None:
         """A request of this session came. Raises SessionGone if it is not alive, NotAllowed if it belongs to another
         client, PeerUnreachable if it has replaced this connection."""
-        if not self._state.sessions.accepts(session):
-            raise SessionGone
-        if not self._state.sessions.belongs(session, call.connection.proved):
-            raise NotAllowed(f"session {session} belongs to another client: open a session of your own")
+        self._state.sessions.check(session, call.connection.proved)
         self._coherence.recalls.heard(session, call.connection)
-
-    @property
-    def _coherence(self) -> Coherence:
-        assert self._state.coherence is not None, "this node has not been the leader yet"
-        return self._state.coherence
 
     def leads(self) -> bool:
         """Whether this node may answer at once: it leads, its lease holds, and its memory is of this leadership."""
@@ -354,16 +336,16 @@ class MdsService:
             await self._log.read_barrier()
         term = self._log.term_as_leader()
         if term and term != self._state.term:
-            with self._store.read() as txn:
 
-                def is_current() -> bool:
-                    return self._log.term_as_leader() == term
+            def is_current() -> bool:
+                return self._log.term_as_leader() == term
 
-                dating = Dating(self._batcher.now_ns, partial(_date, self._batcher, is_current))
-                coherence = Coherence(
-                    self._pushes, self._state.sessions, is_current, self._now_ms, dating, StoredTree(self._store)
-                )
-                self._state.lead(txn, term, self._now_ms(), coherence)
+            dating = Dating(self._batcher.now_ns, partial(_date, self._batcher, is_current))
+            coherence = Coherence(
+                self._pushes, self._state.sessions, is_current, self._now_ms, dating, StoredTree(self._store)
+            )
+            self._state.lead(self._txn, term, self._now_ms(), coherence)
+            self._coherence = coherence
             self._caches.changed.set()
 
     # --- reads under leases ------------------------------------------------------------------------------------------
@@ -373,12 +355,7 @@ class MdsService:
         if not request.session or request.name in (b".", b".."):
             inode = reads.lookup(txn, request).inode
             return m.LookedUp(inode, self._coherence.lease(request.session, inode))
-        try:
-            found = reads.lookup(txn, request).inode
-        except PosixError as error:
-            if error.errno != errno.ENOENT:
-                raise
-            found = None
+        found = reads.find(txn, dentry.search(txn, request.who, request.parent), request.name)
         reply = self._coherence.looked_up(request, found)
         session, sharing = request.session, self._coherence.sharing
         is_shared = found is not None and (reply.is_shared or found.ino in sharing.inodes)
@@ -499,8 +476,7 @@ class MdsService:
         proposed."""
         await self.leading()
         self._hear(call, request.session)
-        with self._store.read() as txn:
-            news = tuple(read for read in request.reads[:READS_NOTED_MAX] if is_news(txn, read))
+        news = tuple(read for read in request.reads[:READS_NOTED_MAX] if is_news(self._txn, read))
         if news:
             command = m.command_of(m.Op.NOTE_READS, m.NoteReads(request.session, news))
             await self._batcher.submit(SessionId(0), [command])
@@ -517,10 +493,7 @@ class MdsService:
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:
-        if (admission := self._coherence.admit_now(request.session, request.commands, self._store.read)) is None:
-            if request.at_once:
-                raise PosixError(errno.EWOULDBLOCK)
-            admission = await self._coherence.admit(request.session, request.commands, self._store.read)
+        admission = await self._coherence.admit(request, self._txn)
         answered = Signal()
         answer: StoredMutated | ShoalError = SessionGone()
 
@@ -533,7 +506,8 @@ class MdsService:
         await answered.wait()
         if isinstance(answer, ShoalError):
             raise answer
-        await self._quotas.quotas_set(request.commands, answer.outcomes)
+        if not request.session:
+            await self._quotas.quotas_set(request.commands, answer.outcomes)
         return answer
 
     def _check_owner(self, call: Call, request: m.Mutate) -> None:
@@ -543,8 +517,7 @@ class MdsService:
             self._reservations.admit(request.session, request.commands, self._batcher.is_full)
         elif call.peer.role == m.CHUNKSERVER:
             who, revoked = call.connection.proved, self._service.revoked
-            with self._store.read() as txn:
-                check_registrations(txn, request, self._state.targets, self._now_ms(), who, revoked)
+            check_registrations(self._txn, request, self._state.targets, self._now_ms(), who, revoked)
 
     def _submit(
         self, request: m.Mutate, admission: Admission, done: Callable[[StoredMutated | ShoalError], None]
@@ -581,14 +554,10 @@ class MdsService:
         """The reply, and what the leader must remember of it. Called in the step in which the mutation was applied."""
         self.counters["mutations"] += len(outcomes)
         for command, outcome in zip(request.commands, outcomes, strict=True):
-            if not outcome.code:
+            if command.op in _REMEMBERED and not outcome.code:
                 self._remember(request.session, command, outcome)
-        self._quotas.applied(request.session, request.commands, outcomes)
-        leased = self._quotas.without_full(request.commands, outcomes, leased)
-        stored: tuple[msgspec.Raw, ...] = ()
-        if directories:
-            with self._store.read() as txn:
-                stored = reads.stored_inodes(txn, directories)
+        leased = self._quotas.applied(request, outcomes, leased)
+        stored = reads.stored_inodes(self._txn, directories) if directories else ()
         return StoredMutated(index, tuple(outcomes), leased, stored)
 
     def _remember(self, session: SessionId, command: m.Command, outcome: m.Outcome) -> None:
@@ -637,8 +606,7 @@ class MdsService:
         """The answer to STATUS without waiting, so also of a leader that is about to learn that it was replaced."""
         if not self._state.term or self._state.term != self._log.term_as_leader():
             return None
-        with self._store.read() as txn:
-            return self._status(txn, m.GetStatus())
+        return self._status(self._txn, m.GetStatus())
 
     def _status(self, txn: ReadTxn, _: m.GetStatus) -> m.MdsStatus:
         now_ms = self._now_ms()

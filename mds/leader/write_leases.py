@@ -2,7 +2,7 @@
 
 import errno
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -54,14 +54,14 @@ class WriteLeases:
 
     def __init__(
         self,
-        view: Callable[[], AbstractContextManager[BulkTxn]],
+        txn: BulkTxn,
         state: LeaderState,
         quotas: QuotaLeases,
         lead: Callable[[], Awaitable[None]],
         hear: Callable[[Call, SessionId], None],
         now_ms: Callable[[], int],
     ) -> None:
-        self._view = view
+        self._txn = txn
         self._state = state
         self._quotas = quotas
         self._lead = lead
@@ -129,8 +129,7 @@ class WriteLeases:
         if isinstance(request, m.LeaseFree):
             await self._recall_small(request)
         elif isinstance(request, m.Claim):
-            with self._view() as txn:
-                directory = _to_create_in(txn, request.who, request.claimed.parent)
+            directory = _to_create_in(self._txn, request.who, request.claimed.parent)
             if directory is not None:
                 await self._coherence.share_directory(request.session, directory.ino)
         elif request.is_by_handle:
@@ -141,9 +140,8 @@ class WriteLeases:
 
     async def _recall_new(self, request: m.GetAttr) -> None:
         """A file handle leads to an inode without any name, so no directory's lease is recalled on the way."""
-        with self._view() as txn:
-            is_stored = not 0 < request.ino <= keys.U64_MAX or txn.get(keys.inode(request.ino)) is not None
-            creator = None if is_stored else scans.reserver_of(txn, request.ino)
+        is_stored = not 0 < request.ino <= keys.U64_MAX or self._txn.get(keys.inode(request.ino)) is not None
+        creator = None if is_stored else scans.reserver_of(self._txn, request.ino)
         if creator is not None and creator != request.session:
             with self._coherence.needs.waiting(request.session, lambda: (creator,)):
                 await self._coherence.recalls.write_back_all(creator)
@@ -156,8 +154,7 @@ class WriteLeases:
         held = [
             ino for ino in asked if not {table.writer(ino) or session, *table.holders(ino, names=True)} <= {session}
         ]
-        with self._view() as txn:
-            small = [inode for ino in held if (inode := _if_small(txn, ino)) is not None]
+        small = [inode for ino in held if (inode := _if_small(self._txn, ino)) is not None]
         await self._coherence.bulk.recall(session, [one.ino for one in small], [one.ino for one in small if one.is_dir])
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
@@ -171,12 +168,11 @@ class WriteLeases:
         await self._lead()
         self._hear(call, request.session)
         session, ino, coherence = request.session, request.ino, self._coherence
-        with self._view() as txn:
-            inode, wanted, refusal = self._begin(txn, request)
-            if refusal is not None:
-                return refusal
-            if inode.is_file and coherence.may_write_at_once(session, ino):
-                return m.WriteLeased(granted=True, has_quotas=has_quotas(txn))
+        inode, wanted, refusal = self._begin(self._txn, request)
+        if refusal is not None:
+            return refusal
+        if inode.is_file and coherence.may_write_at_once(session, ino):
+            return m.WriteLeased(granted=True, has_quotas=has_quotas(self._txn))
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
             answer = await coherence.lease_write(
@@ -193,11 +189,10 @@ class WriteLeases:
         await self._lead()
         if coherence.is_over:
             raise NotLeader  # the leadership that granted the lease has ended
-        with self._view() as txn:
-            if request.appends and inode.is_file and shared is not None and self.leases_partly(txn, session):
-                inode = inodes.load(txn, ino)
-                answer = replace(answer, inode=inode, rights_leased=coherence.sharing.lease_rights(session, inode))
-            return replace(answer, has_quotas=has_quotas(txn))
+        if request.appends and inode.is_file and shared is not None and self.leases_partly(self._txn, session):
+            inode = inodes.load(self._txn, ino)
+            answer = replace(answer, inode=inode, rights_leased=coherence.sharing.lease_rights(session, inode))
+        return replace(answer, has_quotas=has_quotas(self._txn))
 
     def _begin(self, txn: BulkTxn, request: m.LeaseWrite) -> tuple[m.Inode, m.WantedRange | None, m.WriteLeased | None]:
         """Count the inode as open. Returns it, the range if one may be granted, and the reply if quotas decide."""
@@ -253,8 +248,7 @@ class WriteLeases:
         return m.WriteLeased(granted=False, end_bytes=end, inode=inode, repeats=ranges.add_while_free(session, within))
 
     def _stored(self, ino: InodeId) -> m.Inode:
-        with self._view() as txn:
-            return inodes.load(txn, ino)
+        return inodes.load(self._txn, ino)
 
     def shown_before_report(self, txn: ReadTxn, request: m.GetAttr, directory: m.Inode) -> m.Inode:
         """For a stat by the last session to report: times that ran under the previous leader run on."""
@@ -294,12 +288,13 @@ def _in_the_way(shared: Shared, session: SessionId, wanted: m.WantedRange) -> se
 
 def _to_create_in(txn: ReadTxn, who: m.Credentials, parent: InodeId) -> m.Inode | None:
     """The directory, if a CREATE of a free name would succeed."""
-    with suppress(PosixError):
+    try:
         inodes.check_credentials(who)
         directory = dentry.search(txn, who, parent)
         dentry.check_insert(who, directory, subdirectory=False)
-        return directory
-    return None
+    except PosixError:
+        return None
+    return directory
 
 
 def _if_small(txn: ReadTxn, ino: InodeId) -> m.Inode | None:

@@ -23,15 +23,17 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
+from operator import itemgetter
 from stat import S_ISDIR
 from typing import Final
 
 import msgspec
 import trio
 
-from shoalfs.base.errors import NotLeader
+from shoalfs.base.errors import NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, SLOTS_PER_SESSION
 from shoalfs.base.method import Message
@@ -48,7 +50,7 @@ from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, View, alters_directory
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, alters_directory
 from shoalfs.mds.leases.write_backs import WriteBack, WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
@@ -89,13 +91,12 @@ def _has_file(outcome: m.Outcome) -> bool:
     return not outcome.code and len(outcome.body) > 1
 
 
-def _touched(view: View, session: SessionId, commands: Sequence[m.Command]) -> WriteSet:
-    with view() as txn:
-        touched = touched_by(txn, commands)
-        for command in commands:
-            if command.op == m.Op.CREATE and (ino := _created_before(txn, session, command)) is not None:
-                touched.inodes.add(ino)  # it is leased as a new file, but others may have cached it meanwhile
-        return touched
+def _touched(txn: ReadTxn, session: SessionId, commands: Sequence[m.Command]) -> WriteSet:
+    touched = touched_by(txn, commands)
+    for command in commands:
+        if command.op == m.Op.CREATE and (ino := _created_before(txn, session, command)) is not None:
+            touched.inodes.add(ino)  # it is leased as a new file, but others may have cached it meanwhile
+    return touched
 
 
 def _created_before(txn: ReadTxn, session: SessionId, command: m.Command) -> InodeId | None:
@@ -188,6 +189,9 @@ class Coherence:
         """A name that is missing in a contended directory is likely to be made next. That would recall a lease on its
         names, and with it all names in the session's kernel."""
         session, parent = request.session, request.parent
+        self.conflicts.read(parent, session, is_poll=inode is None)
+        if parent in self.sharing.inodes:
+            return m.LookedUp(inode, inode is not None and self.lease(session, inode), is_shared=True)
         is_claimable = (
             inode is None
             and self.conflicts.expects_change(parent, session)
@@ -198,8 +202,7 @@ class Coherence:
         name_leased = may_lease and self.table.lease_names(session, parent, request.name)
         leased = inode is not None and self.lease(session, inode)
         self.relieve(session)
-        self.conflicts.read(parent, session, is_poll=inode is None)
-        return m.LookedUp(inode, leased, name_leased, is_claimable or parent in self.sharing.inodes)
+        return m.LookedUp(inode, leased, name_leased, is_claimable)
 
     def found_many(self, request: m.LookupMany, answer: StoredFoundMany) -> StoredFoundMany:
         session, items = request.session, []
@@ -302,21 +305,19 @@ class Coherence:
             made = {_stepped_file.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
             for ino in made.intersection(reply.removed):  # a program may still have it open
                 self._sessions.hold(session, ino)
-        granted = [
-            self._sessions.hold(session, ino)
-            and self.table.lease_write(session, ino)
-            and (not is_dir or self.table.hold_names(session, ino))
-            for ino, is_dir in reply.made
-        ]
-        return all(granted)
+        has_all = True
+        for ino, is_dir in reply.made:
+            is_granted = self._sessions.hold(session, ino) and self.table.lease_write(session, ino)
+            has_all &= is_granted and (not is_dir or self.table.hold_names(session, ino))
+        return has_all
 
     def lease_directories(self, change: Change, stepped: set[InodeId]) -> tuple[InodeId, ...]:
         """Grant the session of ``change`` leases on the directories in which it changed names: after a create, the
         kernel next requests the directory's times. Also on the inodes of ``stepped``."""
         if not stepped and not change.touched.names:
             return ()
-        changed = stepped.union(directory for directory, _ in change.touched.names)
-        return tuple(ino for ino in changed if self.table.lease_inode(change.session, ino, change))
+        changed = stepped.union(map(itemgetter(0), change.touched.names))
+        return tuple([ino for ino in changed if self.table.lease_inode(change.session, ino, change)])
 
     def keep_within(self, total_max: int, sessions_max: int) -> bool:
         """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``.
@@ -477,51 +478,31 @@ class Coherence:
 
     # --- mutations ---------------------------------------------------------------------------------------------------
 
-    def admit_now(self, session: SessionId, commands: Sequence[m.Command], view: View) -> Admission | None:
-        """As :meth:`admit`; None if that would have to wait."""
-        touched = _touched(view, session, commands)
-        if not touched:
-            return Admission(self, None, commands)
-        if self._sessions.in_grace(session) or self.table.blocked(touched) or self.turns.holds_back(session, touched):
-            return None
-        if self.table.written_names(session, touched) or self.sharing.claimed(session, touched):
-            return None
-        change = self.table.begin(session, touched)
-        if change.writers or self.sharing.begin(change, commands, view) or change.recalls:
-            self.end(change)
-            return None
-        return Admission(self, change, commands)
-
-    async def admit(self, session: SessionId, commands: Sequence[m.Command], view: View) -> Admission:
-        """Do steps 1 to 3. ``view`` opens a view of the store. Raises NotLeader if the leadership ends meanwhile.
-        Cancelled: nothing is left behind."""
-        change = None
+    async def admit(self, request: m.Mutate, txn: ReadTxn) -> Admission:
+        """Do steps 1 to 3. ``txn`` always shows the present state. Raises NotLeader if the leadership ends meanwhile,
+        and PosixError(EWOULDBLOCK) if the request may not wait. Cancelled: nothing is left behind."""
+        session, commands = request.session, request.commands
         while True:
-            touched = _touched(view, session, commands)
-            if not touched:
+            if not (touched := _touched(txn, session, commands)):
                 return Admission(self, None, commands)
-            written = self.table.written_names(session, touched)
-            if self._sessions.in_grace(session):
-                await self._grace.wait_for_reports(session)
-            elif owed := [name for name in written if not self.write_backs.is_free(*name)]:
-                await self.settle(session, *owed[0])
-            elif (claimed := self.sharing.claimed(session, touched)) is not None:
-                await self.settle(session, *claimed)
-            elif self.table.blocked(touched) or self.turns.holds_back(session, touched):
-                await self._ended.wait()
-            else:
+            if (wait := self._in_the_way(session, touched)) is None:
                 break
+            if request.at_once:
+                raise PosixError(errno.EWOULDBLOCK)
+            await wait()
             self._check_current()
         change = self.table.begin(session, touched)
         try:
-            for directory in {directory for directory, _ in written}:
-                if not alters_directory(directory, commands, view):
-                    change.writers.pop(directory, None)
-            holders = self.sharing.begin(change, commands, view)
-            if change.recalls and session:
-                self.sharing.count_recalls(change)
+            for directory, _ in self.table.written_names(session, touched) if change.writers else ():
+                if directory in change.writers and not alters_directory(directory, commands, txn):
+                    del change.writers[directory]  # its writer is stuck, and owes other names
+            holders = self.sharing.begin(change, commands, txn)
             if change.recalls or change.writers or holders:
-                await self.wait_settled(change)
+                if request.at_once:
+                    raise PosixError(errno.EWOULDBLOCK)
+                if change.recalls and session:
+                    self.sharing.count_recalls(change)
+                await (self.wait_settled(change) if change.writers or holders else self._wait_recalled(change))
                 for shared, sessions in holders:
                     await self.sharing.wait_for(session, shared, sessions)
                 self._check_current()
@@ -529,6 +510,20 @@ class Coherence:
             self.end(change)
             raise
         return Admission(self, change, commands)
+
+    def _in_the_way(self, session: SessionId, touched: WriteSet) -> Callable[[], Awaitable[None]] | None:
+        """What the mutation has to wait for before it sets its marks."""
+        if self._sessions.in_grace(session):
+            return partial(self._grace.wait_for_reports, session)
+        if touched.names:
+            for name in self.table.written_names(session, touched):
+                if not self.write_backs.is_free(*name):
+                    return partial(self.settle, session, *name)
+            if (claimed := self.sharing.claimed(session, touched)) is not None:
+                return partial(self.settle, session, *claimed)
+            if self.table.blocked(touched):
+                return self._ended.wait
+        return self._ended.wait if self.turns.holds_back(session, touched) else None
 
     def end(self, change: Change) -> None:
         self.sharing.end(change)

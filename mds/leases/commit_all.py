@@ -5,7 +5,8 @@ snapshot, even if it is dead. A silent writer keeps its session: the snapshot is
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager
 from typing import Final
 
 import trio
@@ -14,10 +15,10 @@ from shoalfs.base.errors import NotLeader
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.sharing import View
 from shoalfs.mds.messages import REFUSED_LISTED_MAX, AccountKind, MissingWrites
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
 
 _CHECKED_MAX: Final = REFUSED_LISTED_MAX - 1  # inodes of one session; with more it counts as a writer everywhere
 _PAUSE_S: Final = 0.05
@@ -26,7 +27,13 @@ _PAUSE_S: Final = 0.05
 class Writers:
     """Those of the trees below ``roots``. ``waiting``: the sessions for which :meth:`commit` is waiting."""
 
-    def __init__(self, coherence: Coherence, sessions: SessionTable, view: View, roots: Collection[InodeId]) -> None:
+    def __init__(
+        self,
+        coherence: Coherence,
+        sessions: SessionTable,
+        view: Callable[[], AbstractContextManager[ReadTxn]],
+        roots: Collection[InodeId],
+    ) -> None:
         self.waiting: set[SessionId] = set()
         self._coherence = coherence
         self._sessions = sessions

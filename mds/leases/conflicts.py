@@ -59,7 +59,7 @@ class Conflicts:
 
     def expects_change(self, ino: InodeId, session: SessionId) -> bool:
         """Whether the session's reads may be those that precede a change. One that polls has soon made more."""
-        return self.is_contended(ino) and self.reads(ino, session) < _READS_BEFORE_CHANGE_MAX
+        return self.is_contended(ino) and self.reads(ino, session) <= _READS_BEFORE_CHANGE_MAX
 
     def turns(self, ino: InodeId, session: SessionId) -> int:
         """How often sessions have taken turns at changing it, if this one is next."""

@@ -35,11 +35,13 @@ inodes (`mds/leases/compact_leases.py`). When it comes near,
 more take no place (:meth:`LeaseTable.removed`).
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
-from dataclasses import dataclass, field
 from itertools import repeat
 from operator import itemgetter
 from typing import Final, TypeVar
+
+from msgspec import Struct, field
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_list, is_shown
@@ -53,8 +55,7 @@ T = TypeVar("T")
 _UNHELD: Final[frozenset[SessionId]] = frozenset()
 
 
-@dataclass(slots=True)
-class _Held:
+class _Held(Struct):
     """The leases of one session, the least recently requested or used first. ``until_closed``: those of ``inodes``
     without a name, which end with the last close. ``surplus``: old ones that are being recalled, if any."""
 
@@ -65,8 +66,7 @@ class _Held:
     surplus: WriteSet | None = None
 
 
-@dataclass(eq=False, slots=True)
-class Change:
+class Change(Struct, eq=False):
     """A mutation between its admission and its end. ``recalls``: what each session has to drop before it may be
     applied, until the session acknowledges. ``writers``: which session has to commit its written bytes of which
     inode."""
@@ -89,7 +89,7 @@ class LeaseTable:
         assert per_session_max >= 16, per_session_max
         self._max = per_session_max
         self._share = per_session_max  # of inodes, and of directories; see share_out
-        self._held: dict[SessionId, _Held] = {}
+        self._held = defaultdict[SessionId, _Held](_Held)
         # Invariants: the sessions whose ``_Held`` has the inode; no empty sets.
         self._inode_holders: dict[InodeId, set[SessionId]] = {}
         self._names_holders: dict[InodeId, set[SessionId]] = {}
@@ -113,7 +113,7 @@ class LeaseTable:
         mine = own is not None and ino in own.touched.inodes
         if self._changing_inodes.get(ino, 0) > mine or self._writers.get(ino, session) != session or is_list(ino):
             return False
-        held = self._held_by(session)
+        held = self._held[session]
         if ino in held.inodes:
             del held.inodes[ino]  # it comes after the others
         elif len(held.inodes) >= self._max:
@@ -128,7 +128,7 @@ class LeaseTable:
     ) -> list[InodeId]:
         """As :meth:`lease_inode`, for many. Returns those that the session may not cache. ``dry_run``: none is
         granted, and only those are returned that another session may be changing."""
-        held, holders = self._held_by(session).inodes, self._inode_holders
+        held, holders = self._held[session].inodes, self._inode_holders
         changing, writers = self._changing_inodes, self._writers
         refused, as_bits = [], []
         for ino in inos:
@@ -168,7 +168,7 @@ class LeaseTable:
             return False
         if self._writers.get(directory, session) != session or is_list(directory):
             return False
-        held = self._held_by(session)
+        held = self._held[session]
         if directory in held.names:
             del held.names[directory]
         elif len(held.names) >= self._max:
@@ -203,7 +203,7 @@ class LeaseTable:
         is_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.holders(ino)
         if is_shown(ino) or (is_cached and not self.holders(ino, names=True) <= {session}):
             return False
-        held = self._held_by(session)
+        held = self._held[session]
         if len(held.writes) >= self._max:
             return False
         held.writes.add(ino)
@@ -241,7 +241,7 @@ class LeaseTable:
     def written_names(self, session: SessionId, touched: WriteSet) -> list[Name]:
         """The names in ``touched`` that another session may have changed without a commit."""
         writers = self._writers
-        return [name for name in touched.names if writers.get(name[0], session) != session] if writers else []
+        return [name for name in touched.names if writers.get(name[0], session) != session] if touched.names else []
 
     def drop_write(self, session: SessionId, ino: InodeId) -> None:
         """End the write lease: the session keeps no written bytes of ``ino`` any more, or never had the lease."""
@@ -342,7 +342,7 @@ class LeaseTable:
 
     def begin(self, session: SessionId, touched: WriteSet) -> Change:
         """Admit a mutation of ``session``, which must not be blocked, and mark what it touches."""
-        assert not self.blocked(touched)
+        assert self._changing_names.isdisjoint(touched.names)
         change = Change(session, touched)
         if self.directories.holders:
             self.directories.split_off(touched.inodes)
@@ -369,7 +369,7 @@ class LeaseTable:
         """A change that only recalls leases of one session (see :meth:`crowded`)."""
         assert not surplus.names, surplus
         change = Change(SessionId(0), surplus, {session: surplus})
-        self._held_by(session).surplus = surplus
+        self._held[session].surplus = surplus
         if self.directories.holders:
             self.directories.split_off(surplus.inodes)
         self._mark(change)
@@ -399,12 +399,6 @@ class LeaseTable:
             return
         change.ended = True
         self._mark(change)
-
-    def _held_by(self, session: SessionId) -> _Held:
-        held = self._held.get(session)
-        if held is None:
-            held = self._held[session] = _Held()
-        return held
 
     # --- for operators -----------------------------------------------------------------------------------------------
 

@@ -1,18 +1,24 @@
 """Needs: which sessions' writes and locks other clients are waiting for. Pure."""
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from shoalfs.base.ids import SessionId
 
 
-@dataclass(slots=True, eq=False)
-class Need:
+class Need(Struct, eq=False):
     """``waiter`` 0: an operator. ``holders`` is called only while some session is silent."""
 
+    among: dict["Need", None]
     waiter: SessionId
     holders: Callable[[], Iterable[SessionId]]
+
+    def __enter__(self) -> None:
+        self.among[self] = None
+
+    def __exit__(self, *_: object) -> None:
+        del self.among[self]
 
 
 class Needs:
@@ -22,11 +28,6 @@ class Needs:
     def __iter__(self) -> Iterator[Need]:
         return iter(self._waiting)
 
-    @contextmanager
-    def waiting(self, waiter: SessionId, holders: Callable[[], Iterable[SessionId]]) -> Iterator[None]:
+    def waiting(self, waiter: SessionId, holders: Callable[[], Iterable[SessionId]]) -> Need:
         """Encloses a wait that only the holders can end, or the end of their sessions."""
-        self._waiting[need := Need(waiter, holders)] = None
-        try:
-            yield
-        finally:
-            del self._waiting[need]
+        return Need(self._waiting, waiter, holders)

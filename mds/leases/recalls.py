@@ -21,11 +21,12 @@ import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Generic
 
 import trio
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from shoalfs.base.errors import PeerUnreachable, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
@@ -64,8 +65,7 @@ _PAUSE_S = 0.05  # between attempts, when there is no connection to the session
 _SILENT_PAUSE_S: Final = 0.2  # the same for a silent session
 
 
-@dataclass(slots=True)
-class _Recall:
+class _Recall(Struct):
     what: WriteSet
     everything: bool
     acknowledged: Callable[[], None]
@@ -79,14 +79,12 @@ class _Recall:
         )
 
 
-@dataclass(slots=True)
-class _Line:
+class _Line(Struct):
     waiting: list[_Recall] = field(default_factory=list)
     sent: list[_Recall] = field(default_factory=list)  # those of the message in flight
 
 
-@dataclass(slots=True, eq=False)
-class _Asked(Generic[Q, A]):
+class _Asked(Struct, Generic[Q, A], eq=False):
     """``on_answer`` is called before any later request of the session is carried out."""
 
     session: SessionId
@@ -192,16 +190,11 @@ class Recalls:
 
     def _recall(self, session: SessionId, line: _Line) -> None:
         batch = line.sent = _take_batch(line.waiting)
-        what = WriteSet()
+        what, everything = WriteSet(), False
         for recall in batch:
             what.add(recall.what)
-        request = Invalidate(
-            session,
-            tuple(what.names),
-            tuple(what.inodes),
-            tuple(what.directories),
-            any(recall.everything for recall in batch),
-        )
+            everything |= recall.everything
+        request = Invalidate(session, tuple(what.names), tuple(what.inodes), tuple(what.directories), everything)
         self.items_recalled += len(request.names) + len(request.inodes) + len(request.directories)
 
         def hold_opens(reply: Invalidated) -> None:

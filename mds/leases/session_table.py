@@ -21,6 +21,7 @@ from itertools import takewhile
 from typing import Final
 
 from shoalfs.base.certificate import is_proof
+from shoalfs.base.errors import NotAllowed, SessionGone
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 from shoalfs.mds.leases.needs import Needs
@@ -71,7 +72,7 @@ class SessionTable:
         self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
         # Invariant: the number of sessions that have the inode in their ``opens``; no zero entries.
         self._holders: Counter[InodeId] = Counter()
-        self._unreported: set[SessionId] = set()  # Invariant: those of ``_live`` that are not ``reported``
+        self.unreported: set[SessionId] = set()  # Invariant: those of ``_live`` that are not ``reported``
 
     def lead(
         self,
@@ -90,14 +91,15 @@ class SessionTable:
         }
         for session in silent:
             self._live[session].renewed_ms -= self.ttl_ms
-        self._unreported = set(self._live)
+        self.unreported = set(self._live)
         self._holders.clear()
         self.unanswered.clear()
         self.silent, self.marked = set(silent), set(silent)
 
     def hear(self, now_ms: int) -> None:
         """A request of any peer has arrived."""
-        self._heard_ms, self._heard_at_ms = self._clock_ms(now_ms), now_ms
+        if now_ms != self._heard_at_ms:
+            self._heard_ms, self._heard_at_ms = self._clock_ms(now_ms), now_ms
 
     def _clock_ms(self, now_ms: int) -> int:
         """The clock of silence. Some peer sends within half a TTL, so only that much of a longer gap counts."""
@@ -110,7 +112,7 @@ class SessionTable:
 
     def ended(self, session: SessionId) -> None:
         live = self._live.pop(session, None)
-        self._unreported.discard(session)
+        self.unreported.discard(session)
         self.silent.discard(session)
         self.marked.discard(session)
         self.unanswered.pop(session, None)
@@ -133,6 +135,13 @@ class SessionTable:
         """Whether the session is alive and its requests are accepted."""
         live = self._live.get(session)
         return live is not None and not live.is_fenced
+
+    def check(self, session: SessionId, who: str) -> None:
+        """Raises SessionGone unless it :meth:`accepts` the session, and NotAllowed unless that :meth:`belongs`."""
+        if (live := self._live.get(session)) is None or live.is_fenced:
+            raise SessionGone
+        if live.owner != who and not self.belongs(session, who):
+            raise NotAllowed(f"session {session} belongs to another client: open a session of your own")
 
     def belongs(self, session: SessionId, who: str) -> bool:
         """Whether a client with the proved identity ``who`` may use the session, which must be known. A session without
@@ -161,14 +170,9 @@ class SessionTable:
         live = self._live.get(session)
         return live is not None and live.reported
 
-    @property
-    def unreported(self) -> Set[SessionId]:
-        """The sessions that have yet to report."""
-        return self._unreported
-
     def in_grace(self, besides: SessionId) -> bool:
         """Whether a session other than ``besides`` may hold leases that the present leader does not know of."""
-        return len(self._unreported) > (besides in self._unreported)
+        return len(self.unreported) > (besides in self.unreported)
 
     def renew(self, session: SessionId, opens: Iterable[InodeId] | None, now_ms: int, read_bytes: int = 0) -> bool:
         """The session was renewed. Returns whether it should report its open inodes. The session must be known."""
@@ -184,7 +188,7 @@ class SessionTable:
         live.renewed_ms, live.heard_ms, live.read_bytes = now_ms, self._heard_ms, read_bytes
         if opens is not None and not live.reported:
             live.reported = True
-            self._unreported.discard(session)
+            self.unreported.discard(session)
             for ino in opens:
                 self.hold(session, ino)
         return not live.reported
@@ -213,7 +217,7 @@ class SessionTable:
 
     def may_be_open(self, ino: InodeId) -> bool:
         """Whether a session has the inode open, or might have: in the grace period, or after a missed recall."""
-        return ino in self._holders or bool(self._unreported) or any(ino in inos for inos in self.unanswered.values())
+        return ino in self._holders or bool(self.unreported) or any(ino in inos for inos in self.unanswered.values())
 
     def may_have_open(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the session has the inode open, or has not reported yet."""

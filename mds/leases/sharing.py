@@ -15,11 +15,11 @@ Sessions may cache what does not change (`mds/leases/partial_leases.py`).
 
 import stat
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -52,7 +52,6 @@ PAUSE_MS: Final = 3_000  # without a change; then a directory's times stand stil
 ATTRIBUTES: Final = b""
 """In place of a name: the request is for the inode itself."""
 
-View = Callable[[], AbstractContextManager[ReadTxn]]
 
 _LOOK_MS: Final = 500
 _APPENDS_PAUSE_MS: Final = 600_000  # instead of PAUSE_MS, for a file whose rights are leased: its times are exact
@@ -62,6 +61,8 @@ _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
 _ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES}
 _COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
 _REPAIRING: Final = frozenset({m.Op.MEND, m.Op.MARK_REALM})  # may change a directory together with its names
+_op_of: Final = attrgetter("op")
+_code_of: Final = attrgetter("code")
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode
 _set_attr: Final = msgspec.msgpack.Decoder(m.SetAttr).decode
 _inline: Final = msgspec.msgpack.Decoder(m.CommitInline).decode
@@ -125,11 +126,11 @@ class Shared:
         return self.ready.is_set() and not (self.altering or self.is_ending or session in self.recalling)
 
 
-@dataclass(slots=True)
-class _Admitted:
-    view: View
+class _Admitted(msgspec.Struct):
+    txn: ReadTxn  # always shows the present state
     only_commits: bool
-    altered: list[Shared] = field(default_factory=list)
+    only_adds: bool
+    altered: list[Shared] = msgspec.field(default_factory=list)
 
 
 class Sharing:
@@ -281,7 +282,8 @@ class Sharing:
         return shared.leases.lease_name(session, m.WHOLE_FILE, is_dir=False)
 
     def _changes_rights(self, file: Shared) -> bool:
-        return any(file in one.altered and not one.only_commits for one in self._admitted.values())
+        admitted = self._admitted.values()
+        return file.altering > 0 and any(file in one.altered and not one.only_commits for one in admitted)
 
     def lease_name(self, session: SessionId, directory: InodeId, name: bytes, found: m.Inode) -> bool:
         shared = self.inodes.get(directory)
@@ -307,11 +309,15 @@ class Sharing:
     def others(self, session: SessionId, ino: InodeId, name: bytes | None) -> list[SessionId]:
         """The sessions that have to commit before this one reads the name (None: all names), or ATTRIBUTES."""
         shared = self.inodes.get(ino)
-        return [] if shared is None else [holder for holder in shared.parts.holders(name) if holder != session]
+        holders = () if shared is None else shared.parts.holders(name)
+        return [holder for holder in holders if holder != session] if holders else []
 
     def claimed(self, session: SessionId, touched: WriteSet) -> tuple[InodeId, bytes] | None:
         """A name in ``touched`` that another session has claimed."""
-        return next((name for name in touched.names if self.others(session, *name)), None) if self.inodes else None
+        for name in touched.names:
+            if name[0] in self.inodes and self.others(session, *name):
+                return name
+        return None
 
     def recall(self, shared: Shared, holder: SessionId) -> Signal:
         """Have the holder commit its parts, unless that is under way; the event: they have ended."""
@@ -338,34 +344,34 @@ class Sharing:
     # --- mutations ---------------------------------------------------------------------------------------------------
 
     def begin(
-        self, change: Change, commands: Sequence[m.Command], view: View
+        self, change: Change, commands: Sequence[m.Command], txn: ReadTxn
     ) -> list[tuple[Shared, Collection[SessionId]]]:
         """A mutation is admitted. Adds the partial leases to its recalls, and returns the holders of parts for which
         it has to wait. :meth:`end` must follow."""
-        admitted = self._admitted[change] = _Admitted(view, not change.touched.names and _are_all(commands, _COMMITS))
+        ops = set(map(_op_of, commands))
+        admitted = self._admitted[change] = _Admitted(txn, not change.touched.names and ops <= _COMMITS, ops <= _ADDING)
         if not self.inodes:
             return []
-        only_adds = _are_all(commands, _ADDING)
         for parent, name in change.touched.names:
             if (shared := self.inodes.get(parent)) is not None and isinstance(shared.parts, Claims):
                 shared.parts.committing.add(name)
-                if not only_adds:
+                if not admitted.only_adds:
                     shared.removing.add(name)
                     shared.leases.recall_name(change, name)
         awaited: list[tuple[Shared, Collection[SessionId]]] = []
         for ino in self.inodes.keys() & change.touched.inodes:
             shared = self.inodes[ino]
-            written = _written(ino, commands, view) if isinstance(shared.parts, ByteRanges) else None
+            written = _written(ino, commands, txn) if isinstance(shared.parts, ByteRanges) else None
             if isinstance(shared.parts, Claims):
                 # Also the sender: it may have yet to process the reply to a claim, with the permissions from before.
-                alters = alters_directory(ino, commands, view)
+                alters = not ops <= _CREATING and alters_directory(ino, commands, txn)
                 holders = set(shared.parts.members if alters else ())
             else:
                 alters = written is None
                 holders = {*(shared.parts.holders() if written is None else shared.parts.holders_in(written))}
                 holders.discard(change.session)
                 shared.parts.note_commit(change, change.session, written or ())
-                if not admitted.only_commits and _may_shrink(shared, commands, view):
+                if not admitted.only_commits and _may_shrink(shared, commands, txn):
                     for session in self._openers(shared) - {change.session}:
                         change.recall_of(session).inodes.add(ino)
             if alters:
@@ -373,7 +379,7 @@ class Sharing:
                 admitted.altered.append(shared)
             if alters and not admitted.only_commits:
                 shared.leases.recall_all(change)
-            else:
+            elif isinstance(shared.parts, ByteRanges):
                 shared.leases.recall_name(change, m.WHOLE_FILE)
             if holders:
                 awaited.append((shared, holders))
@@ -385,7 +391,7 @@ class Sharing:
         for ino in change.touched.inodes if self._admitted[change].only_commits else inos:
             recalls = change.recalls.values()
             if any(ino in one.inodes or any(parent == ino for parent, _ in one.names) for one in recalls):
-                inode = _stored(self._admitted[change].view, ino) if inos else None
+                inode = _stored(self._admitted[change].txn, ino) if inos else None
                 self._leases.conflicts.recalled_caches(ino, change.session, 0 if inode is None else inode.size_bytes)
 
     def changed(self, shared: Shared, session: SessionId) -> None:
@@ -401,14 +407,15 @@ class Sharing:
     def applied(self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """A mutation has these outcomes, and its marks are still set."""
         admitted, conflicts, session = self._admitted[change], self._leases.conflicts, change.session
-        if not conflicts.inodes and not self.inodes:
-            return
-        self._end_recalled(change, commands)
-        counts = Counter(change.touched.inodes if admitted.only_commits else [one[0] for one in change.touched.names])
-        are_steps, is_done = commands[0].op == m.Op.STEPS, not any(outcome.code for outcome in outcomes)
-        for ino, count in counts.items() if session else ():
+        if self.inodes or admitted.altered:
+            self._end_recalled(change)
+        changed = list(change.touched.inodes if admitted.only_commits else map(itemgetter(0), change.touched.names))
+        are_steps, is_done = commands[0].op == m.Op.STEPS, not any(map(_code_of, outcomes))
+        for ino in dict.fromkeys(changed) if session else ():
+            if ino not in conflicts.inodes and ino not in self.inodes:
+                continue
             if not (are_steps and ino in self.inodes):  # those were counted as claims
-                conflicts.changed(ino, session, count)
+                conflicts.changed(ino, session, changed.count(ino))
             if is_done and not are_steps and ino in change.touched.inodes and self._leases.table.writer(ino) is None:
                 self._go_on(ino, session, admitted, commands)
         for command, outcome in zip(commands, outcomes, strict=True):
@@ -419,19 +426,20 @@ class Sharing:
                     request = _set_attr(command.body)
                     if request.mtime_ns is not None and request.ino in self.inodes:
                         self.inodes[request.ino].times.stored()
-            elif command.op == m.Op.MKDIR:
+            elif command.op == m.Op.MKDIR and self.inodes:
                 self._inherit(change, outcome)
 
-    def _end_recalled(self, change: Change, commands: Sequence[m.Command]) -> None:
+    def _end_recalled(self, change: Change) -> None:
         admitted = self._admitted[change]
         for shared in () if admitted.only_commits else admitted.altered:
             shared.leases = PartialLeases(shared.ino)
-            if (inode := _stored(admitted.view, shared.ino)) is None or not inode.nlink:
+            if (inode := _stored(admitted.txn, shared.ino)) is None or not inode.nlink:
                 shared.times.stored()
                 self._leases.conflicts.forget(shared.ino)
         for ino in self.inodes.keys() & change.touched.inodes:
-            self.inodes[ino].leases.committed(change.session)
-        if self.inodes and not _are_all(commands, _ADDING):
+            if isinstance(self.inodes[ino].parts, ByteRanges):
+                self.inodes[ino].leases.committed(change.session)
+        if not admitted.only_adds:
             for parent, name in change.touched.names:
                 if parent in self.inodes:
                     self.inodes[parent].leases.end_names((name,))
@@ -440,10 +448,10 @@ class Sharing:
         """The leader has changed the bytes of a file, or a name in a directory. A small file that is written in place
         is not shared: its writers read it too, which takes ten requests without a lease."""
         conflicts = self._leases.conflicts
-        is_due = conflicts.is_contended(ino) and ino not in self.inodes
+        is_due = ino not in self.inodes and conflicts.is_contended(ino)
         if is_due and admitted.only_commits:
             is_due = bool(conflicts.turns(ino, session)) and not all(map(_overwrites_inline, commands))
-        if is_due and (inode := _stored(admitted.view, ino)) is not None:
+        if is_due and (inode := _stored(admitted.txn, ino)) is not None:
             self.share(ino, Claims if inode.is_dir else ByteRanges, session)
         if (shared := self.inodes.get(ino)) is not None:
             self._note_change(shared, session)
@@ -458,7 +466,7 @@ class Sharing:
             is_alone = self._leases.conflicts.made_subdirectory(made.parent, session, made.ino)
             if is_alone or (parent.is_inherited and self._leases.conflicts.turns(made.parent, session) < 2):
                 return
-            is_new = made.is_dir and _stored(self._admitted[change].view, made.ino) == made  # or this is a repetition
+            is_new = made.is_dir and _stored(self._admitted[change].txn, made.ino) == made  # or this is a repetition
             if is_new and (shared := self.share(made.ino, Claims, session)) is not None:
                 shared.is_inherited, shared.times.may_run = True, shared.ready.is_set()
 
@@ -481,8 +489,7 @@ class Sharing:
                 self.inodes[parent].removing.difference_update(changed)
                 claims.committing.difference_update(changed)
                 try:
-                    with admitted.view() as txn:
-                        claims.end_stored(changed, partial(child_of, txn, parent))
+                    claims.end_stored(changed, partial(child_of, admitted.txn, parent))
                 except DamagedRecord:
                     continue  # the claims end as unused ones, and the next request for the name reports the damage
 
@@ -500,18 +507,18 @@ class Sharing:
             shared.leases.drop(session)
 
 
-def _stored(view: View, ino: InodeId) -> m.Inode | None:
-    with suppress(DamagedRecord), view() as txn:
+def _stored(txn: ReadTxn, ino: InodeId) -> m.Inode | None:
+    with suppress(DamagedRecord):
         return records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
     return None
 
 
-def _may_shrink(file: Shared, commands: Sequence[m.Command], view: View) -> bool:
-    each = _each_that_touches(file.ino, commands, view)
+def _may_shrink(file: Shared, commands: Sequence[m.Command], txn: ReadTxn) -> bool:
+    each = _each_that_touches(file.ino, commands, txn)
     sizes = [_set_attr(command.body).size_bytes for command, _ in each if command.op == m.Op.SETATTR]
     if (least := min((size for size in sizes if size is not None), default=None)) is None:
         return False
-    inode = _stored(view, file.ino)
+    inode = _stored(txn, file.ino)
     return bool(file.parts.members) or (inode is not None and least < inode.size_bytes)
 
 
@@ -521,27 +528,21 @@ def _overwrites_inline(command: m.Command) -> bool:
     return False
 
 
-def _are_all(commands: Sequence[m.Command], ops: Collection[int]) -> bool:
-    return all(command.op in ops for command in commands)
+def _each_that_touches(ino: InodeId, commands: Sequence[m.Command], txn: ReadTxn) -> list[tuple[m.Command, WriteSet]]:
+    return [(command, touched) for command in commands if ino in (touched := touched_by(txn, (command,))).inodes]
 
 
-def _each_that_touches(ino: InodeId, commands: Sequence[m.Command], view: View) -> list[tuple[m.Command, WriteSet]]:
-    with view() as txn:
-        each = [(command, touched_by(txn, (command,))) for command in commands]
-    return [(command, touched) for command, touched in each if ino in touched.inodes]
-
-
-def alters_directory(directory: InodeId, commands: Sequence[m.Command], view: View) -> bool:
+def alters_directory(directory: InodeId, commands: Sequence[m.Command], txn: ReadTxn) -> bool:
     """Other steps than new files need a write lease, which no session has of a shared directory."""
     others = [command for command in commands if command.op not in _CREATING]
-    each = _each_that_touches(directory, others, view) if others else ()
+    each = _each_that_touches(directory, others, txn) if others else ()
     return any(one.op in _REPAIRING or all(name[0] != directory for name in touched.names) for one, touched in each)
 
 
-def _written(ino: InodeId, commands: Sequence[m.Command], view: View) -> list[tuple[int, int]] | None:
-    """The bytes of the file that the commands write; None if they alter it."""
+def _written(ino: InodeId, commands: Sequence[m.Command], txn: ReadTxn) -> list[tuple[int, int]] | None:
+    """The bytes that the commands write of a file that they touch; None if they alter it."""
     ranges: list[tuple[int, int]] = []
-    for command, _ in _each_that_touches(ino, commands, view):
+    for command in commands if len(commands) == 1 else map(itemgetter(0), _each_that_touches(ino, commands, txn)):
         if command.op != m.Op.COMMIT_EXTENTS:
             return None
         commit = _commit(command.body)

@@ -1,11 +1,12 @@
 """Which session has waited for which, for a lock or a lease. Pure: the caller passes the clock."""
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Final
+
+from msgspec import Struct
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.messages.insight import HOLDUPS_KEPT_MS, Holdup
@@ -15,8 +16,7 @@ PAIRS_MAX: Final = 100  # that are remembered, the latest; and waits in progress
 _Key = tuple[SessionId, SessionId, str]
 
 
-@dataclass(slots=True, eq=False)
-class Waiting:
+class Waiting(Struct, eq=False):
     """``holders``: the sessions that it still waits for; the caller may remove some."""
 
     waiter: SessionId
@@ -29,6 +29,18 @@ class Waiting:
         waits, total_ms = (before.waits, before.total_ms) if before else (0, 0)
         total_ms += now_ms - self.began_ms
         return Holdup(self.waiter, holder, self.cause, self.ino, waits + 1, total_ms, is_waiting)
+
+
+class _Ending(Struct):
+    holdups: "Holdups"
+    wait: Waiting
+    holder: SessionId
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.holdups.end(self.wait, self.holder)
 
 
 class Holdups:
@@ -57,13 +69,9 @@ class Holdups:
         if len(self._ended) > PAIRS_MAX:
             self._ended.popitem(last=False)
 
-    @contextmanager
-    def waiting(self, waiter: SessionId, holder: SessionId, cause: str, ino: InodeId) -> Iterator[None]:
-        wait = self.begin(waiter, (holder,), cause, ino)
-        try:
-            yield
-        finally:
-            self.end(wait, holder)
+    def waiting(self, waiter: SessionId, holder: SessionId, cause: str, ino: InodeId) -> AbstractContextManager[None]:
+        """For a ``with`` statement."""
+        return _Ending(self, self.begin(waiter, (holder,), cause, ino), holder)
 
     def recent(self) -> list[Holdup]:
         now_ms = self._now_ms()

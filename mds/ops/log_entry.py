@@ -54,11 +54,6 @@ class LogEntry(Message, frozen=True):
     is_full: bool = False
 
 
-def cluster_version_of(data: bytes) -> int:
-    """The version that the cluster has at least, from this entry on."""
-    return rules_of(data[0]).cluster_version
-
-
 class Rules(NamedTuple):
     """What the version of an entry means for its commands."""
 

@@ -10,8 +10,9 @@ as if it were applied.
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Any, Final
+
+from msgspec import Struct, field
 
 from shoalfs.base.errors import BadMessage, DamagedRecord
 from shoalfs.base.ids import ROOT_INODE, InodeId
@@ -30,8 +31,7 @@ Name = tuple[InodeId, bytes]
 _CHANGED: Final = {kind: footprint.changed for kind, footprint in m.FOOTPRINT_OF.items()}
 
 
-@dataclass(slots=True)
-class WriteSet:
+class WriteSet(Struct):
     """``names``: their lookups will have other results. ``inodes``: their attributes, contents or extended attributes
     change. ``directories``: all names in them."""
 

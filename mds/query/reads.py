@@ -59,6 +59,13 @@ def lookup(txn: ReadTxn, request: m.Lookup) -> m.Entry:
     return m.Entry(_find(txn, request.who, request.parent, request.name))
 
 
+def find(txn: ReadTxn, directory: m.Inode, name: bytes) -> m.Inode | None:
+    """As :func:`lookup`, in a directory that the caller may search, and not for "." or "..". None: no such name."""
+    dentry.check_name(name)
+    entry = dentry.find(txn, directory, name)
+    return None if entry is None else inodes.load(txn, entry.ino)
+
+
 def _find(txn: ReadTxn, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
     return inodes.load(txn, _number(txn, dentry.search(txn, who, parent), name))
 

@@ -265,7 +265,7 @@ class RaftNode:
         term = self._guard.term
         self._guard.hand_over(node, self._clock())
         self._serves_reads_until = self._guard.serves_reads_until(self._clock())
-        self._settle_soon()
+        self._send_soon()
         while self._guard.is_leader and self._guard.term == term:
             if not self._guard.is_handing_over:
                 raise DeadlineExceeded(
@@ -286,7 +286,7 @@ class RaftNode:
         if guard.followers and guard.applied_index > self._announced_index:
             self._announced_index = guard.applied_index
             guard.ask_round(self._clock())
-            self._settle_soon()
+            self._send_soon()
         least = max(1, guard.applied_index - PROMOTE_LAG_ENTRIES_MAX)
         near = self.alive() & {peer for peer, follower in guard.followers.items() if follower.match_index >= least}
         return tuple(member.client_address for member in guard.members.members if member.node in near)
@@ -344,7 +344,8 @@ class RaftNode:
             self._serves_reads_until = -math.inf
         may_apply = guard.applied_index < self._journal.durable_index
         self._must_step |= may_apply or type(message.body) is not Appended or guard.is_handing_over
-        self._settle_soon()
+        self._must_settle = True
+        self._trigger.fire()
 
     # --- tasks ----------------------------------------------------------------------------------------------
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -425,11 +426,7 @@ class RaftNode:
 
     # --- steps ----------------------------------------------------------------------------------------------
     def _send_soon(self) -> None:
-        self._has_unsent = True
-        self._settle_soon()
-
-    def _settle_soon(self) -> None:
-        self._must_settle = True
+        self._has_unsent = self._must_settle = True
         self._trigger.fire()
 
     def _advance(self) -> None:

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from harness.native.compiled_part import CompiledPart
-from shoalfs.base.ids import SessionId
 from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.pending_writes import NOTHING
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
@@ -36,11 +35,8 @@ def mistake(plant: Plant) -> Plant:
 
 @mistake
 def lookups_do_not_wait_for_the_holder(patch: Patch) -> None:
-    real = service._settled_before
-    nothing = (SessionId(0), ())
-    patch.setattr(
-        service, "_settled_before", lambda *given: nothing if isinstance(given[-1], m.Lookup) else real(*given)
-    )
+    real = service._unsettled
+    patch.setattr(service, "_unsettled", lambda *given: () if isinstance(given[-1], m.Lookup) else real(*given))
 
 
 @mistake
