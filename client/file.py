@@ -26,9 +26,12 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 
 if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
     from shoalfs.client.client import AsyncClient
 
 _COPY_BYTES: Final = 8 * MIB
+_LENT_BYTES_MIN: Final = 2 * MIB  # copying fewer costs less than handing their buffer to another thread
 _UNLOCK_S: Final = 10.0  # then the caller goes on, and the lock is released in the background
 _WRITE_BYTES: Final = 4 * MIB  # of one write: longer ones would take the memory for written bytes at once
 _lock_owners: Final = count(1)
@@ -93,14 +96,40 @@ class AsyncFile:
         await self._meter.use(read_bytes=len(data))
         return data
 
+    async def read_into(self, offset_bytes: int, buffer: "WriteableBuffer") -> int:
+        """Fill a contiguous buffer from this offset, on several threads. Returns how many bytes, fewer only at the end
+        of the file. After an error or a cancellation the buffer may hold anything, but no longer changes."""
+        view = writable_bytes(buffer)
+        if len(view) >= _LENT_BYTES_MIN:
+            file = await self._current(offset_bytes)
+            if not file.is_dirty and offset_bytes < file.size_bytes:
+                return await self._fill_committed(file, offset_bytes, view[: file.size_bytes - offset_bytes])
+        data = await self.read_at(offset_bytes, len(view))
+        view[: len(data)] = data
+        return len(data)
+
+    @metered()
+    async def _fill_committed(self, file: FileData, start: int, view: memoryview) -> int:
+        end = start + len(view)
+        with os_errors(self.path):
+            if not file.committed.fills_window(len(view)) or await file.committed.cold_window_bytes(start, end):
+                await file.read_ahead(start, end)
+            size_bytes = len(await file.committed.read(start, end, view))
+        await self._meter.use(read_bytes=size_bytes)
+        return size_bytes
+
+    async def _current(self, offset_bytes: int) -> FileData:
+        await self.read_at(offset_bytes, 0)  # checks the handle, and learns what others have changed
+        file = self._shared.files.find(self.ino)
+        assert file is not None, "open files are kept"
+        return file
+
     async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
         """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
         :meth:`read_at`, which has to guess what follows: whole chunks are fetched ahead into the cache, and none beyond
         ``end``."""
         while start < end:
-            await self.read_at(start, 0)  # checks the handle, and learns what others have changed
-            file = self._shared.files.find(self.ino)
-            assert file is not None, "open files are kept"
+            file = await self._current(start)
             stop = _piece_end(start, min(end, file.size_bytes))
             if stop <= start:
                 return
@@ -271,6 +300,14 @@ class AsyncFile:
     def _check_open(self) -> None:
         if not self._is_open:
             raise ValueError("the file is closed")
+
+
+def writable_bytes(buffer: "WriteableBuffer") -> memoryview:
+    """Raises TypeError."""
+    view = memoryview(buffer)
+    if view.readonly or not view.c_contiguous:
+        raise TypeError(f"cannot read into this {type(buffer).__name__}: pass a writable, contiguous buffer")
+    return view.cast("B") if view.nbytes else memoryview(bytearray())
 
 
 def as_bytes(view: memoryview) -> bytes:

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from queue import SimpleQueue
 from typing import Generic, ParamSpec, TypeVar
 
@@ -93,6 +93,29 @@ class LoopThread(Generic[ClientT]):
             return trio.from_thread.run(run, trio_token=self._token)
         except trio.RunFinishedError:
             raise ClientClosed("the client is closed") from None
+
+    def call_or_cancel(self, function: Callable[[], Awaitable[T]]) -> T:
+        """As :meth:`call`, for a function that writes to the caller's memory. If a signal's handler raises, as for
+        Ctrl-C, that memory may be freed next. So the function is cancelled, and the exception waits for its end."""
+        scope, running, results = trio.CancelScope(), threading.RLock(), []
+
+        async def run() -> None:
+            if running.acquire(blocking=False):
+                try:
+                    with scope:
+                        results.append(await function())
+                finally:
+                    running.release()
+
+        try:
+            self.call(run)
+        except BaseException:
+            while not running.acquire(blocking=False):
+                with suppress(BaseException):  # of further signals
+                    self._token.run_sync_soon(scope.cancel)
+                    running.acquire()
+            raise
+        return results[0]
 
     def call_later(self, job: Callable[[], Awaitable[object]]) -> None:
         """Run ``job`` in the loop, after earlier jobs and before the end. Its failure is logged."""

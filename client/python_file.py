@@ -12,7 +12,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.file import AsyncFile
+from shoalfs.client.file import AsyncFile, writable_bytes
 from shoalfs.client.loop_thread import ClientClosed, LoopThread
 
 if TYPE_CHECKING:
@@ -71,10 +71,13 @@ class PythonFile(io.RawIOBase):
 
     def _call(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
         """``function`` must get ``_file`` when it runs: that is replaced after fork."""
+        return self._own_loop().call(function, *args)
+
+    def _own_loop(self) -> LoopThread[AsyncClient]:
         if self._loop.is_inherited:
             loop = self._running()
             self._file, self._loop = loop.call(self._file.reopen, loop.client), loop
-        return self._loop.call(function, *args)
+        return self._loop
 
     def run_with(self, work: Callable[[AsyncFile], Awaitable[T]]) -> T:
         """Run ``work`` in the client's loop."""
@@ -122,11 +125,10 @@ class PythonFile(io.RawIOBase):
         self._check()
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
-        view = memoryview(buffer).cast("B")
-        data = self._call(self._read_at, self._position, len(view))
-        view[: len(data)] = data
-        self._position += len(data)
-        return len(data)
+        with writable_bytes(buffer) as view:  # so that the caller can resize or close its buffer at once
+            size_bytes = self._own_loop().call_or_cancel(lambda: self._file.read_into(self._position, view))
+        self._position += size_bytes
+        return size_bytes
 
     def readall(self) -> bytes:
         self._check()

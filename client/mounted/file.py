@@ -8,7 +8,7 @@ import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
@@ -16,13 +16,16 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.file import AsyncFile
+from shoalfs.client.file import AsyncFile, writable_bytes
 from shoalfs.client.mounted.system_calls import closed_after, copy_file_range, errors_of, in_thread, path_of
 from shoalfs.client.mounted.tree import MountedTree
 from shoalfs.client.paths import Path
 from shoalfs.client.status import FileStatus
 from shoalfs.host import mount_attributes
 from shoalfs.mds.messages import LOCK_END
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
 
 T = TypeVar("T")
 
@@ -76,6 +79,14 @@ def read_all(descriptor: int, offset_bytes: int, size_bytes: int) -> bytes:
         pieces.append(piece)
         offset_bytes, size_bytes = offset_bytes + len(piece), size_bytes - len(piece)
     return b"".join(pieces)
+
+
+def fill(descriptor: int, offset_bytes: int, view: memoryview) -> int:
+    """Returns how many bytes it has read: fewer than fit only at the end of the file."""
+    done = 0
+    while done < len(view) and (count := os.preadv(descriptor, [view[done:]], offset_bytes + done)):
+        done += count
+    return done
 
 
 def write_all(descriptor: int, offset_bytes: int, data: Buffer) -> None:
@@ -133,6 +144,16 @@ class MountFile(AsyncFile):
     async def read_at(self, offset_bytes: int, size_bytes: int) -> Buffer:
         return await self._call(lambda file: read_all(file, offset_bytes, size_bytes))
 
+    async def read_into(self, offset_bytes: int, buffer: "WriteableBuffer") -> int:
+        """The mount's threads fetch ahead. A piece at a time, so that a cancellation need not wait for all."""
+        view, done = writable_bytes(buffer), 0
+        while True:
+            with view[done : done + PIECE_BYTES] as piece:  # the thread may keep it a moment longer than the call
+                count = await self._call(partial(fill, offset_bytes=offset_bytes + done, view=piece))
+            done += count
+            if count < PIECE_BYTES or done == len(view):
+                return done
+
     async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
         while start < end and (piece := await self.read_at(start, min(PIECE_BYTES, end - start))):
             yield piece
@@ -167,26 +188,26 @@ class MountFile(AsyncFile):
     async def locked(self, first_byte: int = 0, last_byte: int = LOCK_END) -> AsyncIterator[None]:
         length_bytes = 0 if last_byte >= LOCK_END else last_byte - first_byte + 1
 
-        def set_lock(holder: int, kind: int) -> bool:
+        def set_lock(owner: int, kind: int) -> bool:
             try:
-                fcntl.fcntl(holder, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, first_byte, length_bytes, 0))
+                fcntl.fcntl(owner, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, first_byte, length_bytes, 0))
             except BlockingIOError:
                 return False
             return True
 
-        def unlock(holder: int) -> None:
-            with closed_after(holder):
-                set_lock(holder, fcntl.F_UNLCK)  # the lock would outlast close(2) by a moment
+        def unlock(owner: int) -> None:
+            with closed_after(owner):
+                set_lock(owner, fcntl.F_UNLCK)  # the lock would outlast close(2) by a moment
 
         # A lock belongs to an open file, so each needs one of its own to exclude other tasks.
-        holder = await self._call(lambda file: os.open(path_of(file), os.O_WRONLY | os.O_CLOEXEC))
+        owner = await self._call(lambda file: os.open(path_of(file), os.O_WRONLY | os.O_CLOEXEC))
         try:
-            while not await self._call(lambda _: set_lock(holder, fcntl.F_WRLCK)):  # noqa: ASYNC110 - see _LOCK_AGAIN_S
+            while not await self._call(lambda _: set_lock(owner, fcntl.F_WRLCK)):  # noqa: ASYNC110 - see _LOCK_AGAIN_S
                 await trio.sleep(_LOCK_AGAIN_S)
             yield
         finally:
             with trio.CancelScope(shield=True), errors_of(self.path):
-                await in_thread(lambda: unlock(holder))
+                await in_thread(lambda: unlock(owner))
 
     async def copy_range(
         self, source: AsyncFile, source_offset_bytes: int, offset_bytes: int, length_bytes: int

@@ -111,6 +111,19 @@ class ChunkReader:
         self.cache.were_read(extent.chunk, extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes)
         return views
 
+    async def read_into(self, extent: Extent, buffer: memoryview, *, bypasses_cache: bool) -> None:
+        """As :meth:`read`, into a buffer of the extent's length. Fragments always go through the cache: if one is
+        missing, it is computed from the others there."""
+        if not await self._engine.fill(extent, buffer, bypasses_cache=bypasses_cache and not extent.fragments):
+            for view in await self.read(extent):
+                buffer[: len(view)] = view
+                buffer = buffer[len(view) :]
+
+    def fills_window(self, size_bytes: int) -> bool:
+        """Whether a read of this size keeps all chunkservers busy without any readahead."""
+        self._current()  # the window follows from the map
+        return size_bytes >= self._engine.native.ahead_bytes()
+
     async def fetch(self, extent: Extent, *, is_ahead: bool = False) -> list[memoryview]:
         """As :meth:`read`, for bytes that will be read later. ``is_ahead``: other reads go first."""
         if extent.is_inline:

@@ -27,6 +27,7 @@ from shoalfs.base.machine_processors import processors
 from shoalfs.base.speeds import REQUEST_BYTES, Work
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import REFUSED_MS, LocalReads
+from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.degraded_read import Piece, fragment
 from shoalfs.fs.chunks.engine_cache import EngineCache
@@ -100,14 +101,38 @@ class ReadEngine:
         ticket = next(self._tickets)
         result = self.native.submit(ticket, b"".join([RANGE.pack(*self._range(*span)) for span in spans]), is_ahead)
         if result is None:
-            waiter = self._waiters[ticket] = _Waiter()
-            try:
-                await waiter.done.wait()
-            finally:
-                del self._waiters[ticket]
-            result = waiter.result or [[] for _ in spans]
+            result = await self._finished(ticket) or [[] for _ in spans]
         pairs = zip(spans, result, strict=True)
         return [views if sum(map(len, views)) == end - start else None for (_, start, end), views in pairs]
+
+    async def fill(self, extent: Extent, buffer: memoryview, *, bypasses_cache: bool) -> bool:
+        """Put the extent's verified bytes into ``buffer``. False: Python has to read them, and the buffer may hold
+        anything. No thread touches it after this call, even if that is cancelled."""
+
+        async def fill_one(span: Span, part: memoryview) -> bool:
+            ticket = next(self._tickets)
+            loan = self.native.lend(ticket, RANGE.pack(*self._range(*span)), part, bypasses_cache)
+            if loan is None:
+                return False
+            try:
+                await self._finished(ticket)
+            finally:
+                is_filled = loan.end()
+            return is_filled
+
+        calls, at = [], 0
+        for piece, start, end in _spans(extent, self.placement()):
+            calls.append(partial(fill_one, (piece, start, end), buffer[at : at + end - start]))
+            at += end - start
+        return at == len(buffer) and all(await all_of(calls))
+
+    async def _finished(self, ticket: int) -> Result | None:
+        waiter = self._waiters[ticket] = _Waiter()
+        try:
+            await waiter.done.wait()
+        finally:
+            del self._waiters[ticket]
+        return waiter.result
 
     def trouble(self, piece: Piece) -> tuple[int, bool]:
         """The target because of which the engine has not read it, or 0; and whether that was merely slow."""

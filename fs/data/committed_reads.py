@@ -18,12 +18,13 @@ from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.extent_map import Span
-from shoalfs.fs.data.read_merge import extents_of, join, place
+from shoalfs.fs.data.read_merge import clear, extents_of, gaps_in, join, place
 from shoalfs.mds.messages import Extent
 
 log = logging.getLogger("shoal.fs.committed_reads")
 
 REPLACED_S_MAX: Final = 120.0  # how long a read follows a range that keeps being replaced; a mount has no limit
+_FILLS_MAX: Final = 128  # extents of one read at a time, so that other reads do not wait behind a whole model
 
 _Failures = dict[ChunkId, ShoalError]
 
@@ -57,15 +58,16 @@ class CommittedReads:
         self._fetcher = fetcher
         self.known = fetcher.known
 
-    async def read(self, start: int, end: int) -> Buffer:
+    async def read(self, start: int, end: int, into: memoryview | None = None) -> Buffer:
         """The bytes [start, end), with zeros for holes; fewer if the file ends before in the version that was read.
-        Raises PosixError(EIO).
+        They are the beginning of ``into``, if that is given. Raises PosixError(EIO).
 
         If a chunk cannot be read, the known extents may be outdated (the chunk was replaced and deleted), or the
         cluster map may be. Both are fetched again. The read fails only for a chunk that the range still has then.
         """
+        read = self._read if into is None else partial(self._read_into, into)
         located = await self._locate(start, end)
-        data = await self._read(start, end, located)
+        data = await read(start, end, located)
         deadline_s = None  # until the first repetition
         while isinstance(data, dict):
             self._contents.forget()
@@ -80,9 +82,9 @@ class CommittedReads:
             if located.size_bytes < min(end, before.size_bytes):
                 # The kernel fills a short reply with zeros if the file was recalled meanwhile. This read began before
                 # the truncation, and the chunks stay for a while.
-                data = await self._read(start, end, before)
+                data = await read(start, end, before)
             if isinstance(data, dict):
-                data = await self._read(start, end, located)
+                data = await read(start, end, located)
         return data
 
     def _final_error(self, failures: _Failures, present: _Located, deadline_s: float) -> ShoalError | None:
@@ -105,6 +107,27 @@ class CommittedReads:
             read = await settle_all([partial(self._reader.read, extent) for extent in extents])
         failures = {one.chunk: got for one, got in zip(extents, read, strict=True) if isinstance(got, ShoalError)}
         return failures or join(start, end, list(place(extents, read)))
+
+    async def _read_into(self, into: memoryview, start: int, end: int, located: _Located) -> Buffer | _Failures:
+        end = max(start, min(end, located.size_bytes))
+        if isinstance(located.found, bytes):
+            into[: len(located.found)] = located.found
+            clear(into[len(located.found) : end - start])
+            return into[: end - start]
+        extents = extents_of(located.found)
+        parts = [(one.offset_bytes, into[one.offset_bytes - start :][: one.length_bytes]) for one in extents]
+        for low, high in gaps_in(parts, start, end):
+            clear(into[low - start : high - start])
+        fill = partial(self._reader.read_into, bypasses_cache=self.fills_window(end - start))
+        calls = [partial(fill, one, part) for one, (_, part) in zip(extents, parts, strict=True)]
+        with while_wanted(partial(self._are_linked, start, end, extents)):
+            read = await settle_all(calls, _FILLS_MAX)
+        failures = {one.chunk: got for one, got in zip(extents, read, strict=True) if isinstance(got, ShoalError)}
+        return failures or into[: end - start]
+
+    def fills_window(self, size_bytes: int) -> bool:
+        """As :meth:`ChunkReader.fills_window`. Such a read into a buffer bypasses the cache."""
+        return self._reader.fills_window(size_bytes)
 
     async def _are_linked(self, start: int, end: int, extents: list[Extent]) -> bool:
         """Whether this range of the file still has their chunks. A merge replaces chunks without any recall."""

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import MIB
 from shoalfs.fs.data.extent_map import Span
 from shoalfs.mds.messages import Extent
 
@@ -33,6 +34,13 @@ def gaps_in(pieces: Iterable[tuple[int, Buffer]], start: int, end: int) -> list[
     if start < end:
         gaps.append((start, end))
     return gaps
+
+
+def clear(buffer: memoryview) -> None:
+    """Fill it with zeros, without taking as much memory again."""
+    zeros = memoryview(bytes(min(MIB, len(buffer))))
+    for at in range(0, len(buffer), MIB):
+        buffer[at : at + MIB] = zeros[: len(buffer) - at]
 
 
 def join(start: int, end: int, pieces: list[tuple[int, Buffer]]) -> Buffer:

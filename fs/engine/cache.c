@@ -70,6 +70,20 @@ struct run *cache_add_exact(struct engine *engine, const struct range *of)
     return run;
 }
 
+struct run *cache_add_lent(struct engine *engine, const struct range *of, struct loan *loan, char *place)
+{
+    struct run *run = cache_add(engine, of, of->offset, BLOCK_BYTES);
+
+    if (!run)
+        return NULL;
+    assert(run->at.offset == of->offset && run->at.length <= of->length);
+    LIST_REMOVE(run, in_bucket);
+    run->is_indexed = false;
+    run->loan = loan_retain(loan);
+    run->place = place;
+    return run;
+}
+
 void run_retain(struct engine *engine, struct run *run)
 {
     assert_held(&engine->lock);
@@ -148,7 +162,7 @@ static void request_part_ended(struct engine *engine, struct request *request)
     assert(request->pending);
     if (--request->pending)
         return;
-    if (request->answer) {
+    if (request->answer || request->loan) {
         STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
     } else {
         STAILQ_INSERT_TAIL(&engine->finished, request, in_list);
@@ -167,7 +181,7 @@ void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf s
     run->state = data ? READY : FAILED;
     SLIST_FOREACH (part, &run->waiters, in_run)
         request_part_ended(engine, part->request);
-    if (run->is_exact)
+    if (!run->is_indexed)
         run_release(engine, run);
     else if (data)
         shelve(engine, run, shelf);

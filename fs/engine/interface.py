@@ -17,10 +17,16 @@ COUNTERS: Final = (
     "node_cache_bytes",
     "reads_hedged",
     "gets_pipelined",
+    "bytes_read_in_place",
 )
 
 Result: TypeAlias = list[list[memoryview]]
 """The verified bytes of each range. If they are fewer than the range has, the engine has failed to read it."""
+
+
+class Loan(Protocol):
+    def end(self) -> bool:
+        """Take the buffer back: no thread touches it afterwards. Returns whether it has all its bytes, verified."""
 
 
 class Engine(Protocol):
@@ -29,6 +35,10 @@ class Engine(Protocol):
     def submit(self, ticket: int, ranges: bytes, is_ahead: bool = False, /) -> Result | None:
         """Read ranges, packed as RANGE. None: the result comes from :meth:`finished`. ``is_ahead``: they are fetched
         after those for which programs wait."""
+
+    def lend(self, ticket: int, one_range: bytes, buffer: memoryview, bypasses_cache: bool, /) -> Loan | None:
+        """Have the threads fill ``buffer``; :meth:`finished` says when they are done. None: only Python can read the
+        range. ``bypasses_cache``: what they have to fetch from a server, they receive straight into the buffer."""
 
     def finished(self) -> list[tuple[int, Result]]:
         """Call this first when the eventfd was signalled: only afterwards is it signalled again."""

@@ -46,6 +46,10 @@ PyObject *method_peek(PyObject *self, PyObject *args);
 PyObject *method_spend(PyObject *self, PyObject *args);
 PyObject *method_put(PyObject *self, PyObject *args);
 
+/* lending.c */
+extern PyTypeObject loan_type;
+PyObject *method_lend(PyObject *self, PyObject *args);
+
 /* links.c */
 PyObject *method_wanted_links(PyObject *self, PyObject *args);
 PyObject *method_add_link(PyObject *self, PyObject *args);

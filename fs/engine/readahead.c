@@ -84,14 +84,14 @@ static uint64_t window_max(const struct streams *streams, struct stream_of_reads
 {
     uint64_t own = stream->next - stream->marked, all = streams->read_bytes - stream->marked_total;
     /* A gateway has many certain streams, and their readers may be slow. */
-    uint64_t granted = least(READAHEAD_BYTES_MAX >> read->is_certain, read->cache_bytes / WINDOW_SHARE);
+    uint64_t assured = least(READAHEAD_BYTES_MAX >> read->is_certain, read->cache_bytes / WINDOW_SHARE);
 
     if (own >= 2 * STEP_BYTES) {
         stream->share = own < all ? (double)own / (double)all : 1;
         stream->marked = stream->next;
         stream->marked_total = streams->read_bytes;
     }
-    return read->cold_bytes ? read->cold_bytes : most(granted, (uint64_t)(stream->share * (double)read->shared_bytes));
+    return read->cold_bytes ? read->cold_bytes : most(assured, (uint64_t)(stream->share * (double)read->shared_bytes));
 }
 
 static uint64_t earned(const struct stream_of_reads *stream, const struct reading *read)

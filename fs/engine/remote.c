@@ -87,7 +87,7 @@ static int watch(struct engine *engine, struct link *link)
     struct epoll_event event = {EPOLLONESHOT | (watched.events == POLLIN ? EPOLLIN : EPOLLOUT), {.ptr = link}};
     int failure = 0;
 
-    stream_expect(link->stream, reply->buffer ? reply->item->sent_bytes - reply->done_bytes : 0);
+    stream_expect(link->stream, reply->stage == IN_PAYLOAD ? reply->item->sent_bytes - reply->done_bytes : 0);
     mutex_lock(&link->handover);
     if (epoll_ctl(engine->workers.epoll_fd, link->watched_fd < 0 ? EPOLL_CTL_ADD : EPOLL_CTL_MOD, watched.fd, &event))
         failure = errno;
@@ -135,7 +135,8 @@ static void take(struct engine *engine, struct batch *batch, struct run *run)
     run_retain(engine, run);
     run->fetches++;
     batch->bytes += run_weight(run);
-    batch->items[batch->count++] = (struct item){.run = run};
+    batch->items[batch->count++] = (struct item){.run = run, .is_in_place = run->loan && !run->is_place_taken};
+    run->is_place_taken = true;
 }
 
 /* The first run, and the small chunks of the same target that wait close behind it. */
@@ -218,7 +219,9 @@ static void end_item(struct engine *engine, struct item *item, uint32_t target, 
             queue_remove(run);
         engine->counters[COUNTER_FETCHED_BYTES] += run->at.length;
         engine->hedge_bytes = smaller(engine->hedge_bytes + run_weight(run) / HEDGE_SHARE, HEDGE_BYTES_MAX);
-        cache_fill(engine, run, item->buffer, FETCHED);
+        engine->counters[COUNTER_BYTES_READ_IN_PLACE] += item->is_in_place ? run->at.length : 0;
+        run->is_in_place = item->is_in_place;
+        cache_fill(engine, run, item->is_in_place ? run->place : item->buffer, FETCHED);
         item->buffer = NULL;
     } else if (run->queue || run->fetches) {
         return;

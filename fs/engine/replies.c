@@ -150,9 +150,29 @@ static void end_item(struct engine *engine, struct reply *reply)
     } else {
         item->buffer = reply->buffer;
     }
-    item->is_verified = item->hashes && item->buffer;
+    item->is_verified = item->hashes && (item->buffer || item->is_in_place);
     reply->buffer = NULL;
     reply->done_bytes = 0;
+}
+
+static int receive_blocks(struct engine *engine, struct link *link, char *buffer)
+{
+    struct reply *reply = &link->reply;
+    struct item *item = reply->item;
+
+    while (reply->done_bytes < item->sent_bytes) {
+        size_t start = reply->done_bytes / VERIFIED_BYTES * VERIFIED_BYTES;
+        size_t size = smaller(item->sent_bytes - start, VERIFIED_BYTES);
+        int failure = fill(engine, link, buffer, start + size);
+
+        if (failure)
+            return failure;
+        link->server->received_bytes += round_up(size, PAGE_BYTES);
+        if (item->hashes && !checksum_blocks_fit(buffer + start, size, item->hashes + checksum_hashes_bytes(start)))
+            item->hashes = NULL;
+    }
+    end_item(engine, reply);
+    return 0;
 }
 
 static int receive_item(struct engine *engine, struct link *link)
@@ -160,22 +180,19 @@ static int receive_item(struct engine *engine, struct link *link)
     struct reply *reply = &link->reply;
     struct item *item = reply->item;
 
+    if (item->is_in_place && loan_enter(item->run->loan)) {
+        int failure = receive_blocks(engine, link, item->run->place);
+
+        loan_leave(item->run->loan);
+        return failure;
+    }
+    if (item->is_in_place) { /* the loan has ended, so the rest is received only to reach the next reply */
+        item->is_in_place = false;
+        item->hashes = NULL;
+    }
     if (!reply->buffer && !(reply->buffer = buffer_take(&engine->buffers, item->sent_bytes)))
         return ENOMEM;
-    while (reply->done_bytes < item->sent_bytes) {
-        size_t start = reply->done_bytes / VERIFIED_BYTES * VERIFIED_BYTES;
-        size_t size = smaller(item->sent_bytes - start, VERIFIED_BYTES);
-        int failure = fill(engine, link, reply->buffer, start + size);
-
-        if (failure)
-            return failure;
-        link->server->received_bytes += round_up(size, PAGE_BYTES);
-        if (item->hashes &&
-            !checksum_blocks_fit(reply->buffer + start, size, item->hashes + checksum_hashes_bytes(start)))
-            item->hashes = NULL;
-    }
-    end_item(engine, reply);
-    return 0;
+    return receive_blocks(engine, link, reply->buffer);
 }
 
 int reply_receive(struct engine *engine, struct link *link)

@@ -2,6 +2,7 @@
 #include "engine.h"
 
 #include <stdlib.h>
+#include <string.h>
 
 #define ANSWERED_AT_ONCE_BYTES (64u << 10) /* a worker copies more than this, so that the caller can go on */
 #define EXACT_BYTES_MAX (16u << 10)
@@ -27,6 +28,20 @@ static void make_urgent(struct engine *engine, struct run *run)
         server_enlist(engine, target->server);
 }
 
+/* Only whole blocks can be verified, so a part of one at either end of the range goes through the cache. */
+static struct run *add_lent_run(struct engine *engine, struct loan *loan, const struct range *range, size_t at)
+{
+    size_t end = range->offset + range->length;
+    size_t whole_end = end == range->chunk_bytes ? end : end / BLOCK_BYTES * BLOCK_BYTES;
+    bool is_whole = !(at % BLOCK_BYTES) && at < whole_end;
+    struct range next = *range;
+
+    next.offset = (uint32_t)at;
+    next.length = is_whole ? (uint32_t)(whole_end - at) : 1;
+    return is_whole ? cache_add_lent(engine, &next, loan, loan->memory + (at - range->offset))
+                    : cache_add(engine, &next, at, BLOCK_BYTES);
+}
+
 /* A small read inside a large chunk is probably a random one, and the kernel will cache it. So it fetches only its own
  * bytes, until its block is missed again. */
 static struct run *add_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
@@ -35,6 +50,8 @@ static struct run *add_run(struct engine *engine, const struct request *request,
     bool is_inside = range->offset && range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
     struct run *run = NULL;
 
+    if (request->loan && request->loan->bypasses_cache)
+        return add_lent_run(engine, request->loan, range, at);
     if (request->purpose == FOR_KERNEL && is_small && is_inside && engine->unit_bytes == BLOCK_BYTES &&
         routes_allow_exact(engine, range))
         run = cache_add_exact(engine, range);
@@ -70,7 +87,8 @@ static void add_parts(struct engine *engine, struct request *request, const stru
     }
 }
 
-struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count, enum purpose purpose)
+struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count, enum purpose purpose,
+                              struct loan *loan)
 {
     size_t parts_max = 0;
     struct request *request;
@@ -79,7 +97,7 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
         parts_max += ranges[i].length / BLOCK_BYTES + 2;
     if (!(request = malloc(sizeof *request + parts_max * sizeof *request->parts)))
         return NULL;
-    *request = (struct request){.ranges = count, .purpose = purpose};
+    *request = (struct request){.ranges = count, .purpose = purpose, .loan = loan_retain(loan)};
     request->pending = 1; /* so that it does not end while parts are added */
     for (size_t i = 0; i < count; i++) {
         request->bytes += ranges[i].length;
@@ -101,7 +119,7 @@ void request_free(struct engine *engine, struct request *request)
     free(request);
 }
 
-void request_answer(struct engine *engine, struct request *request)
+static void answer_kernel(struct engine *engine, struct request *request)
 {
     struct iovec found[ENGINE_PARTS_MAX];
     size_t count = 0, bytes = 0;
@@ -120,6 +138,66 @@ void request_answer(struct engine *engine, struct request *request)
     for (size_t i = 0; i < count; i++)
         cache_use(engine, request->parts[i].run, found[i].iov_len);
     request_free(engine, request);
+}
+
+/* Without the lock. It also ends the loan, because a fetch that has lost against its hedge may still be under way. */
+static void copy_to_loan(const struct request *request)
+{
+    struct loan *loan = request->loan;
+    size_t bytes = 0;
+
+    if (!loan_enter(loan))
+        return;
+    for (size_t i = 0; i < request->count && request->parts[i].run->state == READY; i++) {
+        const struct part *part = &request->parts[i];
+
+        if (!part->run->is_in_place)
+            memcpy(loan->memory + bytes, part->run->data + part->offset, part->length);
+        bytes += part->length;
+    }
+    loan->state = bytes == request->bytes ? FILLED : UNFILLED;
+    loan_leave(loan);
+}
+
+static void answer_lender(struct engine *engine, struct request *request)
+{
+    engine_unlock(engine);
+    copy_to_loan(request);
+    loan_release(request->loan);
+    engine_lock(engine);
+    for (size_t i = 0; i < request->count; i++) {
+        cache_use(engine, request->parts[i].run, request->parts[i].length);
+        run_release(engine, request->parts[i].run);
+    }
+    *request = (struct request){.context = request->context};
+    if (engine->is_closed) {
+        request_free(engine, request);
+    } else {
+        STAILQ_INSERT_TAIL(&engine->finished, request, in_list);
+        engine_wake_python(engine);
+    }
+}
+
+void request_answer(struct engine *engine, struct request *request)
+{
+    (request->loan ? answer_lender : answer_kernel)(engine, request);
+}
+
+bool engine_fill(struct engine *engine, const struct range *range, struct loan *loan, void *context)
+{
+    struct request *request = NULL;
+    bool is_taken;
+
+    engine_lock(engine);
+    is_taken = routes_reach(engine, range) && engine_has_worker(engine) &&
+               (request = request_begin(engine, range, 1, FOR_PYTHON, loan));
+    if (is_taken) {
+        request->context = context;
+        if (!request->pending)
+            STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
+    }
+    engine_unlock(engine);
+    return is_taken;
 }
 
 /* For a small read, waking a worker takes longer than sending the request. */
@@ -141,7 +219,8 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
     engine_lock(engine);
     for (size_t i = 0; is_taken && i < count; i++)
         is_taken = routes_reach(engine, &ranges[i]);
-    is_taken = is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count, FOR_KERNEL));
+    is_taken =
+        is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count, FOR_KERNEL, NULL));
     if (is_taken) {
         request->answer = answer;
         request->context = context;

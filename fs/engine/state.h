@@ -7,7 +7,7 @@
  *
  * The engine's lock protects whatever names no other. No system call and no copy of data runs under it. Only Python's
  * thread changes ``is_closed``, ``map``, ``servers``, ``links`` and the cache's bounds, so it reads them without the
- * lock. A worker writes only to its own buffer, which becomes the run's after it was verified.
+ * lock. A worker writes only to its own buffer, which becomes the run's after it was verified, or to a loan.
  */
 #pragma once
 
@@ -15,6 +15,7 @@
 
 #include "api.h"
 #include "buffers.h"
+#include "loans.h"
 #include "transport/native/frame.h"
 #include "transport/native/stream.h"
 #include "transport/native/constants.h"
@@ -62,6 +63,10 @@ struct run {
         FAILED
     } state;
     char *data; /* READY */
+    struct loan *loan; /* not NULL: it is for that loan alone, and never indexed */
+    char *place; /* of its bytes in the loan */
+    bool is_place_taken; /* only its first fetch writes there; a hedge or another attempt has a buffer */
+    bool is_in_place; /* ``data`` is ``place`` */
     unsigned users; /* the index, parts of requests, batches, views of Python */
     bool is_indexed;
     LIST_ENTRY(run) in_bucket;
@@ -103,6 +108,7 @@ enum purpose {
 struct request {
     enum purpose purpose;
     engine_answer answer; /* NULL: Python takes it from ``finished`` */
+    struct loan *loan; /* or NULL. A worker fills it before Python gets the request */
     void *context;
     STAILQ_ENTRY(request) in_list;
     size_t ranges, bytes, count, pending;
@@ -118,10 +124,11 @@ struct batch {
     bool got_block; /* instead of an exact range */
     size_t count, bytes; /* by run_weight() */
     struct item {
-        struct run *run; /* without the lock only its range may be used */
+        struct run *run; /* without the lock only its range, loan and place may be used */
         size_t sent_bytes; /* in the reply's payload */
         const unsigned char *hashes; /* of those, in the reply's control; NULL: they are wrong in any case */
         char *buffer;
+        bool is_in_place; /* its bytes go to the run's place, and it has no buffer */
         bool is_verified;
     } items[BATCH_RUNS_MAX];
     int64_t sent_us;

@@ -91,7 +91,7 @@ PyObject *method_submit(PyObject *self, PyObject *args)
         return NULL;
     engine = locked(self);
     request = request_begin(engine, (void *)PyBytes_AS_STRING(ranges), PyBytes_GET_SIZE(ranges) / sizeof(struct range),
-                            is_ahead ? AHEAD : FOR_PYTHON);
+                            is_ahead ? AHEAD : FOR_PYTHON, NULL);
     if (request) {
         request->context = (void *)ticket;
         is_pending = request->pending;

@@ -161,7 +161,9 @@ void engine_unlock(struct engine *engine)
         signal_python(engine);
     for (struct run *next; unused; unused = next) {
         next = SLIST_NEXT(unused, in_unused);
-        buffer_return(&engine->buffers, unused->data, unused->at.length);
+        if (!unused->is_in_place)
+            buffer_return(&engine->buffers, unused->data, unused->at.length);
+        loan_release(unused->loan);
         free(unused);
     }
 }

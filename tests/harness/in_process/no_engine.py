@@ -34,6 +34,9 @@ class NoEngine:
     async def read(self, spans, *, is_ahead=False):
         return [None] * len(spans)
 
+    async def fill(self, extent, buffer, *, bypasses_cache):
+        return False
+
     def trouble(self, piece):
         return 0, False
 

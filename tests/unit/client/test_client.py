@@ -38,6 +38,15 @@ async def test_what_is_written_is_read_by_another_client(cluster, client):
             assert (await other.stat(name)).size_bytes == len(data)
 
 
+async def test_buffer_is_filled_also_where_the_engine_cannot_read(cluster, client):
+    async with connected(cluster) as other:
+        for name, data in (("small", b"small"), ("large", LARGE)):
+            await client.write(name, data)
+            async with await other.open(name) as file:
+                buffer = bytearray(len(LARGE))
+                assert buffer[: await file.read_into(2, buffer)] == data[2:]
+
+
 async def test_a_write_is_seen_before_the_file_is_closed(cluster, client):
     async with connected(cluster) as other, await client.open("/f", os.O_RDWR | os.O_CREAT) as file:
         await file.write_at(5, b"hello")
