@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
 
 _COPY_BYTES: Final = 8 * MIB
-_LENT_BYTES_MIN: Final = 2 * MIB  # copying fewer costs less than handing their buffer to another thread
+_FILL_BYTES_MIN: Final = 2 * MIB  # copying fewer costs less than handing their buffer to another thread
 _UNLOCK_S: Final = 10.0  # then the caller goes on, and the lock is released in the background
 _WRITE_BYTES: Final = 4 * MIB  # of one write: longer ones would take the memory for written bytes at once
 _lock_owners: Final = count(1)
@@ -100,7 +100,7 @@ class AsyncFile:
         """Fill a contiguous buffer from this offset, on several threads. Returns how many bytes, fewer only at the end
         of the file. After an error or a cancellation the buffer may hold anything, but no longer changes."""
         view = writable_bytes(buffer)
-        if len(view) >= _LENT_BYTES_MIN:
+        if len(view) >= _FILL_BYTES_MIN:
             file = await self._current(offset_bytes)
             if not file.is_dirty and offset_bytes < file.size_bytes:
                 return await self._fill_committed(file, offset_bytes, view[: file.size_bytes - offset_bytes])

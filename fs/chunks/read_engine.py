@@ -111,13 +111,13 @@ class ReadEngine:
 
         async def fill_one(span: Span, part: memoryview) -> bool:
             ticket = next(self._tickets)
-            loan = self.native.lend(ticket, RANGE.pack(*self._range(*span)), part, bypasses_cache)
-            if loan is None:
+            sink = self.native.fill(ticket, RANGE.pack(*self._range(*span)), part, bypasses_cache)
+            if sink is None:
                 return False
             try:
                 await self._finished(ticket)
             finally:
-                is_filled = loan.end()
+                is_filled = sink.end()
             return is_filled
 
         calls, at = [], 0

@@ -70,7 +70,7 @@ struct run *cache_add_exact(struct engine *engine, const struct range *of)
     return run;
 }
 
-struct run *cache_add_lent(struct engine *engine, const struct range *of, struct loan *loan, char *place)
+struct run *cache_add_in_place(struct engine *engine, const struct range *of, struct sink *sink, char *place)
 {
     struct run *run = cache_add(engine, of, of->offset, BLOCK_BYTES);
 
@@ -79,7 +79,7 @@ struct run *cache_add_lent(struct engine *engine, const struct range *of, struct
     assert(run->at.offset == of->offset && run->at.length <= of->length);
     LIST_REMOVE(run, in_bucket);
     run->is_indexed = false;
-    run->loan = loan_retain(loan);
+    run->sink = sink_retain(sink);
     run->place = place;
     return run;
 }
@@ -162,7 +162,7 @@ static void request_part_ended(struct engine *engine, struct request *request)
     assert(request->pending);
     if (--request->pending)
         return;
-    if (request->answer || request->loan) {
+    if (request->answer || request->sink) {
         STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
     } else {
         STAILQ_INSERT_TAIL(&engine->finished, request, in_list);

@@ -24,8 +24,8 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
 /* A pending run of exactly this range. NULL: its block was missed a short time ago, and so is worth fetching whole; or
  * there is no memory. */
 struct run *cache_add_exact(struct engine *engine, const struct range *of);
-/* As cache_add() for whole blocks, but the run belongs at ``place`` in the loan, and stays out of the index. */
-struct run *cache_add_lent(struct engine *engine, const struct range *of, struct loan *loan, char *place);
+/* As cache_add() for whole blocks, but the run belongs at ``place`` in the sink, and stays out of the index. */
+struct run *cache_add_in_place(struct engine *engine, const struct range *of, struct sink *sink, char *place);
 /* Ends a pending run that is in no queue: with its verified bytes, or with NULL. */
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf);
 /* The run was used, and a program has got so many of its bytes. */
@@ -176,14 +176,14 @@ void remote_end_if_late(struct link *link, int timeout_ms);
 
 bool range_is_valid(const struct range *range);
 /* NULL: there is no memory. A range that only Python can read has no parts, or not all. With ``pending`` 0 it is in no
- * list. ``loan``: for the only range, or NULL. */
+ * list. ``sink``: for the only range, or NULL. */
 struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count, enum purpose purpose,
-                              struct loan *loan);
-/* Calls its ``answer``, without the lock meanwhile, and frees it. Or fills its loan, and leaves it to Python. */
+                              struct sink *sink);
+/* Calls its ``answer``, without the lock meanwhile, and frees it. Or fills its sink, and leaves it to Python. */
 void request_answer(struct engine *engine, struct request *request);
 void request_free(struct engine *engine, struct request *request);
 /* Takes the lock. False: only Python can read the range. Otherwise a request with ``context`` will be ``finished``. */
-bool engine_fill(struct engine *engine, const struct range *range, struct loan *loan, void *context);
+bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context);
 /* Of api.h; these take the lock. */
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);

@@ -24,7 +24,7 @@ Result: TypeAlias = list[list[memoryview]]
 """The verified bytes of each range. If they are fewer than the range has, the engine has failed to read it."""
 
 
-class Loan(Protocol):
+class Sink(Protocol):
     def end(self) -> bool:
         """Take the buffer back: no thread touches it afterwards. Returns whether it has all its bytes, verified."""
 
@@ -36,7 +36,7 @@ class Engine(Protocol):
         """Read ranges, packed as RANGE. None: the result comes from :meth:`finished`. ``is_ahead``: they are fetched
         after those for which programs wait."""
 
-    def lend(self, ticket: int, one_range: bytes, buffer: memoryview, bypasses_cache: bool, /) -> Loan | None:
+    def fill(self, ticket: int, one_range: bytes, buffer: memoryview, bypasses_cache: bool, /) -> Sink | None:
         """Have the threads fill ``buffer``; :meth:`finished` says when they are done. None: only Python can read the
         range. ``bypasses_cache``: what they have to fetch from a server, they receive straight into the buffer."""
 

@@ -219,7 +219,7 @@ static PyTypeObject engine_type = {
     .tp_methods =
         (PyMethodDef[]){
             METHOD(submit, METH_VARARGS),
-            METHOD(lend, METH_VARARGS),
+            METHOD(fill, METH_VARARGS),
             METHOD(finished, METH_NOARGS),
             METHOD(peek, METH_VARARGS),
             METHOD(spend, METH_VARARGS),
@@ -276,7 +276,7 @@ static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_read_
 
 PyMODINIT_FUNC PyInit__read_engine(void)
 {
-    if (PyType_Ready(&view_type) || PyType_Ready(&loan_type) || PyType_Ready(&engine_type) ||
+    if (PyType_Ready(&view_type) || PyType_Ready(&sink_type) || PyType_Ready(&engine_type) ||
         PyType_Ready(&streams_type))
         return NULL;
     return PyModule_Create(&definition);

@@ -46,9 +46,9 @@ PyObject *method_peek(PyObject *self, PyObject *args);
 PyObject *method_spend(PyObject *self, PyObject *args);
 PyObject *method_put(PyObject *self, PyObject *args);
 
-/* lending.c */
-extern PyTypeObject loan_type;
-PyObject *method_lend(PyObject *self, PyObject *args);
+/* fills.c */
+extern PyTypeObject sink_type;
+PyObject *method_fill(PyObject *self, PyObject *args);
 
 /* links.c */
 PyObject *method_wanted_links(PyObject *self, PyObject *args);

@@ -135,7 +135,7 @@ static void take(struct engine *engine, struct batch *batch, struct run *run)
     run_retain(engine, run);
     run->fetches++;
     batch->bytes += run_weight(run);
-    batch->items[batch->count++] = (struct item){.run = run, .is_in_place = run->loan && !run->is_place_taken};
+    batch->items[batch->count++] = (struct item){.run = run, .is_in_place = run->sink && !run->is_place_taken};
     run->is_place_taken = true;
 }
 

@@ -180,13 +180,13 @@ static int receive_item(struct engine *engine, struct link *link)
     struct reply *reply = &link->reply;
     struct item *item = reply->item;
 
-    if (item->is_in_place && loan_enter(item->run->loan)) {
+    if (item->is_in_place && sink_enter(item->run->sink)) {
         int failure = receive_blocks(engine, link, item->run->place);
 
-        loan_leave(item->run->loan);
+        sink_leave(item->run->sink);
         return failure;
     }
-    if (item->is_in_place) { /* the loan has ended, so the rest is received only to reach the next reply */
+    if (item->is_in_place) { /* the sink has ended, so the rest is received only to reach the next reply */
         item->is_in_place = false;
         item->hashes = NULL;
     }

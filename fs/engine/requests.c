@@ -29,7 +29,7 @@ static void make_urgent(struct engine *engine, struct run *run)
 }
 
 /* Only whole blocks can be verified, so a part of one at either end of the range goes through the cache. */
-static struct run *add_lent_run(struct engine *engine, struct loan *loan, const struct range *range, size_t at)
+static struct run *add_run_in_place(struct engine *engine, struct sink *sink, const struct range *range, size_t at)
 {
     size_t end = range->offset + range->length;
     size_t whole_end = end == range->chunk_bytes ? end : end / BLOCK_BYTES * BLOCK_BYTES;
@@ -38,7 +38,7 @@ static struct run *add_lent_run(struct engine *engine, struct loan *loan, const 
 
     next.offset = (uint32_t)at;
     next.length = is_whole ? (uint32_t)(whole_end - at) : 1;
-    return is_whole ? cache_add_lent(engine, &next, loan, loan->memory + (at - range->offset))
+    return is_whole ? cache_add_in_place(engine, &next, sink, sink->memory + (at - range->offset))
                     : cache_add(engine, &next, at, BLOCK_BYTES);
 }
 
@@ -50,8 +50,8 @@ static struct run *add_run(struct engine *engine, const struct request *request,
     bool is_inside = range->offset && range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
     struct run *run = NULL;
 
-    if (request->loan && request->loan->bypasses_cache)
-        return add_lent_run(engine, request->loan, range, at);
+    if (request->sink && request->sink->bypasses_cache)
+        return add_run_in_place(engine, request->sink, range, at);
     if (request->purpose == FOR_KERNEL && is_small && is_inside && engine->unit_bytes == BLOCK_BYTES &&
         routes_allow_exact(engine, range))
         run = cache_add_exact(engine, range);
@@ -88,7 +88,7 @@ static void add_parts(struct engine *engine, struct request *request, const stru
 }
 
 struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count, enum purpose purpose,
-                              struct loan *loan)
+                              struct sink *sink)
 {
     size_t parts_max = 0;
     struct request *request;
@@ -97,7 +97,7 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
         parts_max += ranges[i].length / BLOCK_BYTES + 2;
     if (!(request = malloc(sizeof *request + parts_max * sizeof *request->parts)))
         return NULL;
-    *request = (struct request){.ranges = count, .purpose = purpose, .loan = loan_retain(loan)};
+    *request = (struct request){.ranges = count, .purpose = purpose, .sink = sink_retain(sink)};
     request->pending = 1; /* so that it does not end while parts are added */
     for (size_t i = 0; i < count; i++) {
         request->bytes += ranges[i].length;
@@ -140,30 +140,30 @@ static void answer_kernel(struct engine *engine, struct request *request)
     request_free(engine, request);
 }
 
-/* Without the lock. It also ends the loan, because a fetch that has lost against its hedge may still be under way. */
-static void copy_to_loan(const struct request *request)
+/* Without the lock. It also ends the sink, because a fetch that has lost against its hedge may still be under way. */
+static void copy_to_sink(const struct request *request)
 {
-    struct loan *loan = request->loan;
+    struct sink *sink = request->sink;
     size_t bytes = 0;
 
-    if (!loan_enter(loan))
+    if (!sink_enter(sink))
         return;
     for (size_t i = 0; i < request->count && request->parts[i].run->state == READY; i++) {
         const struct part *part = &request->parts[i];
 
         if (!part->run->is_in_place)
-            memcpy(loan->memory + bytes, part->run->data + part->offset, part->length);
+            memcpy(sink->memory + bytes, part->run->data + part->offset, part->length);
         bytes += part->length;
     }
-    loan->state = bytes == request->bytes ? FILLED : UNFILLED;
-    loan_leave(loan);
+    sink->state = bytes == request->bytes ? FILLED : UNFILLED;
+    sink_leave(sink);
 }
 
-static void answer_lender(struct engine *engine, struct request *request)
+static void answer_into_sink(struct engine *engine, struct request *request)
 {
     engine_unlock(engine);
-    copy_to_loan(request);
-    loan_release(request->loan);
+    copy_to_sink(request);
+    sink_release(request->sink);
     engine_lock(engine);
     for (size_t i = 0; i < request->count; i++) {
         cache_use(engine, request->parts[i].run, request->parts[i].length);
@@ -180,17 +180,17 @@ static void answer_lender(struct engine *engine, struct request *request)
 
 void request_answer(struct engine *engine, struct request *request)
 {
-    (request->loan ? answer_lender : answer_kernel)(engine, request);
+    (request->sink ? answer_into_sink : answer_kernel)(engine, request);
 }
 
-bool engine_fill(struct engine *engine, const struct range *range, struct loan *loan, void *context)
+bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context)
 {
     struct request *request = NULL;
     bool is_taken;
 
     engine_lock(engine);
     is_taken = routes_reach(engine, range) && engine_has_worker(engine) &&
-               (request = request_begin(engine, range, 1, FOR_PYTHON, loan));
+               (request = request_begin(engine, range, 1, FOR_PYTHON, sink));
     if (is_taken) {
         request->context = context;
         if (!request->pending)

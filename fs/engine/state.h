@@ -7,7 +7,7 @@
  *
  * The engine's lock protects whatever names no other. No system call and no copy of data runs under it. Only Python's
  * thread changes ``is_closed``, ``map``, ``servers``, ``links`` and the cache's bounds, so it reads them without the
- * lock. A worker writes only to its own buffer, which becomes the run's after it was verified, or to a loan.
+ * lock. A worker writes only to its own buffer, which becomes the run's after it was verified, or to a sink.
  */
 #pragma once
 
@@ -15,7 +15,7 @@
 
 #include "api.h"
 #include "buffers.h"
-#include "loans.h"
+#include "sinks.h"
 #include "transport/native/frame.h"
 #include "transport/native/stream.h"
 #include "transport/native/constants.h"
@@ -63,8 +63,8 @@ struct run {
         FAILED
     } state;
     char *data; /* READY */
-    struct loan *loan; /* not NULL: it is for that loan alone, and never indexed */
-    char *place; /* of its bytes in the loan */
+    struct sink *sink; /* not NULL: it is for that sink alone, and never indexed */
+    char *place; /* of its bytes in the sink */
     bool is_place_taken; /* only its first fetch writes there; a hedge or another attempt has a buffer */
     bool is_in_place; /* ``data`` is ``place`` */
     unsigned users; /* the index, parts of requests, batches, views of Python */
@@ -108,7 +108,7 @@ enum purpose {
 struct request {
     enum purpose purpose;
     engine_answer answer; /* NULL: Python takes it from ``finished`` */
-    struct loan *loan; /* or NULL. A worker fills it before Python gets the request */
+    struct sink *sink; /* or NULL. A worker fills it before Python gets the request */
     void *context;
     STAILQ_ENTRY(request) in_list;
     size_t ranges, bytes, count, pending;
@@ -124,7 +124,7 @@ struct batch {
     bool got_block; /* instead of an exact range */
     size_t count, bytes; /* by run_weight() */
     struct item {
-        struct run *run; /* without the lock only its range, loan and place may be used */
+        struct run *run; /* without the lock only its range, sink and place may be used */
         size_t sent_bytes; /* in the reply's payload */
         const unsigned char *hashes; /* of those, in the reply's control; NULL: they are wrong in any case */
         char *buffer;

@@ -163,7 +163,7 @@ void engine_unlock(struct engine *engine)
         next = SLIST_NEXT(unused, in_unused);
         if (!unused->is_in_place)
             buffer_return(&engine->buffers, unused->data, unused->at.length);
-        loan_release(unused->loan);
+        sink_release(unused->sink);
         free(unused);
     }
 }

@@ -181,39 +181,39 @@ def check_window(module) -> None:
         assert windows == [8, 32, 64, 128]
 
 
-def lend(rig: Rig, ticket: int, one: tuple, buffer, *, bypasses_cache: bool = True):
-    return rig.engine.lend(ticket, RANGE.pack(*rig.range(*one)), memoryview(buffer), bypasses_cache)
+def fill(rig: Rig, ticket: int, one: tuple, buffer, *, bypasses_cache: bool = True):
+    return rig.engine.fill(ticket, RANGE.pack(*rig.range(*one)), memoryview(buffer), bypasses_cache)
 
 
-def check_loans(module) -> None:
-    """Any ranges, partly cached. Some loans end early, and their memory is freed."""
+def check_sinks(module) -> None:
+    """Any ranges, partly cached. Some sinks end early, and their memory is freed."""
     rng, chunks = random.Random(4), {1: _DATA + _DATA[:70_001], 2: _DATA[5:200_000], 3: _DATA[9:100]}
     with RemoteRig(module, chunks, cache_bytes=MIB) as rig:
-        loan = lend(rig, 0, (1, 1), buffer := bytearray(len(chunks[1]) - 1))
-        assert (rig.result(0), loan.end(), buffer) == ([], True, chunks[1][1:])
+        sink = fill(rig, 0, (1, 1), buffer := bytearray(len(chunks[1]) - 1))
+        assert (rig.result(0), sink.end(), buffer) == ([], True, chunks[1][1:])
         assert counted(rig)["bytes_read_in_place"] == len(chunks[1]) - BLOCK
         for _ in range(8):
-            lent = []
+            made = []
             for ticket, chunk in enumerate(rng.choices((1, 1, 2, 3), k=8)):
                 offset = rng.choice((0, rng.randrange(len(chunks[chunk]))))
                 right = chunks[chunk][offset:][: rng.choice((1, BLOCK, 600_000))]
                 buffer = bytearray(len(right))
-                loan = lend(rig, ticket, (chunk, offset, len(right)), buffer, bypasses_cache=rng.random() < 0.7)
-                lent.append((loan, buffer, right) if rng.random() < 0.8 else None)
-            for ticket, one in enumerate(lent):
+                sink = fill(rig, ticket, (chunk, offset, len(right)), buffer, bypasses_cache=rng.random() < 0.7)
+                made.append((sink, buffer, right) if rng.random() < 0.8 else None)
+            for ticket, one in enumerate(made):
                 rig.result(ticket)
                 assert not one or (one[0].end() and one[1] == one[2])
         rig.engine.clear()
         rig.answer = lambda _, *parts: frame(*parts[:-1], bytes(len(parts[-1])))
-        loan = lend(rig, 0, (1, 0, MIB), bytearray(MIB))
-        assert (rig.result(0), loan.end()) == ([], False), "wrong bytes do not count"
+        sink = fill(rig, 0, (1, 0, MIB), bytearray(MIB))
+        assert (rig.result(0), sink.end()) == ([], False), "wrong bytes do not count"
         rig.answer = lambda *_: b""
-        loan = lend(rig, 0, (1, 0, MIB), bytearray(MIB))
-    assert (loan.end(), lend(rig, 0, (3, 0, 1), bytearray(1))) == (False, None)
+        sink = fill(rig, 0, (1, 0, MIB), bytearray(MIB))
+    assert (sink.end(), fill(rig, 0, (3, 0, 1), bytearray(1))) == (False, None)
 
 
-def check_late_reply_to_loan(module) -> None:
-    """Half of a wrong reply is in the buffer. The rest comes after a hedge has filled it, or the loan has ended."""
+def check_late_reply_to_sink(module) -> None:
+    """Half of a wrong reply is in the buffer. The rest comes after a hedge has filled it, or the sink has ended."""
     for is_hedged in (True, False):
         with RemoteRig(module, CHUNKS) as rig:
             released, first = threading.Event(), iter([True])
@@ -227,21 +227,21 @@ def check_late_reply_to_loan(module) -> None:
                     yield frame(*parts)
 
             rig.answer = answer
-            loan = lend(rig, 1, (1, 0, BLOCK), buffer := bytearray(BLOCK))
+            sink = fill(rig, 1, (1, 0, BLOCK), buffer := bytearray(BLOCK))
             until(lambda rig=rig, buffer=buffer: rig.supply() or buffer[BLOCK // 2 - 1])
             if is_hedged:
                 reviewed(rig, 1)
             else:
-                assert not loan.end()
+                assert not sink.end()
             released.set()
             until(lambda rig=rig: rig.supply() or not rig.engine.review())
-            assert (loan.end(), rig.failures) == (is_hedged, [])
+            assert (sink.end(), rig.failures) == (is_hedged, [])
             assert buffer == (_DATA[:BLOCK] if is_hedged else (b"x" * (BLOCK // 2)).ljust(BLOCK, b"\0"))
 
 
 CHECKS = (
-    check_loans,
-    check_late_reply_to_loan,
+    check_sinks,
+    check_late_reply_to_sink,
     check_equal_servers,
     check_silent_server,
     check_hedge_budget,
