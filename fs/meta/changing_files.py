@@ -97,7 +97,7 @@ class ChangingFiles:
         self.kernel = kernel
         self.replies = replies
         self._handles = handles
-        self._find = find
+        self.find = find
         self._files: dict[InodeId, _KernelState] = {}
         self.inodes = self._files.keys()
         self.unleased: set[InodeId] = set()  # files of which the kernel has pages that no recall may end
@@ -118,7 +118,7 @@ class ChangingFiles:
             return
         self._handles.on_watched(ino)
         self._files[ino] = state = _KernelState(has_pages=ino not in self._pageless)
-        if (file := self._find(ino)) is not None:
+        if (file := self.find(ino)) is not None:
             inode, state.foreign_changes = file.inode, (ref(file), file.foreign_changes)
         if inode is not None:
             state.data_version, state.size_bytes_min = inode.data_version, inode.size_bytes
@@ -267,11 +267,11 @@ class ChangingFiles:
         self.unleased.discard(ino)
         self.kernel.forget_pages(ino)
 
-    def _is_dropping(self, ino: InodeId) -> bool:
+    def is_dropping(self, ino: InodeId) -> bool:
         return ino in self._dropping_range or self.kernel.is_forgetting(ino)
 
     async def _wait_for_pages(self, ino: InodeId, within_s: float) -> bool:
-        if not self._is_dropping(ino):
+        if not self.is_dropping(ino):
             return True
         with trio.move_on_after(within_s):
             if (dropped := self._dropping_range.get(ino)) is not None:
@@ -287,6 +287,8 @@ class ChangingFiles:
 
         Unless ``is_for_read``, the request may be for a permission check. So it does not wait long, and new permissions
         go before the size: the kernel would discard them after a notification."""
+        if ino not in self._files and not self.is_dropping(ino):
+            return
         inode = self._observe(ino)
         within_s = math.inf if is_for_read else 0.0 if self._handles.has_waiting_write(ino) else _PAGES_S
         if await self._wait_for_pages(ino, within_s) and inode is not None:
@@ -314,7 +316,7 @@ class ChangingFiles:
         if (inode := self._observe(ino)) is not None and self._is_held_back(inode):
             with trio.move_on_after(_REPLIES_S):
                 await self.replies.look_at_sizes(ino)
-        if (inode := self._observe(ino)) is not None and not self._is_dropping(ino) and not self._is_held_back(inode):
+        if (inode := self._observe(ino)) is not None and not self.is_dropping(ino) and not self._is_held_back(inode):
             await self._extend(inode, is_needed=True)
 
     def before_attributes(self, ino: InodeId, thread: int | None = None) -> bool:
@@ -327,7 +329,7 @@ class ChangingFiles:
         if (
             thread is not None
             and state.rights is None
-            and not (self._is_dropping(ino) or state.extending.locked() or self._is_held_back(inode))
+            and not (self.is_dropping(ino) or state.extending.locked() or self._is_held_back(inode))
         ):
             self.replies.sent(thread, (ino,), is_unconditional=True)
             return True
@@ -351,12 +353,12 @@ class ChangingFiles:
             state.size_bytes_min = state.size_bytes_coming
 
     def _is_up_to_date(self, inode: Inode) -> bool:
-        return inode.size_bytes <= self._files[inode.ino].size_bytes_min and not self._is_dropping(inode.ino)
+        return inode.size_bytes <= self._files[inode.ino].size_bytes_min and not self.is_dropping(inode.ino)
 
     def _observe(self, ino: InodeId) -> Inode | None:
         """Take note of the newest attributes, and return them. Has pages dropped that another client has outdated."""
         state = self._files.get(ino)
-        if state is None or (file := self._find(ino)) is None:
+        if state is None or (file := self.find(ino)) is None:
             return None
         inode, foreign_changes = file.inode, (ref(file), file.foreign_changes)
         if state.has_pages and inode.data_version != state.data_version and foreign_changes != state.foreign_changes:

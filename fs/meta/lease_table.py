@@ -8,11 +8,12 @@ may have read that data before the change, and the reply may arrive late. So eve
 an :class:`Asking` while it is in progress, and records what is invalidated meanwhile.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from types import MappingProxyType
 from typing import Final
+
+from msgspec import Struct, field
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
@@ -41,17 +42,26 @@ UNKNOWN: Final = Unknown()
 _NO_NAMES: Final[Mapping[bytes, InodeId | None]] = MappingProxyType({})
 
 
-class Asking:
-    """One request in progress, with what must not be cached from its reply."""
+class Asking(Struct, eq=False):
+    """One request in progress, with what must not be cached from its reply. It is answered at the end of its ``with``
+    block."""
 
-    __slots__ = ("directories", "everything", "inodes", "names", "writes")
+    among: set["Asking"] = field(default_factory=set)
+    names: set[Name] = field(default_factory=set)
+    inodes: set[InodeId] = field(default_factory=set)
+    directories: set[InodeId] = field(default_factory=set)
+    writes: set[InodeId] = field(default_factory=set)
+    everything: bool = False
 
-    def __init__(self) -> None:
-        self.names: set[Name] = set()
-        self.inodes: set[InodeId] = set()
-        self.directories: set[InodeId] = set()
-        self.writes: set[InodeId] = set()
-        self.everything = False
+    def __enter__(self) -> "Asking":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.among.discard(self)
+
+    def go_on(self) -> None:
+        """The reply is kept for later, until :meth:`LeaseCache.answered`."""
+        self.among.add(self)
 
     def may_learn_inode(self, ino: InodeId) -> bool:
         return not self.everything and ino not in self.inodes
@@ -60,7 +70,7 @@ class Asking:
         """Whether this directory was invalidated while it was requested. The cause may be the commit of a file that was
         created locally before the request. Then the reply may lack the file, and the file is no longer pending
         either."""
-        return answered.is_dir and not self.may_learn_inode(answered.ino)
+        return (self.everything or answered.ino in self.inodes) and answered.is_dir
 
     def may_learn_write(self, ino: InodeId) -> bool:
         return not self.everything and ino not in self.writes
@@ -155,21 +165,16 @@ class LeaseCache:
 
     def ask(self) -> Asking:
         """Begin a request whose reply can be cached. :meth:`answered` must follow, whatever the result is."""
-        asking = Asking()
+        asking = Asking(self._asking)
         self._asking.add(asking)
         return asking
 
     def answered(self, asking: Asking) -> None:
         self._asking.discard(asking)
 
-    @contextmanager
-    def asking(self) -> Iterator[Asking]:
-        """Calls :meth:`ask` and :meth:`answered` around a block."""
-        asking = self.ask()
-        try:
-            yield asking
-        finally:
-            self.answered(asking)
+    def asking(self) -> Asking:
+        """As :meth:`ask`, for a ``with`` block."""
+        return self.ask()
 
     def learn_inode(self, asking: Asking, inode: Inode) -> None:
         """Cache ``inode``, from a reply under a lease. An older version never replaces a newer one."""

@@ -14,6 +14,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -25,13 +26,15 @@ from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.base.snapshot_numbers import is_list
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.contended_files import ContendedFiles
+from shoalfs.fs.meta.early_claims import EarlyClaims
 from shoalfs.fs.meta.invalidation import Names, Recalls
-from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
+from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Name, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.moved_names import MovedNames
-from shoalfs.fs.meta.op_effects import Effects, added_entries, doubtful, effects
+from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, Effects, added_entries, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.reader_leases import ReaderLeases
 from shoalfs.fs.meta.replies_in_flight import Overtaken
@@ -40,6 +43,7 @@ from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
+from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.metadata_cache")
 
@@ -81,8 +85,8 @@ class Listener(Protocol):
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         """Apply the mutation with :meth:`MetadataCache.mutate_together`, after those that must precede it."""
 
-    def changing(self, requests: Sequence[Message]) -> AbstractContextManager[None]:
-        """Encloses mutations while they are on their way."""
+    def changing(self, names: Sequence[Name]) -> AbstractContextManager[None]:
+        """Encloses mutations of these names while they are on their way."""
 
     async def wait_closed(self, ino: InodeId, /) -> None:
         """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
@@ -122,6 +126,7 @@ class MetadataCache:
         self._session = session
         self._cache = cache
         self._handles = handles
+        self._changing = changing
         self._kernel = changing.kernel
         self._get_listener = listener
         self._looked_up = looked_up
@@ -131,9 +136,10 @@ class MetadataCache:
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self.readers = ReaderLeases(session, cache, self.left_s)
         self.moved = MovedNames(self.known, self.left_s, clock)
+        self.early = EarlyClaims(cache)
         self.contended = ContendedFiles(clock)
         self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
-        self._asking_to_write: dict[InodeId, trio.Event] = {}
+        self._asking_to_write: dict[InodeId, Signal] = {}
 
     @cached_property
     def _listener(self) -> Listener:
@@ -157,6 +163,7 @@ class MetadataCache:
                 self.drop_everything()
             has_work = await self.replies.repeat_invalidations(_LOOK_S) or self.replies.names.timeout_s
             self.replies.names.tick()
+            self.early.expire(self._clock())
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
             with trio.move_on_after(min(left_s, pause_s) or _LOOK_S) as pause:
                 self.replies.on_overtaken = partial(_shorten, pause)
@@ -196,7 +203,7 @@ class MetadataCache:
         inode = self._cache.inode(ino) if self.left_s() else None
         if inode is None:
             return None
-        if len(self._cache) > LEASES_MANY and len(self._used) < _USED_MAX:
+        if len(self._cache.cached) > LEASES_MANY and len(self._used) < _USED_MAX:
             self._used.add(ino)
         return self._listener.view(inode)
 
@@ -237,9 +244,12 @@ class MetadataCache:
             if inode is not None:
                 self.hits += 1
                 return inode
-        with self._cache.asking() as asking:
-            request, sent_s = m.Lookup(who, parent, name, self.session, with_content), self._clock()
+        with self._cache.ask() as asking:
+            request = m.Lookup(who, parent, name, self.session, with_content, *self.early.before_lookup(parent))
+            sent_s = self._clock()
             found = (await self.read_in_session(m.LOOKUP, request)).body
+            if request.spent:
+                self.early.reported(parent, request.spent)
             if is_list(parent) and found.inode is not None and self._views.is_reused(found.inode):
                 self.drop_everything()
             self._cache.shared.note(parent, is_shared=found.is_shared)
@@ -251,6 +261,9 @@ class MetadataCache:
                 self.shared.learn_name(asking, parent, name, found.inode.ino)
             if found.rights_leased and found.inode is not None:
                 self.shared.learn(asking, found.inode, sent_s, is_whole=found.inode.is_file)
+                self.early.rights_learned(found.inode.ino)
+        if found.inode is None:
+            self.early.missing(request, found, asking, sent_s)
         self._looked_up(request, found)
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
@@ -259,7 +272,7 @@ class MetadataCache:
     async def lookup_many(self, request: m.LookupMany) -> tuple[tuple[m.Found, ...], Buffer]:
         """The answers to the first of the names, as many as fit one reply, and its payload. Raises ShoalError."""
         cache = self._cache
-        with cache.asking() as asking:
+        with cache.ask() as asking:
             answer, payload = await self.readers.answer(request) or await self.read(m.LOOKUP_MANY, request)
             for (parent, name), item in zip(request.items, answer.items, strict=False):
                 if item.name_leased:
@@ -275,13 +288,23 @@ class MetadataCache:
             if known is not None:
                 self.hits += 1
                 return known
-            with self._cache.asking() as asking:
-                request, sent_s = self._cache.shared.request(ino, self.session), self._clock()
+            with self._cache.ask() as asking:
+                was_opened = (
+                    _closed_file(self._changing, self._handles, ino) is not None
+                )  # so an open is likely to follow
+                request = self._cache.shared.request(ino, self.session, self.early.spent(ino), with_content=was_opened)
+                sent_s = self._clock()
                 entry = (await self.read_in_session(m.GETATTR, request)).body
+                if request.spent:
+                    self.early.reported(ino, request.spent)
                 if entry.leased:
                     self._learn(asking, entry.inode)
+                    content = entry.content if self._cache.inode(ino) is entry.inode else None
+                    if content is not None and (file := _closed_file(self._changing, self._handles, ino)) is not None:
+                        file.fetched(entry.inode, content.data, content.extents)
                 elif entry.rights_leased:
                     self.shared.learn(asking, entry.inode, sent_s, is_whole=entry.inode.is_file)
+                    self.early.rights_learned(ino)
             left -= 1
             if not left or not asking.is_overtaken(entry.inode):
                 return self._listener.view(entry.inode)
@@ -290,7 +313,7 @@ class MetadataCache:
         """A page of a listing, never from the cache; its entries are cached if it says so. Raises ShoalError."""
         if request.is_uncached:
             return (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
-        with self._cache.asking() as asking:
+        with self._cache.ask() as asking:
             return await self._listed(asking, request)
 
     async def readdir_many(self, who: m.Credentials, inos: Sequence[InodeId]) -> Sequence[m.Listing | None]:
@@ -298,7 +321,7 @@ class MetadataCache:
         the leader lists only one at a time for this client."""
         if len(inos) == 1:
             return [await self.readdir(m.ReadDir(who, inos[0], 0, READDIR_ENTRIES_MAX))]
-        with self._cache.asking() as asking:
+        with self._cache.ask() as asking:
             reply = await self.read_in_session(m.READDIR_MANY, m.ReadDirMany(who, tuple(inos), self.session))
             for ino, listing in zip(inos, reply.body.items, strict=False):
                 if listing is not None:
@@ -308,7 +331,7 @@ class MetadataCache:
     async def list_all(self, who: m.Credentials, directory: InodeId, count_max: int) -> AsyncGenerator[m.Listing, None]:
         """The pages of a listing, up to ``count_max`` entries. If that is the whole directory, and it was leased all
         the time, all its names are known afterwards. Raises ShoalError."""
-        with self._cache.asking() as asking:
+        with self._cache.ask() as asking:
             cookie = count = 0
             leased = True
             while count < count_max:
@@ -332,7 +355,7 @@ class MetadataCache:
     async def fetch_files(self, inos: tuple[InodeId, ...]) -> list[FetchedFile]:
         """The content of those of these files that are leased now, for later opens. May return fewer results: then
         request the rest. Raises ShoalError."""
-        with self._cache.asking() as asking:
+        with self._cache.ask() as asking:
             reply = await self.read_in_session(m.FETCH_FILES, m.FetchFiles(self.session, inos))
             found, start = [], 0
             for item in reply.body.items:
@@ -347,7 +370,7 @@ class MetadataCache:
 
     async def open(self, request: m.Open) -> Reply[m.Opened]:
         """Open a file at the leader. Raises ShoalError."""
-        with self._cache.asking() as asking:
+        with self._cache.ask() as asking:
             reply = await self.read_in_session(m.OPEN, request)
             if reply.body.leased:
                 self._learn(asking, reply.body.inode)
@@ -418,9 +441,9 @@ class MetadataCache:
             return
         if self._cache.is_stuck():
             return
-        self._asking_to_write[ino] = answered = trio.Event()
+        self._asking_to_write[ino] = answered = Signal()
         try:
-            with self._cache.asking() as asking:
+            with self._cache.ask() as asking:
                 request = m.LeaseWrite(self.session, ino, wanted(), appends=appends, replaces=replaces)
                 answer = (await self.read_in_session(m.LEASE_WRITE, request)).body
                 self.contended.discard(ino)
@@ -462,9 +485,12 @@ class MetadataCache:
             for request in requests:
                 self.invalidate_doubtful(request)
 
-        names = [name for request in requests for name in m.names_of(request)]
-        names += [(ino, m.WHOLE_FILE) for request in requests if (ino := getattr(request, "ino", None))]
-        with self._cache.asking() as asking, self._listener.changing(requests), self._cache.shared.changing(names):
+        names, sizes, cache = list[Name](), list[Name](), self._cache
+        for request in requests:
+            names += m.names_of(request)
+            if ino := getattr(request, "ino", None):
+                sizes.append((ino, m.WHOLE_FILE))
+        with cache.ask() as asking, self._listener.changing(names), cache.shared.changing(names + sizes):
             try:
                 sent_s = self._clock()
                 answers, directories = await self._session.change(op, requests, reply, doubt, session)
@@ -474,25 +500,31 @@ class MetadataCache:
                         self.invalidate_doubtful(request, answer)
                     else:
                         found.append((effects(request, answer), leased))
-                        for directory, entries in added_entries(request, answer):
-                            self._cache.shared.resized(directory, entries, sent_s)
+                        for directory, entries in added_entries(request, answer) if names else ():
+                            cache.shared.resized(directory, entries, sent_s)
                 self._learn_effects(asking, found, directories)
-                if op == m.Op.CREATE:
-                    for answer, leased in answers:
-                        if leased and isinstance(answer, m.Created) and answer.created:
-                            self._cache.learn_write(asking, answer.inode.ino)
+                for answer, leased in answers:
+                    if leased and op == m.Op.CREATE and isinstance(answer, m.Created) and answer.created:
+                        cache.learn_write(asking, answer.inode.ino)
             except BaseException:
                 doubt()  # also if the replies could not be processed
                 raise
+            finally:
+                for request in requests:
+                    if isinstance(request, CHANGES_ATTRIBUTES):
+                        self._listener.revoke(request.ino)  # a directory may have been granted with its old ones
             return [answer for answer, _ in answers]
 
     def _learn_effects(self, asking: Asking, found: list[tuple[Effects, bool]], directories: Iterable[m.Inode]) -> None:
         """Invalidate what mutations of this mount have changed, and cache what their own replies contain, which is
         newer."""
-        stale = {ino for one, _ in found for ino in one.stale}
-        names = {name: ino for one, _ in found for name, ino in one.names.items()}
+        stale, updated, names = set[InodeId](), set[InodeId](), {}
+        for one, _ in found:
+            stale |= one.stale
+            names.update(one.names)
+            updated.update(map(attrgetter("ino"), one.updated))
         self._cache.answered(asking)
-        self._cache.drop(names, stale.union(inode.ino for one, _ in found for inode in one.updated))
+        self._cache.drop(names, stale | updated)
         for (directory, name), ino in names.items():
             if not isinstance(ino, Unknown):
                 self._cache.moved_name(asking, directory, name, ino)
@@ -549,6 +581,8 @@ class MetadataCache:
 
     async def _wait_for_replies(self, overtaken: list[Overtaken], names: Names | None) -> None:
         """After a longer wait the leader would fence this mount."""
+        if not overtaken and not self.replies.names.timeout_s:
+            return
         within_s, began_s = self._session.ttl_ms * WRITE_BACK_TTLS / 1000, trio.current_time()
         await self.replies.wait(overtaken, within_s)
         await self.replies.names.wait_out(names, began_s + within_s - trio.current_time())
@@ -570,6 +604,12 @@ class MetadataCache:
         overtaken = self.drop_everything()
         await trio.lowlevel.checkpoint()
         await self._wait_for_replies(overtaken, None)
+
+
+def _closed_file(changing: ChangingFiles, handles: OpenHandles, ino: InodeId) -> FileData | None:
+    """The data of a file that was open here, and is at rest."""
+    file = None if handles.is_held(ino) else changing.find(ino)
+    return None if file is None or file.is_dirty else file
 
 
 def _shorten(pause: trio.CancelScope) -> None:

@@ -1,8 +1,10 @@
 """The effects of this mount's own mutations on cached names and inodes. Pure."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, Final
+
+from msgspec import Struct, field
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
@@ -13,8 +15,7 @@ CHANGES_NAMES: Final = frozenset(m.requests_with(m.Effect.ADDS_NAMES, m.Effect.R
 CHANGES_ATTRIBUTES: Final[Any] = m.requests_with(m.Effect.ATTRIBUTES)  # each has an `ino`
 
 
-@dataclass(slots=True)
-class Effects:
+class Effects(Struct):
     """``names``: where they lead now; None: they do not exist; UNKNOWN: the reply does not say. ``stale``: inodes that
     changed in a way that the reply does not say. ``updated``: inodes as they are now."""
 
@@ -25,8 +26,8 @@ class Effects:
 
 def doubtful(request: Message) -> tuple[set[Name], set[InodeId]]:
     """The names and inodes whose state is unknown after a mutation that failed, or that got no reply."""
-    names = set(names_of(request))
-    inodes = {directory for directory, _ in names}
+    names = set(m.names_of(request))
+    inodes = set(map(itemgetter(0), names))
     ino = getattr(request, "ino", None)
     if ino is not None:
         inodes.add(ino)
@@ -44,7 +45,7 @@ def effects(request: Message, reply: Any) -> Effects:
     if inode is None:
         return Effects()
     found = Effects(updated=(inode,))
-    for name in names_of(request):
+    for name in m.names_of(request):
         found.names[name] = None if isinstance(request, m.Unlink | m.Rmdir) else inode.ino
         if not isinstance(request, m.Create) or reply.created:
             found.stale.add(name[0])

@@ -19,6 +19,7 @@ import trio
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.tally import Counting, Tally
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.invalidation import Invalidator
 from shoalfs.fs.meta.mappings import Mappings
@@ -73,7 +74,7 @@ class OpenHandles:
     _files: dict[int, FileHandle] = field(default_factory=dict)
     # Handles on each open inode, except for those that the native extension still counts. Invariant: no zero
     # entries; inodes in here are not offered.
-    _held: Counter[InodeId] = field(default_factory=Counter)
+    _held: dict[InodeId, int] = field(default_factory=dict)
     # Inodes that were reported to the leader as open here, in any way: it needs a report when they are closed. An open
     # inode that is not in here is leased, and the leader recalls it before its last name is removed
     # (docs/internals/leases.md).
@@ -81,8 +82,8 @@ class OpenHandles:
     # Inodes of which this mount is removing a name. Invariant: no zero entries.
     unlinking: Counter[InodeId] = field(default_factory=Counter)
     # Inodes with a write(2) in progress that waits for the leader. Their pages are locked, and a commit of another
-    # client may wait until they are dropped. Invariant: no zero entries.
-    _waiting_writes: Counter[InodeId] = field(default_factory=Counter)
+    # client may wait until they are dropped.
+    _waiting_writes: Tally[InodeId] = field(default_factory=Tally)
     _until_writes: dict[trio.CancelScope, set[InodeId]] = field(default_factory=dict)  # see :meth:`until_write_waits`
     # Open files of which a lock was lost. Invariant: each is in ``_held``.
     _lost: set[InodeId] = field(default_factory=set)
@@ -91,7 +92,7 @@ class OpenHandles:
         self.invalidator = Invalidator(self)
 
     def add_native_opens(self, ino: InodeId, count: int) -> None:
-        self._held[ino] += count
+        self._held[ino] = self._held.get(ino, 0) + count
 
     def offer(self, ino: InodeId, *, keep: bool = True, data: bytes | memoryview | None = None) -> bool:
         """Let the native extension open the file for reading, and close it. Everything that an open would fetch must be
@@ -131,7 +132,7 @@ class OpenHandles:
     def hold(self, ino: InodeId) -> None:
         """Add a handle on the inode, until :meth:`unhold`."""
         self.invalidator.opens(ino)
-        self._held[ino] += 1
+        self._held[ino] = self._held.get(ino, 0) + 1
 
     def unhold(self, ino: InodeId) -> bool:
         """Remove a handle on the inode. Returns whether it was the last."""
@@ -147,20 +148,13 @@ class OpenHandles:
         """Whether something is open that the leader does not know of."""
         return self.native.any_open() or not self._held.keys() <= self.registered
 
-    @contextmanager
-    def waiting_write(self, ino: InodeId) -> Iterator[None]:
+    def waiting_write(self, ino: InodeId) -> Counting:
         """While the block runs, a write to the inode waits for the leader."""
-        self._waiting_writes[ino] += 1
         for scope, inos in self._until_writes.items():
             if ino in inos:
                 inos.remove(ino)
                 scope.cancel()
-        try:
-            yield
-        finally:
-            self._waiting_writes[ino] -= 1
-            if not self._waiting_writes[ino]:
-                del self._waiting_writes[ino]
+        return self._waiting_writes.during((ino,))
 
     @contextmanager
     def until_write_waits(self, inos: set[InodeId]) -> Iterator[None]:
@@ -242,5 +236,6 @@ class OpenHandles:
             self.invalidator.contents(handle.file.ino)
             if handle.read:
                 self.mappings.add_handle(handle.file, has_pages=handle.has_pages)
-        self.drop(number)
+        if number in self._files:
+            self.pop_file(number)
         self._files[number] = handle

@@ -114,6 +114,8 @@ class ReaderLeases:
     async def answer(self, request: object) -> Reply[Any] | None:
         """None: ask the leader."""
         reply: Reply[Any] | None
+        if type(request) is m.Lookup and not self._table.leases:
+            return None
         if type(request) in (m.Lookup, m.LookupMany):
             await self.update_readers()
         if type(request) is m.Lookup and request.name not in _NOT_STORED:

@@ -9,12 +9,12 @@ import logging
 from collections.abc import Callable, Collection
 from itertools import filterfalse, islice
 
-import trio
-
 from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages import RELEASE, Release
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.release_queue")
 
@@ -41,9 +41,9 @@ class ReleaseQueue:
         self.tables = (self._pending.keys(), self._sending)  # see `Known` in fs/native/miss_interface.py
         # Inodes with uncommitted steps. Their release waits for those, and would hold up all others in its batch.
         self.changed: Collection[InodeId] = ()
-        self._sent = trio.Event()
-        self._work = trio.Event()
-        self._hurry = trio.Event()
+        self._sent = Signal()
+        self._work = Signal()
+        self._hurry = Signal()
 
     def hurry(self) -> None:
         """Another client is about to need what is queued."""
@@ -84,11 +84,10 @@ class ReleaseQueue:
         """Send queued releases until cancelled."""
         while True:
             await self._work.wait()
-            with trio.move_on_after(_DELAY_S):
-                await self._hurry.wait()
-            self._hurry = trio.Event()
+            await self._hurry.wait_until(now() + _DELAY_S)
+            self._hurry = Signal()
             await self.send_all(besides=self.changed)
-            self._work = trio.Event()
+            self._work = Signal()
             if self._pending:
                 self._work.set()
 
@@ -110,7 +109,7 @@ class ReleaseQueue:
                 log.warning("cannot report %d closed files: %s", len(batch), error)
             finally:
                 self._sending.clear()
-                sent, self._sent = self._sent, trio.Event()
+                sent, self._sent = self._sent, Signal()
                 sent.set()
             for ino in batch:
                 self._on_sent(ino)

@@ -8,17 +8,18 @@ there, so the offer is withdrawn before either is used here, and before the righ
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import CONTENDED_READS_MAX
-from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode
+from shoalfs.base.tally import Counting, Tally
+from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode, SpentClaim
 
 _COUNT_MAX: Final = 4_096
 _CLOCK_S: Final = 60.0  # then the leader is asked for its time again, because clocks drift
@@ -27,8 +28,7 @@ _UNKNOWN_LINKS: Final = 1  # by convention, of a directory whose subdirectories 
 _Name = tuple[InodeId, bytes]
 
 
-@dataclass(slots=True)
-class Rights:
+class Rights(Struct):
     """The leader's clock showed ``leader_ns`` at some moment between ``sent_s`` and ``received_s``."""
 
     inode: Inode
@@ -81,7 +81,7 @@ class SharedInodes:
         self._withheld: Counter[InodeId] = Counter()  # no zero entries
         self._hints: dict[InodeId, int] = {}  # each with the leader's time of this mount's last claim
         self._leased: dict[InodeId, _Leased] = {}
-        self._changing: Counter[_Name] = Counter()  # no zero entries
+        self._changing = Tally[_Name]()
         self._shown_ns: dict[InodeId, int] = {}  # outlasts the leases, for a new leader
         self.leased = self._leased.keys()
 
@@ -101,15 +101,17 @@ class SharedInodes:
             del self._hints[next(iter(self._hints))]
 
     def learn_rights(self, rights: Rights) -> None:
-        self._withdraw(rights.inode.ino)
-        entry = self._entry(rights.inode.ino)
-        if entry.rights is None or not rights.inode.is_dir or entry.rights.leader_ns <= rights.leader_ns:
+        entry = self._entry(ino := rights.inode.ino)
+        if not rights.inode.is_dir:
             entry.rights = rights
-        if rights.inode.is_dir:  # a client without a kernel shows the reply as it is
-            self._note_shown(rights.inode.ino, rights.leader_ns)
-        entry.names.pop(WHOLE_FILE, None)
-        self.note(rights.inode.ino, is_shared=rights.inode.is_dir)
-        self._offer(rights.inode.ino)
+            entry.names.pop(WHOLE_FILE, None)
+            return
+        self._withdraw(ino)
+        if entry.rights is None or entry.rights.leader_ns <= rights.leader_ns:
+            entry.rights = rights
+        self._note_shown(ino, rights.leader_ns)  # a client without a kernel shows the reply as it is
+        self.note(ino, is_shared=True)
+        self._offer(ino)
 
     def learn_leased(self, inode: Inode) -> None:
         """Its rights are leased, but a change has overtaken them. Their recall need not disturb the kernel's names."""
@@ -156,12 +158,16 @@ class SharedInodes:
 
     # --- times -------------------------------------------------------------------------------------------------------
 
-    def request(self, ino: InodeId, session: SessionId) -> GetAttr:
+    def request(
+        self, ino: InodeId, session: SessionId, spent: tuple[SpentClaim, ...] = (), *, with_content: bool = False
+    ) -> GetAttr:
         """With what this mount has answered by itself."""
         self._withdraw(ino)
         rights = self._rights(ino)
         answered = (0, 0) if rights is None else (rights.inode.version, CONTENDED_READS_MAX - rights.stats_left)
-        return GetAttr(ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0))
+        return GetAttr(
+            ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0), with_content=with_content, spent=spent
+        )
 
     def stat(self, ino: InodeId, before_s: float, wall_ns: int, after_s: float) -> Inode | None:
         """A directory with running times (`mds/leases/running_times.py`): this machine's time of day, which was read
@@ -222,19 +228,12 @@ class SharedInodes:
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def changing(self, names: Sequence[_Name]) -> Iterator[None]:
+    def changing(self, names: Sequence[_Name]) -> Counting:
         """Encloses a mutation of this mount, which ends its leases on these names without a recall."""
-        if cached := [name for name in names if name[1] != WHOLE_FILE and self.name(*name)]:
-            self._copies.drop_names(cached)
-        self.drop(names)
-        self._changing.update(names)
-        try:
-            yield
-        finally:
-            for name in names:
-                if left := self._changing.pop(name) - 1:
-                    self._changing[name] = left
+        for ino, name in names:
+            if ino in self._leased and self._leased[ino].names.pop(name, None) is not None and name != WHOLE_FILE:
+                self._copies.drop_names([(ino, name)])
+        return self._changing.during(names)
 
     def drop(self, names: Iterable[_Name], changed: Iterable[InodeId] = ()) -> None:
         """``changed``: inodes whose rights stay."""

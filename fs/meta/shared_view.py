@@ -1,7 +1,10 @@
 """SharedView: :class:`~shoalfs.fs.meta.shared_inodes.SharedInodes` with the clocks that it needs."""
 
+import math
 import time
 from collections.abc import Callable
+
+from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.lease_table import Asking
@@ -36,6 +39,14 @@ class SharedView:
             if is_whole:
                 self.learn_name(asking, inode.ino, WHOLE_FILE, inode.ino)
 
+    def grown(self, asking: Asking, directory: Inode, sent_s: float) -> None:
+        """As :meth:`learn`, and this mount has made a file there since, which the leader does not count yet."""
+        known = self._inodes.rights_of(directory.ino)
+        if asking.may_learn_inode(directory.ino) and (known is None or known.ctime_ns <= directory.ctime_ns):
+            self.learn(asking, replace(directory, size_bytes=directory.size_bytes + 1), sent_s)
+        else:
+            self._inodes.resized(directory.ino, 1, math.inf)
+
     def learn_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId) -> None:
         if asking.may_learn_name(directory, name) and not self._is_in_doubt():
             self._inodes.learn_name(directory, name, ino)
@@ -52,6 +63,6 @@ class SharedView:
         return inode if inode is not None and inode.is_dir else None
 
     def stat(self, ino: InodeId) -> Inode | None:
-        if self.directory(ino) is None:
+        if ino not in self._inodes.leased or self.directory(ino) is None:
             return None
         return self._inodes.stat(ino, self.clock(), time.time_ns(), self.clock())

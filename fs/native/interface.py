@@ -173,6 +173,12 @@ class Records(Protocol):
 class Loading(Misses, Protocol):
     """``loaded.c`` and ``loaded_replies.c``."""
 
+    def opened(self) -> int:
+        """How many opens were answered here."""
+
+    def offer_pieces(self, node: int, size_bytes: int, extents: bytes, /) -> bool:
+        """As in :class:`Reads`."""
+
     def load(
         self,
         parent: int,
@@ -446,9 +452,6 @@ class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Metering, 
 
     def keep_opens(self, memory: mmap, /) -> None:
         """From now on, record each handle that the extension opens in this mapping."""
-
-    def opened(self) -> int:
-        """How many opens were answered here."""
 
     def looked_up(self) -> int:
         """How many lookups the extension has answered."""

@@ -1,7 +1,7 @@
 """CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import TypeVar, cast
 
 from shoalfs.base.errors import ShoalError, StaleReceipt
@@ -9,7 +9,7 @@ from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
+from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.closed_files import ClosedFiles
@@ -81,6 +81,7 @@ class CacheListener:
                     self._directories.made(request.parent)
                 elif isinstance(request, m.Mkdir) and isinstance(answer, m.Entry):
                     self._directories.made_directory(answer.inode.ino)
+            self._names.done_at_leader(request)
             return answer
 
     async def _commit_earlier(self, request: Message) -> m.Committed | None:
@@ -105,18 +106,10 @@ class CacheListener:
             raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
         return None
 
-    @contextmanager
-    def changing(self, requests: Sequence[Message]) -> Iterator[None]:
-        names = [name for request in requests for name in names_of(request)]
-        with self._view.changing(names):
-            for name in names:
-                self._native.may_exist(*name)
-            try:
-                yield
-            finally:
-                for request in requests:
-                    if isinstance(request, CHANGES_ATTRIBUTES):
-                        self.revoke(request.ino)  # a directory may have been granted with its old ones meanwhile
+    def changing(self, names: Sequence[Name]) -> AbstractContextManager[None]:
+        for name in names:
+            self._native.may_exist(*name)
+        return self._view.changing(names)
 
 
 def _would_drop_writes(request: Message, error: ShoalError) -> bool:

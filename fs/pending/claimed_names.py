@@ -6,6 +6,8 @@ counts it in the directory's attributes, and recalls it before another client re
 
 The leader counts each claim as a file. So a create that cannot use its claim gives it up before it makes the file in
 another way.
+
+Mostly the lookup before the create has brought the claim already (`fs/meta/early_claims.py`).
 """
 
 import math
@@ -16,7 +18,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILES_MAX
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
+from shoalfs.fs.meta.lease_table import UNKNOWN, Asking, Name, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.leased_view import LeasedView
@@ -41,6 +43,7 @@ class ClaimedNames:
         self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
+        self._early = core.metadata.early
         self._queue = queue
         self._view = view
         self._native = native
@@ -55,24 +58,35 @@ class ClaimedNames:
         if not await self._commits.prepare():
             return None
         wanted = m.ClaimedName(request.parent, request.name, self._commits.number())
+        if (early := self._early.take(request.who, request.parent, request.name)) is not None:
+            is_valid = self._is_valid(early.asking, (request.parent, request.name), is_early=True)
+            made = self._make(request, wanted.ino, early.directory, early.directory.ctime_ns) if is_valid else None
+            self._early.spend(early, None if made is None else made.ino)
+            if made is not None:
+                self._metadata.shared.grown(early.asking, early.directory, early.sent_s)
+                return made
         claim = m.Claim(request.who, self._session.session, wanted)
         reply, is_valid = await self._claim(claim)
-        if (directory := reply.directory) is None:
+        if reply.directory is None:
             return None
-        has_room = self._commits.is_usable(wanted.ino) and len(self._queue.files) < NEW_FILES_MAX
-        allowed = self._view.allowed_in(directory, request) if is_valid and has_room else None
-        if allowed is not None and can_be_made(directory, request.mode, self._session.map):
-            self._native.may_exist(request.parent, request.name)
-            dated = replace(allowed.attributes or m.NewAttributes(), claimed_ns=reply.claimed_ns)
-            numbered = replace(allowed, ino=wanted.ino, attributes=dated)
-            made = self._creates.add_asked(directory, numbered, time.time_ns(), None)
-            self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
+        if is_valid and (made := self._make(request, wanted.ino, reply.directory, reply.claimed_ns)) is not None:
             return made
         await self._metadata.read_in_session(m.CLAIM, replace(claim, unused=wanted.ino))
         # Cached attributes of the directory count the claim, as may those in replies that are still to be processed.
         self._metadata.recalls.drop((), (request.parent,), keeps_kernel_names=True)
         self._cache.shared.resized(request.parent, -1, -math.inf)
         return None
+
+    def _make(self, request: m.Create, ino: InodeId, directory: m.Inode, claimed_ns: int | None) -> m.Inode | None:
+        has_room = self._commits.is_usable(ino) and len(self._queue.files) < NEW_FILES_MAX
+        allowed = self._view.allowed_in(directory, request) if has_room else None
+        if allowed is None or not can_be_made(directory, request.mode, self._session.map):
+            return None
+        self._native.may_exist(request.parent, request.name)
+        dated = replace(allowed.attributes or m.NewAttributes(), claimed_ns=claimed_ns)
+        made = self._creates.add_asked(directory, replace(allowed, ino=ino, attributes=dated), time.time_ns(), None)
+        self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
+        return made
 
     async def rename(self, request: m.Rename) -> InodeId | None:
         """Give a claimed file a free name in its directory. Returns the file; None: the leader has to rename it."""
@@ -85,17 +99,27 @@ class ClaimedNames:
         self._native.take_closed()
         if not self.is_shared(parent) or not self._queue.may_amend(self._queue.files[ino]):
             return None
+        if (early := self._early.take(request.who, *new)) is not None:
+            is_valid = self._is_valid(early.asking, new, is_early=True)
+            moved = self._move(request, ino, early.directory, early.directory.ctime_ns) if is_valid else None
+            self._early.spend(early, moved)
+            if moved is not None:
+                return moved
         claim = m.Claim(request.who, self._session.session, m.ClaimedName(*new, ino), is_rename=True)
         reply, is_valid = await self._claim(claim)
         if (directory := reply.directory) is None or not is_valid or self.name(*old) != ino:
             return None
         self._native.take_closed()
+        return self._move(request, ino, directory, reply.claimed_ns)
+
+    def _move(self, request: m.Rename, ino: InodeId, directory: m.Inode, claimed_ns: int | None) -> InodeId | None:
+        old, new = (request.parent, request.name), (request.parent, request.new_name)
         if self._view.allowed_in(directory, request) is None or not self._queue.rename_file(
             ino, request.new_name, None
         ):
             return None
         file = self._queue.files[ino]
-        file.attach(m.NewAttributes(claimed_ns=reply.claimed_ns), 0)
+        file.attach(m.NewAttributes(claimed_ns=claimed_ns), 0)
         self._queue.record(file)
         self._cache.own_name(*old, None)
         self._cache.own_name(*new, ino)
@@ -105,14 +129,14 @@ class ClaimedNames:
         return directory in self._cache.shared and self._session.takes_shared_writes and self._session.takes_steps
 
     async def _claim(self, request: m.Claim) -> tuple[m.Claimed, bool]:
-        """The leader's reply, and whether the name is this mount's in this step. It is not if, since the request was
-        sent, the claim was recalled, the leader or the session has changed, or a call here has used the name."""
+        """The leader's reply, and whether it :meth:`_is_valid`."""
         name = parent, _ = request.claimed.parent, request.claimed.name
         if name in self._queue.files.named or name in self._asked:
             return m.Claimed(None), False  # the leader would take the name from a claim that a file relies on
         if self._cache.is_stuck():
             return m.Claimed(None), False
         self._asked.add(name)
+        request = replace(request, spent=self._early.spent(parent))
         sent_s = self._metadata.shared.clock()
         try:
             with self._cache.asking() as asking:
@@ -125,10 +149,15 @@ class ClaimedNames:
             self._cache.has_quotas = reply.has_quotas
         if reply.rights_leased and reply.directory is not None:
             self._metadata.shared.learn(asking, reply.directory, sent_s)
+        return reply, reply.directory is not None and self._is_valid(asking, name)
+
+    def _is_valid(self, asking: Asking, name: Name, *, is_early: bool = False) -> bool:
+        """Whether a claimed name is this mount's in this step. It is not if, since the request was sent, the claim was
+        recalled, the leader or the session has changed, or a call here has used the name."""
+        if is_early and (name in self._queue.files.named or name in self._asked or self._cache.is_stuck()):
+            return False
         is_free = asking.may_learn_name(*name) and not self._view.is_changing(name)
-        if reply.directory is None or not (is_free and asking.may_learn_write(parent) and self._metadata.left_s()):
-            return reply, False
-        return reply, True
+        return is_free and asking.may_learn_write(name[0]) and self._metadata.left_s() > 0
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
         """The claimed file of that name, while no other client can have changed the name."""

@@ -4,14 +4,13 @@ It decides where a file may be created without a request. Files that the native 
 are taken over (`fs/pending/native_creates.py`).
 """
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import TypeVar
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILES_MAX
 from shoalfs.base.method import Message
+from shoalfs.base.tally import Counting, Tally
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -28,7 +27,7 @@ class LeasedView:
         self._queue = queue
         self._ids = core.session.ids
         # Names that mutations of this mount are changing. Invariant: no zero entries.
-        self._changing: Counter[Name] = Counter()
+        self._changing = Tally[Name]()
 
     def may_make(self, request: m.Create) -> bool:
         """Whether this mount has the write lease of the directory, and knows that the name does not exist."""
@@ -85,14 +84,6 @@ class LeasedView:
     def is_changing(self, name: Name) -> bool:
         return name in self._changing
 
-    @contextmanager
-    def changing(self, names: Sequence[Name]) -> Iterator[None]:
+    def changing(self, names: Sequence[Name]) -> Counting:
         """While the leader changes these names, it is unknown here where they lead."""
-        self._changing.update(names)
-        try:
-            yield
-        finally:
-            for name in names:
-                self._changing[name] -= 1
-                if not self._changing[name]:
-                    del self._changing[name]
+        return self._changing.during(names)

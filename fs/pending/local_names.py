@@ -13,14 +13,14 @@ does not wait.
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
 from shoalfs.base.method import Message
+from shoalfs.base.tally import Counting, Tally
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.meta.op_effects import doubtful
@@ -70,7 +70,7 @@ class LocalNames:
         self._directories = directories
         self._entries = entries
         self._xattrs = KnownXattrs()
-        self._at_leader: Counter[InodeId] = Counter()  # that requests of this mount are changing; no zero entries
+        self._at_leader = Tally[InodeId]()  # that requests of this mount are changing
 
     def _takes(self, who: m.Credentials) -> bool:
         return self._directories.takes_steps and self._session.takes_steps and effects.is_allowed(who)
@@ -414,24 +414,18 @@ class LocalNames:
 
     # --- calls that go to the leader ---------------------------------------------------------------------------------
 
-    @contextmanager
-    def at_leader(self, request: Message) -> Iterator[None]:
+    def at_leader(self, request: Message) -> Counting:
         """While the block has the leader carry out the request, no step builds on what that may change."""
-        if not self._directories.takes_steps:
-            yield
-            return
         names, inodes = doubtful(request)
-        inodes.update(InodeId(ino) for name in names if isinstance(ino := self._cache.name(*name), int))
-        self._at_leader.update(inodes)
-        try:
-            yield
-        finally:
-            for ino in inodes:
-                self._at_leader[ino] -= 1
-                if not self._at_leader[ino]:
-                    del self._at_leader[ino]
-        if type(request) in _MAY_BE_STEPS:
-            for directory in {directory for directory, _ in names}:
+        for name in names:
+            if isinstance(ino := self._cache.name(*name), int):
+                inodes.add(InodeId(ino))
+        return self._at_leader.during(inodes)
+
+    def done_at_leader(self, request: Message) -> None:
+        """The request has succeeded. If a step could have done that, it counts towards a lease."""
+        if self._directories.takes_steps and type(request) in _MAY_BE_STEPS:
+            for directory in dict(m.names_of(request)):
                 self._directories.made(directory)
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:

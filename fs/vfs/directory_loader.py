@@ -57,7 +57,7 @@ class DirectoryLoader:
         self._readers = core.metadata.readers
         self._together_max = m.LISTED_TOGETHER_MAX
         self._contents_left = 0  # lookups that may fetch a content; each open that misses pays for two
-        self._opens = 0
+        self._opens = self._all_opens = 0
         self._send, self._receive = trio.open_memory_channel[Callable[[], Awaitable[None]]](_QUEUED_MAX)
 
     # --- what programs do --------------------------------------------------------------------------------------------
@@ -72,7 +72,10 @@ class DirectoryLoader:
         who, parent, inode, native = request.who, request.parent, found.inode, self._native
         if inode is not None and found.content is not None:
             self._contents_left -= 1
-            if native and native.load_missed(parent, request.name, inode, found.content):
+            if native and found.is_shared:
+                if native.offer_unnamed(inode, found.content) and (opens := native.all_opens()) > self._all_opens:
+                    self._all_opens, self._contents_left = opens, UNOPENED_MAX
+            elif native and native.load_missed(parent, request.name, inode, found.content):
                 if (opens := native.opens()) > self._opens:  # Python does not see these
                     self._opens, self._contents_left = opens, UNOPENED_MAX
                     self.missed(inode.ino)

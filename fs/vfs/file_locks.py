@@ -13,8 +13,7 @@ handle end with it.
 import errno
 import logging
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 import msgspec
@@ -24,6 +23,7 @@ from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.mds.messages import LOCK_END, Lock, LockKind
+from shoalfs.transport.runner import Parked, park, wake
 
 log = logging.getLogger("shoal.fs.file_locks")
 
@@ -40,6 +40,20 @@ class Locks(Protocol):
     async def wait(self, lock: Lock) -> None: ...
 
 
+class _LastClose(msgspec.Struct, eq=False):
+    among: dict["_LastClose", None]
+    ino: InodeId
+    parked: Parked
+
+    def __enter__(self) -> None:
+        self.among[self] = None
+
+    def __exit__(self, *_: object) -> None:
+        del self.among[self]
+        if self.parked:
+            wake(self.parked)
+
+
 class FileLocks:
     """The locks of one mount."""
 
@@ -48,27 +62,18 @@ class FileLocks:
         self._files = files
         # The handles through which each owner has set fcntl locks since it last had none.
         self.handles: defaultdict[tuple[InodeId, int], set[int]] = defaultdict(set)
-        # For each file, the last closes that are in progress. Invariant: no empty sets.
-        self._closing: defaultdict[InodeId, set[trio.Event]] = defaultdict(set)
+        self._closing: dict[_LastClose, None] = {}
 
-    @contextmanager
-    def closing(self, ino: InodeId) -> Iterator[None]:
+    def closing(self, ino: InodeId) -> AbstractContextManager[None]:
         """Encloses the last close of an open file. The kernel does not wait for it, and close(2) has returned. So a
         request for a lock waits until those of that open file are released. Must be entered before the first await,
         because the kernel's requests arrive in order."""
-        done = trio.Event()
-        self._closing[ino].add(done)
-        try:
-            yield
-        finally:
-            self._closing[ino].remove(done)
-            if not self._closing[ino]:
-                del self._closing[ino]
-            done.set()
+        return _LastClose(self._closing, ino, {})
 
     async def _closed_before(self, ino: InodeId) -> None:
-        for done in tuple(self._closing.get(ino, ())):
-            await done.wait()
+        for close in tuple(self._closing):
+            if close.ino == ino and close in self._closing:
+                await park(close.parked)
 
     async def test(self, lock: Lock) -> Lock | None:
         """F_GETLK: the lock that conflicts with this one."""
@@ -95,14 +100,13 @@ class FileLocks:
                 raise PosixError(errno.EINTR)
         elif await self._locks.set(lock) is not None:
             raise PosixError(errno.EAGAIN)
-        with trio.CancelScope(shield=True):
-            # The lock is granted: an interrupt comes too late.
-            try:
-                await self._files.revalidate(lock)
-                self._files.check_locks(handle)  # the session may have ended during any of these waits
-            except ShoalError:
+        try:
+            await self._files.revalidate(lock)
+            self._files.check_locks(handle)  # the session may have ended during any of these waits
+        except ShoalError:
+            with trio.CancelScope(shield=True):
                 await self._unlock(lock.ino, lock.owner, flock=lock.flock)
-                raise
+            raise
 
     async def closed(self, ino: InodeId, owner: int) -> None:
         """close(2) of a descriptor, after its commit: the owner's fcntl locks on the file end."""

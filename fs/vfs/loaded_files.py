@@ -10,6 +10,7 @@ with no hits at all. A further file is loaded from the reply to its lookup, just
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple, Never
 
@@ -80,6 +81,8 @@ class LoadedFiles:
         self._is_evicting = False
         self._rounds = Rounds()
         self._passing: list[InodeId] = []
+        self._unnamed: deque[InodeId] = deque()
+        self.all_opens = native.opened
         self.expect_opens = native.expect_opens
         core.metadata.readers.missed_reply = native.missed_reply
         native.share_known(self._known())
@@ -172,6 +175,26 @@ class LoadedFiles:
         with core.cache.asking() as asking:
             item = m.Fetched(inode, len(content.data), content.extents, leased=True)
             return self._add(asking, directory, name, item, content.data)
+
+    def offer_unnamed(self, inode: m.Inode, content: m.Content) -> bool:
+        """As :meth:`load_missed`, in a shared directory: the extension opens and reads the file, but must not give its
+        name to the kernel. Only the newest such files stay there."""
+        core, ino = self._core, inode.ino
+        if self._admit or core.cache.inode(ino) is not inode or not core.session.ids.may_all_read(inode):
+            return False
+        if ino in core.pages.versions or core.files.find(ino) is not None or not self._is_current(Asking(), inode):
+            return False  # Python knows what the kernel has of it
+        if content.extents:
+            if not self._native.offer_pieces(ino, inode.size_bytes, self._pack(content.extents, 0, inode.size_bytes)):
+                return False
+        elif len(content.data) != inode.size_bytes:
+            return False
+        if len(self._unnamed) >= _PASSING_MAX:
+            core.handles.invalidator.opens(self._unnamed.popleft())
+        self._unnamed.append(ino)
+        return not core.handles.holders(ino) and core.handles.offer(
+            ino, keep=False, data=None if content.extents else content.data
+        )
 
     async def load_named(self, files: Sequence[NamedFile]) -> None:
         """Those whose names are cached. Raises ShoalError."""

@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
+import trio
+
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
@@ -178,13 +180,13 @@ class OpenFiles:
         if known is not None and may_wait and ino not in self._pending:
             file.refresh(known)
             self._handles.invalidator.invalidate((ino,))
-            self._metadata.offer_bare(ino)  # the kernel asks before the first write
             self._pending.written(ino)
         else:
             may_wait = False
         with file.kept.paused():
             await self._pending.ranges.give_up(ino)
             await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
+        self._metadata.offer_bare(ino)  # the kernel asks before the first write
 
     def _open_here(self, who: m.Credentials, ino: InodeId, flags: int, *, needs_bytes: bool = True) -> m.Inode | None:
         """The inode, if everything that the leader would return is cached under a lease. The leader need not know of
@@ -423,9 +425,14 @@ class OpenFiles:
             log.warning("a lock is released before earlier closes are committed: %s", error)
 
     async def revalidate(self, lock: m.Lock) -> None:
-        """The lock was just granted: bring the kernel's pages up to date, also those that are mapped."""
-        if (inode := self._session.locks.take_inode(lock)) is None:
-            await self._attributes.stat(lock.ino, is_for_read=True)
-        else:
-            self._attributes.seen(inode)
-            await self._attributes.update_kernel(lock.ino, is_for_read=True)
+        """The lock was just granted: bring the kernel's pages up to date, also those that are mapped. A cancellation
+        comes too late for that."""
+        ino, inode = lock.ino, self._session.locks.take_inode(lock)
+        if not (inode or ino in self._changing or self._changing.is_dropping(ino)) and self._metadata.known(ino):
+            return
+        with trio.CancelScope(shield=True):
+            if inode is None:
+                await self._attributes.stat(ino, is_for_read=True)
+            else:
+                self._attributes.seen(inode)
+                await self._attributes.update_kernel(ino, is_for_read=True)

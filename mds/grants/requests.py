@@ -58,8 +58,11 @@ def _covered_or_above(reach: Reach, request: above.Request) -> Any:
     inode = inodes.load(reach.txn, request.parent if isinstance(request, m.Lookup) else request.ino)
     if (grant := reach.covering(inode)) is None:
         return Answered(above.answer(reach, inode, request))
-    if isinstance(request, m.Lookup) and request.with_content:  # FETCH_FILES has the checks and permits for that
+    if isinstance(request, m.Lookup | m.GetAttr) and request.with_content:  # FETCH_FILES has the checks and permits
         request = replace(request, with_content=False)
+    if isinstance(request, m.Lookup) and request.claim:
+        may_claim = reach.may_step and reach.may_write(inode.ino) and not _is_for_cache(reach, grant, request.who)
+        request = request if may_claim and reach.may_lease(inode) else replace(request, claim=0)
     goes_up = isinstance(request, m.Lookup) and request.name == b".." and inode.is_dir
     if goes_up and (parent := above.parent_of(reach, inode)) is not None:
         return Answered(parent)

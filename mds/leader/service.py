@@ -355,7 +355,11 @@ class MdsService:
         if not request.session or request.name in (b".", b".."):
             inode = reads.lookup(txn, request).inode
             return m.LookedUp(inode, self._coherence.lease(request.session, inode))
-        found = reads.find(txn, dentry.search(txn, request.who, request.parent), request.name)
+        if request.spent:
+            self._coherence.sharing.spend(request.session, request.parent, request.spent)
+        found = reads.find(txn, directory := dentry.search(txn, request.who, request.parent), request.name)
+        if found is None and request.claim and (claimed := self._writes.claim_early(txn, request, directory)):
+            return claimed
         reply = self._coherence.looked_up(request, found)
         session, sharing = request.session, self._coherence.sharing
         is_shared = found is not None and (reply.is_shared or found.ino in sharing.inodes)
@@ -377,6 +381,8 @@ class MdsService:
         self.counters["questions"] += 1
         inode = reads.getattr_(txn, request).inode
         session, coherence = request.session, self._coherence
+        if request.spent:
+            coherence.sharing.spend(session, inode.ino, request.spent)
         if coherence.write_backs:
             inode = coherence.write_backs.shown(session, inode)
         version, stats = request.answered
@@ -384,7 +390,10 @@ class MdsService:
         if self._state.sessions.unreported and inode.is_dir and self._writes.leases_partly(txn, session):
             return m.Stat(self._writes.shown_before_report(txn, request, inode))
         if inode.ino not in coherence.sharing.inodes:
-            return m.Stat(inode, coherence.lease(session, inode))
+            leased = coherence.lease(session, inode)
+            return m.Stat(
+                inode, leased, content=reads.content_of(txn, inode) if leased and request.with_content else None
+            )
         rights_leased = self._writes.leases_partly(txn, session) and coherence.sharing.lease_for_stat(session, inode)
         return m.Stat(coherence.sharing.shown(txn, inode), rights_leased=rights_leased)
 

@@ -27,7 +27,7 @@ from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
 from shoalfs.mds.leases.coherence import THROUGH_MS, Coherence
 from shoalfs.mds.leases.running_times import RunningTimes
 from shoalfs.mds.leases.sharing import Shared
-from shoalfs.mds.model import dentry
+from shoalfs.mds.model import dentry, permission
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.write_set import WriteSet, child_of
@@ -83,6 +83,7 @@ class WriteLeases:
         shared = sharing.inodes.get(wanted.parent)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return m.Claimed(None, is_shared=False)
+        sharing.spend(session, wanted.parent, request.spent)
         if request.unused:
             claims.end(session, request.unused)
         may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
@@ -103,6 +104,26 @@ class WriteLeases:
         rights_leased = sharing.lease_rights(session, directory)
         shown = sharing.shown(txn, directory)
         return m.Claimed(shown, rights_leased=rights_leased, has_quotas=has_quotas(txn), claimed_ns=now_ns)
+
+    def claim_early(self, txn: ReadTxn, request: m.Lookup, directory: m.Inode) -> m.LookedUp | None:
+        """The reply to a lookup that has found no such name, if it gets a claim. That is only while the directory's
+        times run: they then hide no file of which the leader does not know."""
+        session, name, coherence = request.session, request.name, self._coherence
+        shared = (sharing := coherence.sharing).inodes.get(directory.ino)
+        if shared is None or not isinstance(claims := shared.parts, Claims) or not shared.may_grant(session):
+            return None
+        if name in _RESERVED or coherence.table.blocked(WriteSet({(directory.ino, name)})):
+            return None
+        if not self.leases_partly(txn, session) or not _may_create(request.who, directory):
+            return None
+        if (is_limited := has_quotas(txn)) and self._quotas.refused(txn, session, (directory.ino,)):
+            return None
+        if not (
+            sharing.lease_rights(session, directory) and claims.add_early(session, request.claim, name, self._now_ms())
+        ):
+            return None
+        sharing.changed(shared, session)
+        return m.LookedUp(None, is_shared=True, claimed_in=sharing.shown(txn, directory), has_quotas=is_limited)
 
     def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
         """Whether a file could get the name, unless it is claimed."""
@@ -289,12 +310,15 @@ def _in_the_way(shared: Shared, session: SessionId, wanted: m.WantedRange) -> se
 def _to_create_in(txn: ReadTxn, who: m.Credentials, parent: InodeId) -> m.Inode | None:
     """The directory, if a CREATE of a free name would succeed."""
     try:
-        inodes.check_credentials(who)
         directory = dentry.search(txn, who, parent)
-        dentry.check_insert(who, directory, subdirectory=False)
     except PosixError:
         return None
-    return directory
+    return directory if _may_create(who, directory) else None
+
+
+def _may_create(who: m.Credentials, directory: m.Inode) -> bool:
+    inodes.check_credentials(who)
+    return directory.nlink > 0 and permission.permits(who, directory, permission.WRITE | permission.EXECUTE)
 
 
 def _if_small(txn: ReadTxn, ino: InodeId) -> m.Inode | None:

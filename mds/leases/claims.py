@@ -3,27 +3,29 @@
 A **claim** is one session's right to a name that does not exist. The session has created a file of that name, and has
 not committed it yet. A rename adds the new name to the file's claim and keeps the old one, because the leader cannot
 know under which of them the file will come.
+
+An **early claim** comes with a lookup, before it is known whether any file will use it. It is not counted as a file
+until its session says so.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import NEW_FILES_MAX
-from shoalfs.mds.messages import Inode
+from shoalfs.mds.messages import Inode, SpentClaim
 from shoalfs.mds.model.inode import mtime_after
 
 CLAIMS_PER_SESSION_MAX: Final = 2 * NEW_FILES_MAX  # in one directory; some may be of calls that have failed
 NAMES_PER_CLAIM_MAX: Final = 4
 
 
-@dataclass(slots=True, eq=False)
-class _Claim:
+class _Claim(Struct, eq=False):
     session: SessionId
-    ino: InodeId
+    ino: InodeId  # of an early claim: its serial, negated
     names: list[bytes]
     at_ms: int
     is_counted: bool = True  # the stored directory lacks its file
@@ -78,20 +80,41 @@ class Claims:
         self._dated_ns = max(self._dated_ns, now_ns)
         return True
 
+    def add_early(self, session: SessionId, serial: int, name: bytes, now_ms: int) -> bool:
+        """As :meth:`add`. It takes the name from no other claim, because the lookup may be an old one."""
+        own, key = self._by_session.get(session, {}), InodeId(-serial)
+        if serial <= 0 or name in self._by_name or key in own or len(own) >= CLAIMS_PER_SESSION_MAX:
+            return False
+        claim = _Claim(session, key, [name], now_ms, is_counted=False)
+        self._by_name[name] = self._by_session.setdefault(session, own)[key] = claim
+        return True
+
+    def spend(self, session: SessionId, spent: SpentClaim) -> None:
+        """Pass an early claim on to its file, or end it. Beyond a bound it stays as it is."""
+        if (early := self._by_session.get(session, {}).get(InodeId(-spent.serial))) is None:
+            return
+        if spent.ino > 0:
+            self.add(session, spent.ino, early.names[0], early.at_ms, 0, is_rename=False)
+            self.version_seen = 0  # the store may have the file already
+        else:
+            self._free(early, early.names[0])
+
     def note_stored(self, find: Callable[[bytes], InodeId | None]) -> None:
         """Stop counting the files that the store has. Their claims last until their mutations have ended: only then
         does the session have their write leases, for which readers wait instead."""
         for name in self.committing:
-            if (claim := self._by_name.get(name)) is not None and claim.is_counted and find(name) == claim.ino:
-                claim.is_counted = False
+            if (claim := self._by_name.get(name)) is None or (ino := find(name)) is None:
+                continue
+            if (of_file := self._by_session[claim.session].get(ino)) is not None and of_file.is_counted:
+                of_file.is_counted = False
                 self._count -= 1
 
     def end_stored(self, names: Collection[bytes], find: Callable[[bytes], InodeId | None]) -> None:
         """End the claims on those of the names that the store has. ``find``: the inode to which a name leads there."""
         for name in names:
             if (claim := self._by_name.get(name)) is not None and (ino := find(name)) is not None:
-                for one in tuple(claim.names) if ino == claim.ino else (name,):
-                    self._free(claim, one)
+                self._free(claim, name)
+                self.end(claim.session, ino)  # the earlier names of that file
 
     def drop(self, session: SessionId) -> None:
         self.caching.discard(session)

@@ -61,6 +61,7 @@ _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
 _ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES}
 _COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
 _REPAIRING: Final = frozenset({m.Op.MEND, m.Op.MARK_REALM})  # may change a directory together with its names
+_SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _op_of: Final = attrgetter("op")
 _code_of: Final = attrgetter("code")
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode
@@ -266,7 +267,7 @@ class Sharing:
             if shared.altering or not shared.times.may_run:
                 return False
             shared.times.are_ahead = True
-        elif inode.xattr_bytes or inode.mode & (stat.S_ISUID | stat.S_ISGID) or self._changes_rights(shared):
+        elif inode.xattr_bytes or inode.mode & _SET_ID or (shared.altering and _changes_rights(shared, self._admitted)):
             return False
         shared.leases.lease_rights(session)
         return True
@@ -280,10 +281,6 @@ class Sharing:
         if not shared.leases.is_worth_whole(session) or not self.lease_rights(session, inode):
             return False
         return shared.leases.lease_name(session, m.WHOLE_FILE, is_dir=False)
-
-    def _changes_rights(self, file: Shared) -> bool:
-        admitted = self._admitted.values()
-        return file.altering > 0 and any(file in one.altered and not one.only_commits for one in admitted)
 
     def lease_name(self, session: SessionId, directory: InodeId, name: bytes, found: m.Inode) -> bool:
         shared = self.inodes.get(directory)
@@ -495,6 +492,11 @@ class Sharing:
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
+    def spend(self, session: SessionId, directory: InodeId, spent: Sequence[m.SpentClaim]) -> None:
+        if (shared := self.inodes.get(directory)) is not None and isinstance(shared.parts, Claims):
+            for one in spent:
+                shared.parts.spend(session, one)
+
     def closed(self, session: SessionId, inos: Iterable[InodeId]) -> None:
         """The session does not have these files open any more."""
         for ino in self.inodes.keys() & inos if self.inodes else ():
@@ -505,6 +507,10 @@ class Sharing:
         for shared in self.inodes.values():
             shared.parts.drop(session)
             shared.leases.drop(session)
+
+
+def _changes_rights(file: Shared, admitted: Mapping[Change, _Admitted]) -> bool:
+    return any(file in one.altered and not one.only_commits for one in admitted.values())
 
 
 def _stored(txn: ReadTxn, ino: InodeId) -> m.Inode | None:

@@ -13,9 +13,7 @@ call waits for the lease before it changes anything, and again after a grant, wh
 
 import errno
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from typing import Final, Protocol, TypeVar
 
@@ -25,6 +23,7 @@ import trio
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Method
+from shoalfs.base.tally import Counting, Tally
 from shoalfs.mds.locks.table import LockTable
 from shoalfs.mds.messages import (
     CANCEL_LOCK,
@@ -80,7 +79,7 @@ class LockClient:
         self._reclaiming = trio.Lock()
         self._numbers = count(1)
         # Waits of this client at a leader, to be requested again when there is a new one.
-        self._parked: set[trio.CancelScope] = set()
+        self._parked = Tally[trio.CancelScope]()
         # Owners that may hold a lock that this client does not know of: a wait was interrupted, and its outcome is
         # unknown.
         self._doubtful: set[tuple[InodeId, int, bool]] = set()
@@ -93,7 +92,7 @@ class LockClient:
         self._local: set[InodeId] = set()
         self._unpublished: set[InodeId] = set()
         self._publishing = trio.Lock()
-        self._requests: Counter[InodeId] = Counter()  # to set a lock, without a reply yet; no zero entries
+        self._requests = Tally[InodeId]()  # to set a lock, without a reply yet
         self._last_grant: tuple[Lock, Inode | None] | None = None
 
     # --- the calls ---------------------------------------------------------------------------------------------------
@@ -161,39 +160,17 @@ class LockClient:
 
     async def _wait_at_leader(self, lock: Lock) -> None:
         self._table.begin_conversion(_ME, lock)
-        number = next(self._numbers)
-        given_up = trio.Event()
-        answers: list[LockAnswer | ShoalError] = []
-        answered = trio.Event()
-        asking = trio.CancelScope(shield=True)
-
-        async def ask() -> None:
-            with asking:
-                try:
-                    answers.append(await self._ask_parked(lock, number, given_up))
-                except ShoalError as error:
-                    answers.append(error)
-                finally:
-                    answered.set()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask)
-            try:
-                await answered.wait()
-            except trio.Cancelled:
-                given_up.set()
-                await self._give_up(number, answered)
-                if not answers:
-                    self._doubtful.add((lock.ino, lock.owner, lock.flock))
-                    asking.cancel()
-                if not answers or isinstance(answers[0], ShoalError) or answers[0].outcome != LockOutcome.DONE:
-                    raise
-        answer = answers[0]
-        if isinstance(answer, ShoalError):
-            raise answer
+        number, answer = next(self._numbers), None
+        try:
+            while answer is None or answer.outcome not in (LockOutcome.DONE, LockOutcome.DEADLOCK):
+                with trio.CancelScope() as scope, self._parked.during((scope,)):
+                    answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock, number))
+        except trio.Cancelled:
+            if (answer := await self._give_up(lock, number)) is None or answer.outcome != LockOutcome.DONE:
+                raise
         if answer.outcome == LockOutcome.DEADLOCK:
             raise PosixError(errno.EDEADLK)
-        assert answer.outcome == LockOutcome.DONE, answer
+        self._note(lock)
         self._last_grant = lock, answer.inode
 
     def take_inode(self, lock: Lock) -> Inode | None:
@@ -201,32 +178,17 @@ class LockClient:
         last, self._last_grant = self._last_grant, None
         return last[1] if last is not None and last[0] is lock else None
 
-    async def _ask_parked(self, lock: Lock, number: int, given_up: trio.Event) -> LockAnswer:
-        while True:
-            with trio.CancelScope() as scope:
-                self._parked.add(scope)
-                try:
-                    answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock, number))
-                finally:
-                    self._parked.discard(scope)
-                if answer.outcome == LockOutcome.DONE:
-                    self._note(lock)
-                    return answer
-                if answer.outcome == LockOutcome.DEADLOCK or given_up.is_set():
-                    return answer
-            if given_up.is_set():
-                return LockAnswer(LockOutcome.CANCELLED, self._term)
-
-    async def _give_up(self, number: int, answered: trio.Event) -> None:
-        """Have the leader answer the waiting request now. Only that reply says whether the lock was granted."""
+    async def _give_up(self, lock: Lock, number: int) -> LockAnswer | None:
+        """End a wait whose reply is not known. The lock may have been granted, so this tries it once more without
+        waiting. None: that has failed, too."""
         with trio.move_on_after(_GIVE_UP_S, shield=True):
-            while not answered.is_set():
-                try:
-                    await self._client.read(CANCEL_LOCK, CancelLock(self._client.session, number))
-                except ShoalError as error:
-                    log.info("cannot cancel a waiting lock request: %s", error)
-                with trio.move_on_after(LOCK_GRACE_RETRY_MS / 1000):
-                    await answered.wait()
+            try:
+                await self._client.read(CANCEL_LOCK, CancelLock(self._client.session, number))
+                return await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
+            except ShoalError as error:
+                log.info("cannot cancel a waiting lock request, so the next close releases its lock: %s", error)
+        self._doubtful.add((lock.ino, lock.owner, lock.flock))
+        return None
 
     def _note(self, lock: Lock) -> None:
         self._table.set(_ME, lock)
@@ -277,18 +239,11 @@ class LockClient:
         (self._local.add if self._table.is_locked(lock.ino) else self._local.discard)(lock.ino)
         return conflict
 
-    @contextmanager
-    def _requesting(self, ino: InodeId) -> Iterator[None]:
-        self._requests[ino] += 1
+    def _requesting(self, ino: InodeId) -> Counting:
         self.lease_ended(ino)
         if self.is_leased(ino):
             self._delegated[ino] = False
-        try:
-            yield
-        finally:
-            self._requests[ino] -= 1
-            if not self._requests[ino]:
-                del self._requests[ino]
+        return self._requests.during((ino,))
 
     @property
     def has_unsent(self) -> bool:

@@ -15,10 +15,10 @@ carried out, all others of its owner for those bytes are sent back. The client r
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage, PosixError, SessionGone
@@ -30,6 +30,8 @@ from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
 from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Signal
 
 LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a new leader; ENOLCK beyond
 LOCK_WAITS_PER_SESSION_MAX: Final = 128  # lock requests that wait at the leader; half of CREDITS_DEFAULT; ENOLCK beyond
@@ -81,7 +83,7 @@ class _Parked:
     def __init__(self, wait: Wait) -> None:
         self.wait = wait
         self.outcome: m.LockOutcome | None = None
-        self.ended = trio.Event()
+        self.ended = Signal()
 
     def end(self, outcome: m.LockOutcome) -> None:
         if self.outcome is None:
@@ -89,8 +91,7 @@ class _Parked:
             self.ended.set()
 
 
-@dataclass(slots=True, eq=False)
-class _Attempt:
+class _Attempt(Struct, eq=False):
     """A request to set a lock that has no reply yet."""
 
     lock: m.Lock
@@ -107,7 +108,7 @@ class LeaderLocks:
         # Files with a free lock that a session leaves to others for a moment. The event: another session has it.
         self._left_free: dict[InodeId, trio.Event] = {}
         self._parked: dict[tuple[SessionId, int], _Parked] = {}
-        self._unreclaimed: set[SessionId] = set()  # sessions of the replicated state that have yet to reclaim locks
+        self.unreclaimed: set[SessionId] = set()  # sessions of the replicated state that have yet to reclaim locks
         self.term = 0
 
     def lead(self, term: int, sessions: Iterable[SessionId]) -> None:
@@ -117,31 +118,27 @@ class LeaderLocks:
         self._table = LockTable()
         self._turns = Turns()
         self._parked = {}
-        self._unreclaimed = set(sessions)
+        self.unreclaimed = set(sessions)
         self.term = term
 
     def opened(self, session: SessionId) -> None:
         """A session that begins under this leadership has no locks to reclaim."""
-        self._unreclaimed.discard(session)
+        self.unreclaimed.discard(session)
 
     def ended(self, session: SessionId) -> None:
-        self._unreclaimed.discard(session)
+        self.unreclaimed.discard(session)
         for (sid, _), parked in list(self._parked.items()):
             if sid == session:
                 parked.end(m.LockOutcome.CANCELLED)
         self._table.end(session)
         self._answer_granted()
 
-    @property
-    def unreclaimed(self) -> Set[SessionId]:
-        return self._unreclaimed
-
     def reclaim(self, session: SessionId, locks: Iterable[m.Lock]) -> list[InodeId]:
         """Grant a session the locks that it reclaims, once. Returns the files where it cannot have them."""
-        if session not in self._unreclaimed:
+        if session not in self.unreclaimed:
             return []
         lost = restored(self._table, session, locks)
-        self._unreclaimed.discard(session)
+        self.unreclaimed.discard(session)
         return lost
 
     def test(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
@@ -316,11 +313,10 @@ class LockService:
         holder = next(self._locks.in_the_way(request.session, lock), SessionId(0))
         try:
             with (
-                trio.move_on_after(LOCK_PARK_MS / 1000),
                 self.holdups.waiting(request.session, holder, "lock", lock.ino),
                 self._sessions.needs.waiting(request.session, lambda: self._locks.in_the_way(request.session, lock)),
             ):
-                await parked.ended.wait()
+                await parked.ended.wait_until(now() + LOCK_PARK_MS / 1000)
         finally:
             # Also when the connection is lost: if the lock was granted meanwhile, the client requests it again and has
             # it.
@@ -369,9 +365,11 @@ class LockService:
             return self._answer(m.LockOutcome.RECLAIM)
         if lock.kind == m.LockKind.UNLOCK:
             return None
-        holders = self._locks.unreclaimed or self._locks.in_the_way(session, lock)
-        is_revoking = self._sessions.silent and self._sessions.revoke(session, holders, self._now_ms())
-        return self._answer(m.LockOutcome.GRACE) if is_revoking or self._locks.unreclaimed else None
+        unreclaimed = self._locks.unreclaimed
+        is_revoking = self._sessions.silent and self._sessions.revoke(
+            session, unreclaimed or self._locks.in_the_way(session, lock), self._now_ms()
+        )
+        return self._answer(m.LockOutcome.GRACE) if is_revoking or unreclaimed else None
 
     def _needs_recall(self, session: SessionId, lock: m.Lock) -> bool:
         writer = self._files.writer(lock.ino)

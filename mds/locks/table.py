@@ -10,6 +10,7 @@ The leader has a table for all sessions; each client has one for its own locks, 
 import enum
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 
 from shoalfs.base.ids import InodeId, SessionId
@@ -82,7 +83,7 @@ class LockTable:
         return (held.owner[0] for held in self._conflicts((session, lock.owner), lock))
 
     def holds(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> bool:
-        return any(held.owner == (session, owner) for held in self._held.get((ino, flock), ()))
+        return (session, owner) in map(attrgetter("owner"), self._held.get((ino, flock), ()))
 
     def owned(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> Iterator[Lock]:
         for held in self._held.get((ino, flock), ()):
@@ -114,6 +115,9 @@ class LockTable:
         if lock.kind == LockKind.UNLOCK:
             self._clear(place, owner, lock.start_bytes, lock.end_bytes)
             self._wake(place)
+            return None
+        if place not in self._held and place not in self._waits:
+            self._grant(owner, lock)
             return None
         self.begin_conversion(session, lock)
         conflict = self.conflict(session, lock)
@@ -207,7 +211,7 @@ class LockTable:
     def _wake(self, place: _Place) -> None:
         """Grant locks to waiting requests that no longer conflict, in the order of their arrival. Starts again after
         each, because its lock may replace a stronger one of the same owner."""
-        while (wait := self._first_free(place)) is not None:
+        while place in self._waits and (wait := self._first_free(place)) is not None:
             self._forget(place, wait)
             self._grant(wait.owner, wait.lock)
             self._granted.append(wait)

@@ -7,18 +7,21 @@ import msgspec
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.namespace import Entry
-from shoalfs.mds.messages.records import Credentials, Extent, Inode
+from shoalfs.mds.messages.records import Credentials, Extent, Inode, SpentClaim
 
 
 class Lookup(Message, frozen=True):
     """``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT.
-    ``with_content``: an open is likely to follow."""
+    ``with_content``: an open is likely to follow. ``claim``: a create is, so a missing name in a shared directory
+    is claimed under this serial, which is used once. ``spent``: of earlier such claims there."""
 
     who: Credentials
     parent: InodeId
     name: bytes  # "." and ".." are allowed
     session: SessionId = SessionId(0)
     with_content: bool = False
+    claim: int = 0
+    spent: tuple[SpentClaim, ...] = ()
 
 
 class Content(Message, frozen=True):
@@ -31,7 +34,8 @@ class Content(Message, frozen=True):
 class LookedUp(Message, frozen=True):
     """``inode`` None: the name does not exist. ``leased``: the session may cache the inode; ``name_leased``: that the
     name leads to it, or does not exist. ``is_shared``: the directory is leased to no session, and names in it may be
-    claimed. ``single_leased``: all the same it may cache this one name. ``rights_leased``: as in Stat."""
+    claimed. ``single_leased``: all the same it may cache this one name. ``rights_leased``: as in Stat.
+    ``claimed_in``: the name is claimed, and the rights of this directory are leased. Its size lacks that name."""
 
     inode: Inode | None
     leased: bool = False
@@ -40,6 +44,8 @@ class LookedUp(Message, frozen=True):
     content: Content | None = None
     single_leased: bool = False
     rights_leased: bool = False
+    claimed_in: Inode | None = None
+    has_quotas: bool = True  # as in Claimed
 
 
 class LookupMany(Message, frozen=True):
@@ -106,6 +112,8 @@ class GetAttr(Message, frozen=True):
     answered: tuple[int, int] = (0, 0)  # a shared directory's version, and the stats that the mount has answered since
     ends_sharing: bool = False  # of a directory, first; so its times stand still until the next change
     shown_ns: int = 0  # the last running time of this directory that the mount has shown
+    with_content: bool = False  # as in Lookup
+    spent: tuple[SpentClaim, ...] = ()  # likewise
 
 
 WHOLE_FILE: Final = b""
@@ -118,6 +126,7 @@ class Stat(Entry, frozen=True):
     too, until it sends a commit."""
 
     rights_leased: bool = False
+    content: Content | None = None
 
 
 class ReadLink(Message, frozen=True):

@@ -318,3 +318,10 @@ class Credentials(Message, frozen=True):
 ROOT_CREDENTIALS: Final = Credentials(0, 0)
 MOUNT_CREDENTIALS: Final = Credentials(0, 0, is_checked=True)
 """A mount reads names for its cache. Where ids are mapped, it gets what any user of its machine may read."""
+
+
+class SpentClaim(Message, frozen=True):
+    """What has become of the early claim with this serial: the file ``ino`` has its name, or (0) none will."""
+
+    serial: int
+    ino: InodeId = InodeId(0)

@@ -10,7 +10,7 @@ import msgspec
 from shoalfs.base.ids import InodeId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
-from shoalfs.mds.messages.records import Credentials, Inode
+from shoalfs.mds.messages.records import Credentials, Inode, SpentClaim
 
 
 class ClaimedName(Message, frozen=True):
@@ -278,6 +278,7 @@ class Claim(Message, frozen=True):
     is_rename: bool = False
     next_name: bytes = b""  # that mounts of 0.4.0 would like to have too; it is never granted
     unused: InodeId = InodeId(0)
+    spent: tuple[SpentClaim, ...] = ()  # as in Lookup
 
 
 class Claimed(Message, frozen=True):

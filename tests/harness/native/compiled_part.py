@@ -97,6 +97,7 @@ class CompiledPart:
     shown: set[int] = field(default_factory=set)
     loaded_lookups: int = 0
     loaded_opens: int = 0
+    native_opens: int = 0
     opened_lately: set[int] = field(default_factory=set)
     names: dict[tuple[int, bytes], int] = field(default_factory=dict)  # the inodes that they lead to; 0: none
     attributes: dict[int, bytes] = field(default_factory=dict)  # of inodes
@@ -176,6 +177,12 @@ class CompiledPart:
         if data is not None:
             self.data[node] = bytes(data)
         return True
+
+    def offer_pieces(self, node: int, size_bytes: int, extents: bytes, /) -> bool:
+        return False
+
+    def opened(self) -> int:
+        return self.native_opens
 
     def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
         if self._loaded_as(parent, name) is not None:
@@ -374,6 +381,7 @@ class CompiledPart:
         if ino not in self.opens:
             return None
         self.opens[ino] += 1
+        self.native_opens += 1
         self.unopened = 0
         self.opened_lately.add(ino)
         self.number += 1

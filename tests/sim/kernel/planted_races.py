@@ -50,7 +50,7 @@ def only_the_first_opener_drops_old_pages(patch: Patch) -> None:
 
 @mistake("follow", r"record .* read b'\\x00", 0)
 def a_larger_size_overtakes_a_short_read(patch: Patch) -> None:
-    patch.setattr(ChangingFiles, "_is_dropping", lambda self, ino: False)
+    patch.setattr(ChangingFiles, "is_dropping", lambda self, ino: False)
 
 
 @mistake("follow_on_one_mount", r"record .* read b'\\x00", 18)
@@ -61,7 +61,7 @@ def the_file_grows_while_a_reader_has_the_dropped_last_page(patch: Patch) -> Non
 @mistake("follow", r"record .* read None", 7)
 def the_size_is_left_to_a_reply_that_may_be_discarded(patch: Patch) -> None:
     patch.setattr(ChangingFiles, "_extend", _nothing)
-    patch.setattr(ChangingFiles, "_is_up_to_date", lambda self, inode: not self._is_dropping(inode.ino))
+    patch.setattr(ChangingFiles, "_is_up_to_date", lambda self, inode: not self.is_dropping(inode.ino))
 
 
 @mistake("names", "entries", 10)

@@ -30,7 +30,12 @@ def mistake(world, history):
 # --- claims ----------------------------------------------------------------------------------------------------------
 
 
-async def _claimed(world):
+async def _until_lookups_claim(program):
+    for _ in range(4):
+        await program.make(f"fresh{next(program.world.numbers)}")
+
+
+async def _claimed(world, *, is_early=False):
     """Two programs on different mounts. The first has a claim on "a"."""
     one, two = (SharingProgram(mount, world) for mount in world.mounts[:2])
     for _ in range(200):
@@ -38,6 +43,11 @@ async def _claimed(world):
             await program.make(f"fresh{next(world.numbers)}")
         if one.mount.queue.files.claimed and two.mount.queue.files.claimed:
             break
+    if is_early:
+        await _until_lookups_claim(one)
+    else:
+        for program in (one, two):
+            program.mount.metadata.early.before_lookup = lambda parent: (0, ())
     await one.make("a", may_close=False)
     one.mount.compiled.give()
     assert one.mount.new_files[one.mount.queue.files.named[world.directory, b"a"]].is_claimed
@@ -99,6 +109,31 @@ async def _recall_overtakes_a_claim(world):
     one.mount.metadata.read_in_session = late
     await one.make("b", may_close=False)
     assert recalled.is_set()
+
+
+async def _look_at_an_early_claim(world):
+    one, two = await _claimed(world, is_early=True)
+    await one.see("other")  # reports what has become of the claim
+    await two.see("a")
+
+
+async def _create_between_lookup_and_create(world):
+    one, two = await _claimed(world, is_early=True)
+    await one.see("b")
+    await two.make("b", may_close=False)
+    with mock.patch.object(one.mount.programs._vfs, "lookup_or_none", mock.AsyncMock(return_value=None)):
+        await one.make("b", may_close=False)
+
+
+@mistake(SharedNameWorld, _look_at_an_early_claim)
+def an_early_claim_ends_although_a_file_has_it(patch):
+    real = Claims.spend
+    patch.setattr(Claims, "spend", lambda self, session, spent: real(self, session, m.SpentClaim(spent.serial)))
+
+
+@mistake(SharedNameWorld, _create_between_lookup_and_create)
+def an_early_claim_misses_its_recall(patch):
+    patch.setattr(Asking, "go_on", lambda self: None)
 
 
 @mistake(SharedNameWorld, _look)

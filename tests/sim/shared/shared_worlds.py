@@ -48,6 +48,13 @@ class SharedNameWorld(NameWorld):
         self.removed[0] += kind == "remove"
         return super().begin_name(mount, name, kind)
 
+    def unreported(self, besides: FileMount) -> int:
+        """The early claims of other mounts: the size of the directory lacks the files that have used them."""
+        coherence = self.group.states[self.group.leader].coherence
+        shared = coherence.sharing.inodes.get(self.directory)
+        claims = shared.parts._by_name.values() if shared else ()
+        return sum(claim.ino < 0 and claim.session != besides.session.session for claim in claims)
+
     def made(self, call, ino) -> None:
         super().made(call, ino)
         self.added[1] += 1
@@ -118,6 +125,7 @@ class SharingProgram(NameProgram):
                 found, cookie = found + len(entries), entries[-1].cookie
             vfs.releasedir(number)
         else:
+            added -= world.unreported(besides=self.mount)
             found = (await vfs.attributes.getattr(world.directory)).size_bytes
         least, most = added - world.removed[0], world.added[0] - removed
         world.counts["counted"] += 1

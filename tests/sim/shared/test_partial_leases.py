@@ -121,7 +121,7 @@ def test_mtime_ends_as_that_of_the_last_change(change, end):
             await one.mount.hinder("cut", 3 * STILL_S)
         await trio.sleep(3 * STILL_S)
         (mtime_ns,) = set(await times(job, "mtime_ns"))
-        assert began_s <= mtime_ns / 1e9 <= ended_s
+        assert int(began_s * 1e9) <= mtime_ns <= ended_s * 1e9
         assert min(await times(job)) >= max(shown)
 
     run_job(2, script)
@@ -298,6 +298,7 @@ def test_an_s3_listing_has_a_claimed_file():
 def test_the_size_shows_the_changes_of_the_same_mount():
     async def script(job):
         ino, rank = await contend(job), job.ranks[-1]
+        await job.ranks[0].mount.pending.commit_closed()
         for call, *arguments, size in (
             (rank.put, "d/a", 9),
             (rank.makedirs, "d/b", 10),
@@ -332,6 +333,7 @@ def test_the_size_counts_a_file_once_whose_claim_was_recalled_on_its_way():
 def test_the_size_shows_a_create_that_overlaps_other_calls(seed):
     async def script(job):
         await contend(job)
+        await job.ranks[1].mount.pending.commit_closed()
         rank, made = job.ranks[0], [8]
 
         async def make():

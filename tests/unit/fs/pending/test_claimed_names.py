@@ -11,6 +11,7 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.meta import early_claims
 from shoalfs.fs.pending import queue_sender
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
@@ -80,6 +81,38 @@ async def test_creates_of_different_names_need_no_commit_and_no_recall(cluster, 
         assert all(len(changes(each)) < 5 for each in sent)
         assert await two.read_file(b"0-0", directory) == b"data"
         assert (await one.vfs.attributes.getattr(directory)).size_bytes == before.size_bytes + 20
+
+
+async def test_lookups_bring_the_claims_of_creates_and_renames(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, two, directory):
+        monkeypatch.setattr(early_claims, "_KEPT_S", 600.0)
+        for number in range(4):
+            await put(one, directory, b"first%d" % number)
+        size, sent, inos = (await one.vfs.attributes.getattr(directory)).size_bytes, counted(one), []
+        for name in (b"a", b"b"):
+            assert await one.vfs.lookup_or_none(ROOT, directory, name + b".tmp") is None
+            inos.append((await one.make(name + b".tmp", directory))[0])
+            assert await one.vfs.lookup_or_none(ROOT, directory, name) is None
+            await one.vfs.rename(ROOT, directory, name + b".tmp", directory, name, 0)
+        assert "mds.claim" not in sent
+        assert (await one.vfs.attributes.stat(directory)).size_bytes == size + 2
+        assert [(await two.vfs.lookup(ROOT, directory, name)).ino for name in (b"a", b"b")] == inos
+        assert await one.vfs.lookup_or_none(ROOT, directory, b"only a stat") is None
+        for client in (one, two):
+            assert (await client.vfs.attributes.getattr(directory)).size_bytes == size + 2
+        await put(two, directory, b"only a stat")
+        with pytest.raises(PosixError) as refused:
+            await one.make(b"only a stat", directory, os.O_RDWR | os.O_EXCL)
+        assert refused.value.errno == errno.EEXIST
+
+
+async def test_a_mount_that_polls_claims_no_more(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, _, directory):
+        for number in range(8):
+            await put(one, directory, b"first%d" % number)
+        for _ in range(4):
+            assert await one.vfs.lookup_or_none(ROOT, directory, b"done") is None
+        assert one.metadata.early.take(ROOT, directory, b"done") is None
 
 
 async def test_a_claimed_name_has_one_winner(cluster, monkeypatch):

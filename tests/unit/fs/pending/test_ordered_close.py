@@ -308,4 +308,5 @@ async def test_mounts_that_take_turns_in_a_directory_commit_each_file_with_its_b
             await (client := (one, two)[number % 2]).vfs.lookup_or_none(ROOT, ROOT_INODE, b"%d" % number)
             await client.write_file(b"%d" % number, b"new")
         assert {*changes(sent[0]), *changes(sent[1])} == {m.Op.STEPS}
+        await two.pending.commit_closed()  # or the size may lack its last file
         assert (await one.vfs.attributes.getattr(ROOT_INODE)).size_bytes == 24
