@@ -76,10 +76,10 @@ class Bell:
 class Lock:
     """Has at most ``places`` holders, in the order of their arrival. Any task may release it."""
 
-    __slots__ = ("free", "waiting")
+    __slots__ = ("free", "places", "waiting")
 
     def __init__(self, places: int = 1) -> None:
-        self.free = places
+        self.free = self.places = places
         self.waiting: Parked = OrderedDict()
 
     def locked(self) -> bool:

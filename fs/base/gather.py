@@ -47,6 +47,8 @@ async def _settled(call: Callable[[], Awaitable[T]]) -> T | ShoalError:
 
 async def all_of(calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int = 0) -> list[T]:
     """As :func:`settle_all`, but raise the first error, in the order of ``calls``, once all have ended."""
+    if len(calls) == 1:
+        return [await calls[0]()]
     results: list[T] = []
     for result in await settle_all(calls, at_a_time):
         if isinstance(result, ShoalError):

@@ -18,9 +18,8 @@ from collections.abc import Callable, Collection
 from operator import itemgetter
 from typing import Final, TypeVar
 
-import trio
-
 from shoalfs.fs.base.interfaces import ThreadState
+from shoalfs.transport.rpc.threads import Threads
 
 T = TypeVar("T")
 
@@ -45,9 +44,9 @@ class Fate(enum.Enum):
 
 
 async def off_loop(read: Callable[[], T]) -> T:
-    """Call a function that reads /proc in another thread. It has a limiter of its own, because it must not use up the
+    """Call a function that reads /proc in another thread. It counts against no limit, because it must not use up the
     threads of the requests for which it may wait. Cancelled: that thread is left to end by itself."""
-    return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+    return await Threads(1).run(read)
 
 
 async def states_of(threads: Collection[int]) -> dict[int, ThreadState]:

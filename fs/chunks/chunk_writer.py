@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import repeat
 from math import inf
 from typing import Final, NamedTuple
 
@@ -59,6 +60,8 @@ from shoalfs.fs.chunks.slowness import Done
 from shoalfs.fs.chunks.sync_round import sync_once
 from shoalfs.fs.chunks.write_load import LOOK_S, Owed, WriteLoad
 from shoalfs.mds.messages import OBJECT_STORE, Inode, PlacementGroup, Receipt, Target, TargetState
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Lock
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
@@ -129,11 +132,9 @@ class ChunkWriter:
         self._counters = counters
         self._replicator = Replicator(chunks, replication, counters)
         # For each pool, because chunks keep their slots while they wait for its servers.
-        self._slots = defaultdict[PoolId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(puts_max))
-        self._small_slots = defaultdict[PoolId, trio.CapacityLimiter](
-            lambda: trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
-        )
-        self._long_slots = trio.CapacityLimiter(LONG_BATCHES_IN_FLIGHT_MAX)
+        self._slots = defaultdict[PoolId, Lock](lambda: Lock(puts_max))
+        self._small_slots = defaultdict[PoolId, Lock](lambda: Lock(SMALL_PUTS_IN_FLIGHT_MAX))
+        self._long_slots = Lock(LONG_BATCHES_IN_FLIGHT_MAX)
         self._parts_under_way = 0  # of batches
         self._outages: dict[int, float] = {}  # by pool, until when; inf: a mount is waiting for its servers
         self._failed = FailedTargets()
@@ -155,7 +156,7 @@ class ChunkWriter:
     def is_storing(self) -> bool:
         """Whether a chunk waits for its targets."""
         every = (*self._slots.values(), *self._small_slots.values(), self._long_slots)
-        return any(slots.borrowed_tokens for slots in every)
+        return any(slots.free < slots.places for slots in every)
 
     def can_store(self, pool: PoolId) -> bool:
         """False if a chunk would have to wait for servers that are away, as far as this mount knows. Other clients do
@@ -199,14 +200,8 @@ class ChunkWriter:
         SessionGone if its session ends meanwhile. Cancelled: some targets may have the chunk; no file will use it.
         """
         slots = (self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots)[inode.pool]
-        try:
-            slots.acquire_nowait()  # without a task switch
-        except trio.WouldBlock:
-            await slots.acquire()
-        try:
+        async with slots:
             return await self._store(Write(inode, offset_bytes, payload), None, begun, durable=durable)
-        finally:
-            slots.release()
 
     async def _store(
         self,
@@ -237,7 +232,7 @@ class ChunkWriter:
                     errors = [error]
                 else:
                     with owed:
-                        chunk, need = begun.chunk, self._current().min_ack(inode.pool)
+                        chunk, need = begun.chunk, self._current().pool(inode.pool).min_ack
                         lacking = need - len(begun.receipts)
                         copies = Copies(
                             chunk, inode.ino, offset_bytes, pieces, durable, lacking, owed, self._is_promised
@@ -252,10 +247,10 @@ class ChunkWriter:
                 attempts = 0 if await self._recover(inode.pool, errors, pauses) else attempts + 1
                 if not attempts and self._metadata.session != session:
                     raise SessionGone
-                if attempts >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf) < inf:
+                if attempts >= _ATTEMPTS_IN_OUTAGE and now() < self._outages.get(inode.pool, -inf) < inf:
                     break
         if not any(isinstance(error, TargetFull) for error in errors):
-            self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
+            self._outages[inode.pool] = now() + _OUTAGE_S
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
 
     async def _begin(
@@ -345,6 +340,8 @@ class ChunkWriter:
         """As :meth:`store` for each, durably and all at once. Small chunks go in batches, which are split among the
         servers: each part has one group, and one request and one sync on each of its targets. What a batch has not
         stored is stored by itself, with the usual retries."""
+        if len(writes) == 1:
+            return await settle_all([partial(self.store, *writes[0][:3], durable=True)])
         results: dict[int, Stored | ShoalError] = {}
         begun: dict[int, PartialChunk] = {}
 
@@ -524,7 +521,7 @@ class ChunkWriter:
         """The group of :meth:`_choose`, once its servers have room: that comes with their answers, or their timeouts.
         After a failure no chunk waits, or all would meet their timeouts one after the other. Raises as
         :meth:`_group`."""
-        load, began_s = self._loads[pool], trio.current_time()
+        load, began_s = self._loads[pool], now()
         while True:
             group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
             has_room = has_room or load.may_overtake(targets, size_bytes)
@@ -534,7 +531,7 @@ class ChunkWriter:
                 return group, Owed(None if targets[0].media == OBJECT_STORE else load, targets, size_bytes)
             self.held_back += 1
             try:
-                with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
+                with trio.move_on_after(min(LOOK_S + (now() - began_s) / 4, _LOOK_S_MAX)):
                     await load.changed.park()
             finally:
                 self.held_back -= 1
@@ -559,24 +556,23 @@ class ChunkWriter:
             return group, targets, all(map(load.is_in_time, targets)), is_rerouted
         # Batches need the windows of large chunks. With a smaller one, a chunk beside them would never find room.
         usual_bytes = CHUNK_BYTES_DEFAULT if self._parts_under_way else 0
-        return group, targets, all(load.has_room(one, max(size_bytes, usual_bytes)) for one in targets), is_rerouted
+        return group, targets, all(map(load.has_room, targets, repeat(max(size_bytes, usual_bytes)))), is_rerouted
 
     async def _put(
         self, members: list[tuple[int, Target]], copies: Copies
     ) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
         """Store one chunk on these targets. Returns receipts and errors."""
-        failed = self._failed.now(self._current().target)
-        # Targets that failed recently come last in a chain, where no other target waits for them.
-        members = sorted(members, key=lambda member: member[1].id in failed)
-        first = [member for member in members if member[1].id in self._was_full]
-        outcomes = await self._replicator.store(copies, first) if first else []
-        if any(isinstance(outcome, TargetFull) for outcome in outcomes):
-            members = first
+        if failed := self._failed.now(self._placement.target):
+            # They come last in a chain, where no other target waits for them.
+            members = sorted(members, key=lambda member: member[1].id in failed)
+        if self._was_full and (first := [member for member in members if member[1].id in self._was_full]):
+            outcomes = await self._replicator.store(copies, first)
+            others = [] if TargetFull in map(type, outcomes) else [member for member in members if member not in first]
+            members, outcomes = first + others, outcomes + await self._replicator.store(copies, others)
         else:
-            members = first + [member for member in members if member not in first]
-            outcomes += await self._replicator.store(copies, members[len(first) :])
+            outcomes = await self._replicator.store(copies, members)
         errors = self._note_errors([target for _, target in members], outcomes)
-        return tuple(outcome for outcome in outcomes if isinstance(outcome, Receipt)), errors
+        return tuple([outcome for outcome in outcomes if isinstance(outcome, Receipt)]), errors
 
     def _note_errors(self, targets: Sequence[Target], outcomes: Sequence[Outcome]) -> list[ShoalError]:
         """Remember which targets are full or have failed. Returns their errors."""

@@ -9,7 +9,7 @@ has asked them itself.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -25,7 +25,7 @@ from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.encoding import Pieces
 from shoalfs.fs.chunks.write_load import Owed
 from shoalfs.mds.messages import Receipt, Target
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.runner import Parked, is_cancelled, park, wake
 
 Replication = Literal["fanout", "chain"]
 Outcome = Receipt | ShoalError
@@ -53,27 +53,28 @@ class Replicator:
         self._replication = replication
         self._counters = counters
 
-    async def store(self, copies: Copies, members: Sequence[tuple[int, Target]]) -> list[Outcome]:
+    def store(self, copies: Copies, members: Sequence[tuple[int, Target]]) -> Awaitable[list[Outcome]]:
         """Store the chunk on ``members``, targets with their places in the group. Returns a receipt or an error for
         each, in their order. A chain begins with the first. Cancelled: any of them may have the chunk."""
         if self._replication == "chain" and len(members) > 1 and not (copies.pieces.fragments or copies.is_promised):
-            return await self._along_chain(copies, members)
-        return await self._fan_out(copies, members)
+            return self._along_chain(copies, members)
+        return self._fan_out(copies, members)
 
     async def _fan_out(self, copies: Copies, members: Sequence[tuple[int, Target]]) -> list[Outcome]:
         """Copies that can leave at once take no task, and only the last answer wakes the caller."""
         chunk, ino, offset_bytes, pieces, durable, _, owed, is_promised = copies
         outcomes: dict[TargetId, Outcome] = {}
-        ended = Signal()
+        caller: Parked = {}
 
         def answered(target: TargetId, outcome: Outcome) -> None:
             outcomes[target] = outcome
             if isinstance(outcome, Receipt):
                 owed.end(target, is_stored=True)
             if len(outcomes) == len(members):
-                ended.set()
+                wake(caller)
 
-        await trio.lowlevel.checkpoint_if_cancelled()
+        if is_cancelled():
+            await trio.lowlevel.checkpoint()
         others = {}
         for place, target in members:
             payload, digest = pieces.at(place)
@@ -84,7 +85,7 @@ class Replicator:
         if others:
             outcomes.update(zip(others, await settle_all([*others.values()]), strict=True))
         if len(outcomes) < len(members):
-            await ended.wait()
+            await park(caller)
         return [outcomes[target.id] for _, target in members]
 
     async def _directly(self, copies: Copies, place: int, target: Target) -> Receipt:

@@ -8,6 +8,7 @@ chunk, which measures it again.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
+from operator import attrgetter
 from statistics import median_low
 from typing import Final, Self
 
@@ -18,6 +19,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.base.speeds import Gauge, Work, is_slow, typical_rate
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.mds.messages import Target
+from shoalfs.transport.runner import now
 
 LOOK_S: Final = 0.05  # between two comparisons
 _SMALL_BYTES: Final = MIB // 2
@@ -32,12 +34,15 @@ _TURNS_LATE_MAX: Final = 96
 def _resting(peers: Sequence[tuple[Gauge, list[Target]]], now_s: float) -> Iterator[Target]:
     """The targets of the slow ones; those whose rest is over are measured again. One that is smaller than its peers
     gets less, and so may be slower by as much."""
-    rate = typical_rate(gauge.recent for gauge, _ in peers)
-    capacities = [max(1, sum(target.capacity_bytes for target in own)) for _, own in peers]
+    rate = typical_rate([gauge.recent for gauge, _ in peers])
+    capacities = [max(1, sum(map(attrgetter("capacity_bytes"), own))) for _, own in peers]
     usual_bytes = median_low(capacities or [1])
     for (gauge, own), capacity_bytes in zip(peers, capacities, strict=True):
         due = rate * min(1, capacity_bytes / usual_bytes)
-        if not any(is_slow(work, due, _SLOW_FACTOR, _LOST_S) for work in (gauge.recent, gauge.at_best(now_s))):
+        if not (
+            is_slow(gauge.recent, due, _SLOW_FACTOR, _LOST_S)
+            or is_slow(gauge.at_best(now_s), due, _SLOW_FACTOR, _LOST_S)
+        ):
             continue
         if gauge.owed or now_s < gauge.rests_until_s:
             yield from own
@@ -67,6 +72,8 @@ class WriteLoad:
         """A disk that was idle gets one request until it answers, and a server two. What a slow disk owes does not
         hold up the other disks of its server."""
         disk, server = self._disks[target.id], self._servers[target.address]
+        if not (server.owed or disk.owed):
+            return True
         stuck = [one for one in self._slow_disks if self._targets[one].address == target.address]
         owed_bytes = sum(server.owed) - sum([sum(self._disks[one].owed) for one in stuck])
         return sum(disk.owed) < disk.window_bytes(size_bytes, 1) and owed_bytes < server.window_bytes(size_bytes, 2)
@@ -86,12 +93,12 @@ class WriteLoad:
         return all(size_bytes + sum([one for one in own if one <= _SMALL_BYTES]) <= _SMALL_BYTES for own in owed)
 
     def begin(self, target: Target, size_bytes: int) -> None:
-        self._targets[target.id], now_s = target, trio.current_time()
+        self._targets[target.id], now_s = target, now()
         for gauge in (self._servers[target.address], self._disks[target.id]):
             gauge.begin(size_bytes, now_s)
 
     def end(self, target: Target, size_bytes: int, *, is_stored: bool) -> None:
-        now_s = trio.current_time()
+        now_s = now()
         for gauge in (self._servers[target.address], self._disks[target.id]):
             gauge.end(size_bytes, now_s, is_stored=is_stored)
         if self.changed:
@@ -99,7 +106,7 @@ class WriteLoad:
 
     def slow(self, members: Iterable[Target]) -> set[TargetId]:
         """Those of the pool's targets that should get no chunk now."""
-        if (now_s := trio.current_time()) < self._looked_s + LOOK_S:
+        if (now_s := now()) < self._looked_s + LOOK_S:
             return self._slow
         of_server: defaultdict[str, list[Target]] = defaultdict(list)
         for target in members:
@@ -109,7 +116,7 @@ class WriteLoad:
         servers = [
             (self._servers[address], own)
             for address, own in of_server.items()
-            if self._slow_disks.isdisjoint(target.id for target in own)
+            if not self._slow_disks or self._slow_disks.isdisjoint(target.id for target in own)
         ]
         self._looked_s, self._slow = now_s, self._slow_disks | {target.id for target in _resting(servers, now_s)}
         return self._slow

@@ -39,13 +39,10 @@ class Appends:
         return self._sent_at_bytes is not None
 
     @property
-    def _offset_bytes(self) -> int:
-        return self._contents.inode.size_bytes if self._sent_at_bytes is None else self._sent_at_bytes
-
-    @property
     def end_bytes(self) -> int:
         """The end of the last byte; 0 if there is none."""
-        return self._offset_bytes + len(self._data) if self._data else 0
+        offset_bytes = self._contents.inode.size_bytes if self._sent_at_bytes is None else self._sent_at_bytes
+        return offset_bytes + len(self._data) if self._data else 0
 
     def add(self, data: Buffer) -> None:
         self._data += data
@@ -60,15 +57,15 @@ class Appends:
 
     def clear(self) -> None:
         self._data = bytearray()  # a commit in progress keeps the old one
-        self._count()
+        self.cost_bytes = 0
 
     def _count(self) -> None:
         self.cost_bytes = len(self._data) + DIRTY_RUN_COST_BYTES if self._data else 0
 
     def read(self, start: int, end: int) -> Iterator[tuple[int, Buffer]]:
         """The part of [start, end) that is here, if any, as (file offset, bytes)."""
-        offset = self._offset_bytes
-        low, high = max(start, offset), min(end, self.end_bytes)
+        offset = self.end_bytes - len(self._data)
+        low, high = max(start, offset), min(end, offset + len(self._data))
         if low < high:
             yield low, self._data[low - offset : high - offset]
 
@@ -79,7 +76,7 @@ class Appends:
         data, count = self._data, len(self._data) - (0 if end_bytes is None else self.added_bytes - end_bytes)
         if count <= 0:
             return
-        self._sent_at_bytes = expected = self._offset_bytes
+        self._sent_at_bytes = expected = self._contents.inode.size_bytes
         try:
             if await self._committer.append(data[:count]) != expected:
                 self._contents.mixed = True

@@ -20,9 +20,9 @@ class CommittedState:
     def __init__(
         self, inode: Inode, inline: Buffer | None = None, kept: Callable[[int], None] = lambda change_bytes: None
     ) -> None:
-        self.inode = inode
+        self.inode, self.is_inline = inode, inode.storage == Storage.INLINE
         self._kept = kept
-        self._inline: bytes | None = None
+        self.inline: bytes | None = None
         self.extents = ExtentMap(kept)
         # This mount and another client changed the file concurrently: the kernel's pages may match neither version.
         # Cleared when they are invalidated.
@@ -33,22 +33,8 @@ class CommittedState:
         self.foreign_changes = int(inode.extents > 0)
         # The data version after this mount's last step. A reply from before that may have the same inode version.
         self.stepped_version = 0
-        self.learn(inode, inline)
-
-    @property
-    def inline(self) -> bytes | None:
-        return self._inline
-
-    @inline.setter
-    def inline(self, inline: bytes | None) -> None:
-        change_bytes = len(inline or b"") - len(self._inline or b"")
-        self._inline = inline
-        if change_bytes:
-            self._kept(change_bytes)
-
-    @property
-    def is_inline(self) -> bool:
-        return self.inode.storage == Storage.INLINE
+        if inline is not None:
+            self.learn(inode, inline)
 
     def learn(self, inode: Inode, inline: Buffer | None = None) -> bool:
         """Take over a reply about this file. False: it is older than what is known, and ignored."""
@@ -57,9 +43,9 @@ class CommittedState:
             return False
         if inode.data_version != self.inode.data_version:
             self._changed_elsewhere()
-        self.inode = inode
+        self.inode, self.is_inline = inode, inode.storage == Storage.INLINE
         if inline is not None and self.is_inline:
-            self.inline = bytes(inline)
+            self._keep_inline(bytes(inline))
         return True
 
     def learn_page(self, inode: Inode, extents: Iterable[Extent], start: int, end: int | None) -> bool:
@@ -81,7 +67,7 @@ class CommittedState:
                 self.extents.overlay(extent)
         elif self._follows(reply):
             # With this commit the file stopped being inline, so these extents are all that it has.
-            self.inline = None
+            self._keep_inline(None)
             self.extents.truncate(0)
             for extent in extents:
                 self.extents.overlay(extent)
@@ -114,13 +100,14 @@ class CommittedState:
         """A commit of this mount wrote ``patches`` (at their final offsets) into the inode. ``replaces``: into an empty
         one."""
         if replaces and self._follows(reply):
-            self.inline, self.is_own = b"", True
+            self._keep_inline(b"")
+            self.is_own = True
         if self._follows(reply) and self.inline is not None:
             data = bytearray(self.inline)
             for patch in patches:
                 data.extend(bytes(max(0, patch.offset_bytes - len(data))))
                 data[patch.offset_bytes : patch.offset_bytes + len(patch.data)] = patch.data
-            self.inline = bytes(data)
+            self._keep_inline(bytes(data))
         else:
             self.mixed = True
             self._changed_elsewhere()
@@ -140,7 +127,7 @@ class CommittedState:
             self.foreign_changes += inode.data_version != self.inode.data_version + 1
             self.forget()
             if inode.size_bytes == 0:
-                self.inline = b""
+                self._keep_inline(b"")
                 self.extents.truncate(0)
         self._adopt(inode)
         self.is_own = was_own or not self.inode.size_bytes
@@ -148,8 +135,14 @@ class CommittedState:
     def forget(self) -> None:
         """Invalidate the bytes; the attributes stay."""
         self.is_own = False
-        self.inline = None
+        self._keep_inline(None)
         self.extents.forget()
+
+    def _keep_inline(self, inline: bytes | None) -> None:
+        change_bytes = len(inline or b"") - len(self.inline or b"")
+        self.inline = inline
+        if change_bytes:
+            self._kept(change_bytes)
 
     def _changed_elsewhere(self) -> None:
         self.foreign_changes += 1
@@ -165,4 +158,4 @@ class CommittedState:
         if inode.version < self.inode.version:
             self.forget()
             return
-        self.inode = inode
+        self.inode, self.is_inline = inode, inode.storage == Storage.INLINE

@@ -180,9 +180,9 @@ class Committer:
         if not (self._backlog or self.truncation):
             return
 
-        async def attempt() -> None:
+        def attempt() -> Awaitable[None]:
             units = self._backlog.stored if is_stored else ()
-            await self._commit_backlog(units or self._backlog.units, for_fsync=for_fsync)
+            return self._commit_backlog(units or self._backlog.units, for_fsync=for_fsync)
 
         await self._until_current(attempt, lambda: self._backlog.units)
 
@@ -259,10 +259,10 @@ class Committer:
         view = memoryview(data).cast("B")
         units = [Unit([(start, view[start : start + size])]) for start in range(0, len(view), size)]
 
-        async def attempt() -> int:
+        def attempt() -> Awaitable[int]:
             if self._fits_inline(self._contents.inode.size_bytes + len(view)):
-                return await self._append_inline(view)
-            return await self._append_extents(units)
+                return self._append_inline(view)
+            return self._append_extents(units)
 
         return await self._until_current(attempt, lambda: units)
 
@@ -295,8 +295,9 @@ class Committer:
             # It was truncated away while being stored, or will be committed inline: wait only for its memory.
             if unit in self._in_flight and (not unit.parts or self._fits_inline(self._backlog.end_bytes)):
                 await self._in_flight[unit].wait()
-        self._backlog.drop([unit for unit in units if not unit.parts])
-        units = tuple(unit for unit in units if unit.parts)
+        if empty := [unit for unit in units if not unit.parts]:
+            self._backlog.drop(empty)
+            units = tuple(unit for unit in units if unit.parts)
         if self.truncation is not None and not (units and self._fits_inline(self._backlog.end_bytes)):
             self._contents.reshaped(
                 (await self._metadata.mutate(Op.SETATTR, self.truncation, Entry, self.session)).inode
@@ -343,12 +344,11 @@ class Committer:
         self.truncation = None
         self._backlog.drop(units)
 
-    @contextmanager
-    def _landing(self) -> Iterator[None]:
-        """Encloses the commit of an append."""
+    async def _land(self, commit: Awaitable[T]) -> T:
+        """The commit of an append."""
         self.may_have_landed = self.is_landing = True
         try:
-            yield
+            return await commit
         except (PosixError, LayoutConflict, StaleReceipt, ChunkNotReserved):
             self.may_have_landed = False
             raise
@@ -358,8 +358,7 @@ class Committer:
     async def _append_inline(self, view: memoryview) -> int:
         patches = (Patch(0, bytes(view)),)
         request = CommitInline(self._contents.inode.ino, patches, append=True)
-        with self._landing():
-            reply = await self._send(Op.COMMIT_INLINE, request)
+        reply = await self._land(self._send(Op.COMMIT_INLINE, request))
         self._contents.committed_inline(reply, (Patch(reply.offset_bytes, patches[0].data),))
         return reply.offset_bytes
 
@@ -412,8 +411,7 @@ class Committer:
         """Append units in one commit. It is rejected if the end of an inline file has changed; for other files the
         metadata service finds the end."""
         if (inlined := self._merger.as_inline(units, append=True)) is not None:
-            with self._landing():
-                return await self._link(CommitExtents(self._contents.inode.ino, (inlined,), (), append=True))
+            return await self._land(self._link(CommitExtents(self._contents.inode.ino, (inlined,), (), append=True)))
         fill, version = await self._fill()
         inode = self._contents.inode
         promote = self._contents.is_inline
@@ -432,8 +430,8 @@ class Committer:
             inline_version=version,
             durable=True,
         )
-        with self._noting_refusal(linked, are_cut_again=True), self._landing():
-            landed = await self._link(request)
+        with self._noting_refusal(linked, are_cut_again=True):
+            landed = await self._land(self._link(request))
         self._report(linked)
         return base if promote else landed
 
@@ -457,9 +455,9 @@ class Committer:
                 request, extents=left, inline_version=None if done else request.inline_version
             )
 
-    async def _send(self, op: Op, request: CommitInline | CommitExtents) -> Committed:
+    def _send(self, op: Op, request: CommitInline | CommitExtents) -> Awaitable[Committed]:
         request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)
-        return await self._metadata.mutate(op, request, Committed, self.session)
+        return self._metadata.mutate(op, request, Committed, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:
         """The inline bytes, as a unit that is linked below everything else when the file stops being inline, with their

@@ -23,6 +23,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.transport.runner import now
 
 DRAIN_S: Final = 4.0
 LIMIT_BYTES_MIN: Final = 4 * CHUNK_BYTES_DEFAULT  # two chunks are stored while two are written
@@ -43,16 +44,13 @@ class DirtyThrottle:
         self.limit_bytes = min(bytes_max, LIMIT_BYTES_MIN)
         self.used_bytes = 0  # of all files
         self.aside_bytes = 0
+        self._counted_bytes = 0  # the used ones that are not set aside
         self.drained_bytes = 0  # since the start
         self._streamed_bytes = 0  # of the used ones: they are stored
         self._recent_bytes = 0.0  # stored or drained; it decays with the time constant DRAIN_S
         self._recent_s = -math.inf  # when that was computed
         self._press = press
         self._waiters: list[_Waiter] = []
-
-    @property
-    def _counted_bytes(self) -> int:
-        return self.used_bytes - min(self.aside_bytes, self.bytes_max)
 
     @property
     def has_room(self) -> bool:
@@ -87,6 +85,7 @@ class DirtyThrottle:
         self.used_bytes += change_bytes
         self.aside_bytes += aside_bytes
         assert 0 <= self.aside_bytes <= self.used_bytes, (self.aside_bytes, self.used_bytes)
+        self._counted_bytes = self.used_bytes - min(self.aside_bytes, self.bytes_max)
         drained_bytes = -change_bytes if change_bytes < 0 else 0
         self.drained_bytes += drained_bytes
         self._streamed_bytes += streamed_bytes
@@ -97,7 +96,7 @@ class DirtyThrottle:
             self._wake(None)
 
     def _follow_rate(self, sent_bytes: int) -> None:
-        now_s = trio.current_time()
+        now_s = now()
         self._recent_bytes = self._recent_bytes * math.exp((self._recent_s - now_s) / DRAIN_S) + max(0, sent_bytes)
         self._recent_s = now_s
         self.limit_bytes = min(self.bytes_max, LIMIT_BYTES_MIN + int(self._recent_bytes) + self._streamed_bytes)

@@ -105,9 +105,9 @@ class ExtentMap:
 
     def forget(self) -> None:
         """Mark everything as unknown."""
-        self._count(-self._inline_bytes)
-        self._extents = RangeMap()
-        self._known = RangeMap()
+        if self._known:
+            self._count(-self._inline_bytes)
+            self._extents, self._known = RangeMap(), RangeMap()
 
     def _inline_in(self, start: int, end: int) -> int:
         if not self._inline_bytes:

@@ -65,9 +65,9 @@ class FileView:
 
     @property
     def _uncommitted_end_bytes(self) -> int:
-        if not (self.backlog.cost_bytes or self._appends.cost_bytes or self._hole.cost_bytes):
-            return self._dirty.end_bytes
-        return max(self._dirty.end_bytes, self.backlog.end_bytes, self._appends.end_bytes, self._hole.end_bytes)
+        taken_bytes = self.backlog.end_bytes if self.backlog.cost_bytes else 0
+        appended_bytes = self._appends.end_bytes if self._appends.cost_bytes else 0
+        return max(self._dirty.end_bytes, taken_bytes, appended_bytes, self._hole.end_bytes)
 
     @property
     def _cost_bytes(self) -> int:
@@ -95,7 +95,7 @@ class FileView:
         pieces: list[tuple[int, Buffer]] = []
         gaps = [(start, end)]
         for layer in (self._dirty, self.backlog, self._appends):
-            if layer:
+            if layer.cost_bytes:
                 above, gaps = gaps, []
                 for gap in above:
                     found: list[tuple[int, Buffer]] = [*layer.read(*gap)]

@@ -10,8 +10,7 @@ are treated differently:
   file's lock, no write to a shared file is kept.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import Self
 
 
 class KeptWrites:
@@ -36,11 +35,12 @@ class KeptWrites:
         """The first ``count`` are committed, or lost."""
         self._committed = max(self._committed, count)
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Encloses such a call, which has to commit kept bytes first."""
+    def paused(self) -> Self:
+        """A ``with`` block of this encloses such a call, which has to commit kept bytes first."""
+        return self
+
+    def __enter__(self) -> None:
         self.pauses += 1
-        try:
-            yield
-        finally:
-            self.pauses -= 1
+
+    def __exit__(self, *_: object) -> None:
+        self.pauses -= 1

@@ -28,6 +28,8 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Bell
 
 WRITE_BACK_MS: Final = 5_000  # written data is committed after this time at the latest
 
@@ -52,7 +54,7 @@ class WriteBack:
         self._left_waiting: set[FileData] = set()  # their commits wait for servers
         self._commits: trio.Nursery
         self._full: dict[FileData, None] = {}
-        self._aging = trio.Event()
+        self._aging = Bell()
         self._streaming = trio.Event()
         self._pressed = trio.Event()
         self._slots = trio.CapacityLimiter(FLUSHES_IN_FLIGHT_MAX)
@@ -60,8 +62,7 @@ class WriteBack:
     def wrote(self, file: FileData) -> None:
         """A program wrote to this file."""
         if file not in self._since:
-            self._since[file] = trio.current_time()
-            self._aging.set()
+            self._since[file] = now()
         if file.has_full_window:
             self._full[file] = None
             self._streaming.set()
@@ -102,11 +103,10 @@ class WriteBack:
 
     async def _age(self, nursery: trio.Nursery) -> None:
         while True:
-            self._aging = trio.Event()
             oldest = next((file for file in self._since if file not in self._busy), None)
             if oldest is None or len(self._busy) == FLUSHES_IN_FLIGHT_MAX:
-                await self._aging.wait()
-            elif (due := self._since[oldest] + _PERIOD_S) > trio.current_time():
+                await self._aging.wait(now() + _PERIOD_S)  # a file that becomes dirty is due no sooner
+            elif (due := self._since[oldest] + _PERIOD_S) > now():
                 await trio.sleep_until(due)
             else:
                 self._busy.add(oldest)
@@ -119,7 +119,7 @@ class WriteBack:
             log.debug("inode %d stays dirty", file.ino)
         finally:
             self._busy.discard(file)
-            self._aging.set()
+            self._aging.ring()
 
     async def _relieve(self) -> None:
         while True:
@@ -171,7 +171,7 @@ class WriteBack:
             # Bytes that are dirty now, new or left by a failure, are due after another period.
             self._since.pop(file, None)
             if file.is_dirty:
-                self._since[file] = trio.current_time()
+                self._since[file] = now()
 
     async def _commit_backlog(self, file: FileData, *, is_stored: bool = False) -> None:
         await self._commit(file, partial(file.commit_backlog, is_stored=is_stored))

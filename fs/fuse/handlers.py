@@ -7,7 +7,7 @@ reached pyfuse3 would end the mount. The requests that have no method here are i
 import errno
 import functools
 import mmap
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
@@ -103,7 +103,7 @@ class Operations(pyfuse3.Operations):
         self.begun = trio.Event()  # the kernel has sent INIT
         self.init_body = b""  # of that request
         self._kernel = kernel
-        self._ino, self._node = root.inode, root.node
+        self._ino, self._node = root.to_inode, root.node
         self._known = known
         self._mapped = mapped
         self._written = written
@@ -119,8 +119,9 @@ class Operations(pyfuse3.Operations):
 
     # --- packing -----------------------------------------------------------------------------------------------------
 
-    def _who(self, ctx: pyfuse3.RequestContext) -> Awaitable[Credentials]:
-        return self._credentials.of(ctx.pid, ctx.uid, ctx.gid)
+    async def _who(self, ctx: pyfuse3.RequestContext) -> Credentials:
+        caller = ctx.pid, ctx.uid, ctx.gid
+        return self._credentials.cached(*caller) or await self._credentials.of(*caller)
 
     def _add_reference(self, inode: Inode) -> None:
         """The kernel gets a reference to the inode with this reply."""

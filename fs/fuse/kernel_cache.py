@@ -29,6 +29,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
+from itertools import filterfalse
 from typing import Final
 
 import trio
@@ -39,6 +40,9 @@ from shoalfs.fs.base.thread_state import reads_of, state_of_own, states_of
 from shoalfs.fs.fuse import reads_in_progress
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
+from shoalfs.transport.rpc.threads import Threads
+from shoalfs.transport.runner import Parked, Timer, now, park, wake
+from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.kernel_cache")
 
@@ -89,15 +93,15 @@ class KernelCache:
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
-        self._threads = trio.CapacityLimiter(math.inf)  # counts them; their callers are bounded
+        self._threads = Threads(math.inf)  # counts them; their callers are bounded
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
         # would wait for the same page.
-        self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
-        self._dropping: dict[InodeId, trio.Event] = {}
+        self._stale: OrderedDict[InodeId, Signal] = OrderedDict()
+        self._dropping: dict[InodeId, Signal] = {}
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # those of them that a READ has held up for too long
         self._notified: set[InodeId] = set()  # those whose notification has begun
-        self._idle = trio.lowlevel.ParkingLot()
+        self._idle: Parked = {}
         self._reads: dict[InodeId, dict[Reading, None]] = {}  # READs in progress, by file, in order of arrival
         self._unneeded: dict[InodeId, None] = {}
         self._recalled: set[InodeId] = set()  # see :meth:`prune_again`
@@ -128,7 +132,7 @@ class KernelCache:
         if fd < 0:
             return
         with trio.move_on_after(_REFUSING_S) as timeout:
-            while self._threads.borrowed_tokens:
+            while self._threads.is_busy:
                 refuse_requests(fd)
                 await trio.sleep(0.01)
         if timeout.cancelled_caught:
@@ -152,8 +156,8 @@ class KernelCache:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""
         if ino not in self._stale:
             self._on_forgetting(ino)
-            self._stale[ino] = trio.Event()
-            self._idle.unpark()
+            self._stale[ino] = Signal()
+            wake(self._idle, 1)
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here. If the kernel reports no opens and closes, they
@@ -197,25 +201,26 @@ class KernelCache:
     async def _until_blocked(self, function: Callable[..., object], *arguments: object) -> bool:
         """Call the function in a thread. Returns whether it has ended."""
         started: list[int] = []
-        has_ended = False
 
         def call() -> None:
             started.append(threading.get_native_id())
             function(*arguments)
 
-        async def cancel_when_blocked(scope: trio.CancelScope) -> None:
-            polls = 0
-            while polls < _BLOCKED_POLLS:
-                await trio.sleep(_POLL_S)
-                polls = polls + 1 if started and self.state_of_own(started[0]).state in "D?" else 0
-            scope.cancel()
+        def look(polls: int) -> None:
+            nonlocal timer
+            polls = polls + 1 if started and self.state_of_own(started[0]).state in "D?" else 0
+            if polls == _BLOCKED_POLLS:
+                scope.cancel()
+            else:
+                timer = Timer(now() + _POLL_S, partial(look, polls))
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cancel_when_blocked, nursery.cancel_scope)
-            await self._in_thread(call)
-            has_ended = True
-            nursery.cancel_scope.cancel()
-        return has_ended
+        with trio.CancelScope() as scope:
+            timer = Timer(now() + _POLL_S, partial(look, 0))
+            try:
+                await self._in_thread(call)
+            finally:
+                timer.callback = None
+        return not scope.cancelled_caught
 
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
         """As :meth:`extend`, but waits for that page.
@@ -246,6 +251,8 @@ class KernelCache:
 
     async def wait_for_recalled_pages(self, inodes: Sequence[InodeId]) -> None:
         """As :meth:`wait_for_pages`, but returns after a second if a page stays locked."""
+        if not any(map(self.is_forgetting, inodes)):
+            return
         with trio.move_on_after(_PAGES_S):
             for ino in inodes:
                 await self.wait_for_pages(ino)
@@ -282,9 +289,9 @@ class KernelCache:
 
     async def _drop_stale(self) -> None:
         while True:
-            ino = next((ino for ino in self._stale if ino not in self._dropping), None)
+            ino = next(filterfalse(self._dropping.__contains__, self._stale), None)
             if ino is None:
-                await self._idle.park()
+                await park(self._idle)
                 continue
             self._dropping[ino] = dropped = self._stale.pop(ino)
             try:
@@ -331,7 +338,7 @@ class KernelCache:
     async def _in_thread(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a function that waits for pages in a thread, unless the mount has ended."""
         if self._fd >= 0:
-            await trio.to_thread.run_sync(function, *arguments, limiter=self._threads, abandon_on_cancel=True)
+            await self._threads.run(partial(function, *arguments))
         else:
             await trio.lowlevel.checkpoint()
 

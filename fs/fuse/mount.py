@@ -434,7 +434,7 @@ async def _answer_kernel(
             kernel.attach(descriptor, root.node)
         core.cache.shared.withdraw_all()  # they were offered under the cluster's numbers
         mount.handles.node_of = int if root == Root() else root.node  # the former is several times as fast
-        mount.handles.inode_of = root.inode
+        mount.handles.inode_of = root.to_inode
 
         async def begun() -> None:
             await operations.begun.wait()

@@ -51,7 +51,7 @@ class PromptOps:
         self._who = credentials.cached
         self._late = vfs.files.late.files  # changes have to wait for these
         self._pages = pages
-        self._ino = root.inode
+        self._ino = root.to_inode
         self._timed = timed
         self._handlers: dict[int, Callable[[RawRequest], bytes | None]] = {
             Opcode.OPENDIR: self._opendir,

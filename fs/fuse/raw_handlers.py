@@ -81,7 +81,7 @@ class NativeOps:
         self._ranges = ranges
         self._credentials = credentials
         self._pages = pages
-        self._ino = root.inode
+        self._ino = root.to_inode
         self._known = known
         self._timeouts = timeouts
         self._handlers: dict[int, Handler] = {

@@ -6,6 +6,7 @@ kernel resolves ``..`` of a root itself. That is a convenience; it does not prot
 """
 
 import errno
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -27,6 +28,11 @@ class Root:
     def inode(self, node: int) -> InodeId:
         """The inode for a number that the kernel uses."""
         return self.ino if node == _KERNEL_ROOT else InodeId(node)
+
+    @property
+    def to_inode(self) -> Callable[[int], InodeId]:
+        """:meth:`inode`, or something faster if there is nothing to translate."""
+        return InodeId if self.ino == _KERNEL_ROOT else self.inode
 
     def node(self, ino: InodeId) -> int:
         """The number that the kernel uses for an inode."""
