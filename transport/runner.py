@@ -47,7 +47,14 @@ _OF_CORE: Final = (
     "Runner.runq", "Deadlines.next_deadline", "TheIOManager._epoll", "CancelStatus.effectively_cancelled",
     "Task._abort_func", "Task._next_send_fn", "Task._cancel_status", "Task._attempt_delivery_of_any_pending_cancel",
 )  # fmt: skip
-require(f"trio {trio.__version__}", trio, *(f"_core._run.{name}" for name in _OF_CORE))
+
+
+def check_trio() -> None:
+    """Raises UserError."""
+    require(f"trio {trio.__version__}", trio, *(f"_core._run.{name}" for name in _OF_CORE))
+
+
+check_trio()
 _core: Final[Any] = trio._core._run
 _trio: Final = _core.GLOBAL_RUN_CONTEXT
 

@@ -201,6 +201,7 @@ class KernelCache:
     async def _until_blocked(self, function: Callable[..., object], *arguments: object) -> bool:
         """Call the function in a thread. Returns whether it has ended."""
         started: list[int] = []
+        timer: Timer
 
         def call() -> None:
             started.append(threading.get_native_id())

@@ -16,6 +16,9 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.miss_interface import Miss, ReaderLinks
 from shoalfs.mds.client.readers import FORGET_S, TIMEOUT_MS
+from shoalfs.transport.rpc.reactor import Trigger
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Bell
 
 _REVIEW_S: Final = 0.02
 _DIAL_S: Final = 2.0  # between two new connections: a handshake costs as much as hundreds of misses
@@ -35,13 +38,18 @@ class NativeMisses:
 
     async def run(self, root: InodeId) -> Never:
         wake, is_busy = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC), False
+        news = Bell()
+
+        def woken() -> None:
+            os.eventfd_read(wake)
+            news.ring()
+
         self._native.allow_misses(root, wake)
         try:
             async with trio.open_nursery() as nursery:
+                nursery.start_soon(Trigger(woken, wake).run)
                 while True:
-                    with trio.move_on_after(_REVIEW_S if is_busy else math.inf):
-                        await trio.lowlevel.wait_readable(wake)
-                        os.eventfd_read(wake)
+                    await news.wait(now() + _REVIEW_S if is_busy else math.inf)
                     if loaded := self._native.take_misses():
                         self._on_loaded(loaded)
                     if self._core.metadata.readers.are_readers_old():
