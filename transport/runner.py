@@ -62,6 +62,7 @@ _trio: Final = _core.GLOBAL_RUN_CONTEXT
 class _Round(threading.local):
     def __init__(self) -> None:
         self.is_open = False
+        self.stepped: Task | None = None  # runs in :func:`step`, and not in trio's loop
         self.woken: deque[Task] = deque()
         self.last: deque[Callable[[], None]] = deque()
 
@@ -89,8 +90,9 @@ def park(parked: Parked, deadline: float = inf) -> Generator[Any, Any, Literal[T
     task = _trio.task
     parked[task] = None
     timer = None if deadline == inf else Timer(deadline, partial(_time_out, parked, task))
+    abort = partial(_abort, parked, task)
     try:
-        if (outcome := (yield _core.WaitTaskRescheduled(partial(_abort, parked, task)))) is not None:
+        if (outcome := (yield abort if task is _round.stepped else _core.WaitTaskRescheduled(abort))) is not None:
             outcome.unwrap()
     finally:
         if timer is not None:
@@ -139,7 +141,7 @@ def run_round(event: Callable[..., T], *arguments: object) -> T:
         for _ in range(PASSES_MAX):
             if woken:
                 for _ in range(len(woken)):
-                    _step(woken.popleft())
+                    step(woken.popleft())
             elif last:
                 last.popleft()()
             else:
@@ -156,7 +158,7 @@ def run_round(event: Callable[..., T], *arguments: object) -> T:
 def resume_woken() -> None:
     """For the event of a round, between two parts that should take effect in their order."""
     for _ in range(len(woken := _round.woken)):
-        _step(woken.popleft())
+        step(woken.popleft())
 
 
 def call_last(callback: Callable[[], None]) -> bool:
@@ -168,10 +170,11 @@ def call_last(callback: Callable[[], None]) -> bool:
 
 
 @enable_ki_protection
-def _step(task: Any) -> None:
-    """Run ``task`` until it waits or ends, as trio's loop would."""
+def step(task: Any) -> None:
+    """Run a task that was taken out of its ``Parked`` until it waits or ends, as trio's loop would."""
     assert task._next_send_fn is None, f"{task} is resumed twice"
     host, _trio.task, task._abort_func = _trio.task, task, None
+    outer, _round.stepped = _round.stepped, task
     try:
         awaited = task.context.run(task.coro.send, None)
     except StopIteration as stop:
@@ -182,11 +185,11 @@ def _step(task: Any) -> None:
         if awaited is _core.CancelShieldedCheckpoint:
             _trio.runner.reschedule(task)
         else:
-            task._abort_func = awaited.abort_func
+            task._abort_func = awaited if type(awaited) is partial else awaited.abort_func
             if task._cancel_status.effectively_cancelled:
                 task._attempt_delivery_of_any_pending_cancel()
     finally:
-        _trio.task = host
+        _trio.task, _round.stepped = host, outer
 
 
 # --- beginning -------------------------------------------------------------------------------------------------------
@@ -200,12 +203,7 @@ def start_now(nursery: trio.Nursery, function: Callable[..., Awaitable[object]],
     task._next_send_fn = None
     if (idle := _idle.get(None)) is not None:
         idle.runnable.discard(task)
-    _step(task)
-
-
-def resume_now(idle: Parked) -> None:
-    """A round that begins with the newest of these standing tasks, whose memory is in the processor's cache."""
-    run_round(_step, idle.popitem()[0])
+    step(task)
 
 
 class Workers:
@@ -223,7 +221,7 @@ class Workers:
         running: list[trio.CancelScope] = []
         self._next.append((request, running))
         if self._idle:
-            _step(self._idle.popitem()[0])
+            step(self._idle.popitem()[0])
         else:
             self._context.copy().run(start_now, self._nursery, self._work)
         return running[0] if running else None

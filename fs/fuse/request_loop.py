@@ -18,7 +18,7 @@ import trio
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
 from shoalfs.transport.rpc import reactor
-from shoalfs.transport.runner import IdleTrio, Parked, let_trio_turn, park, resume_now, start_now, wake
+from shoalfs.transport.runner import IdleTrio, Parked, let_trio_turn, park, run_round, start_now, step, wake
 from shoalfs.transport.waiting import sleep
 
 _WORKERS_MAX: Final = 4096  # requests in progress; in an outage all wait, and others must pass them
@@ -96,7 +96,7 @@ class RequestLoop:
             if outcome != _WAITING:
                 break
             if self._idle:
-                resume_now(self._idle)
+                run_round(step, self._idle.popitem()[0])  # the newest: its memory is in the processor's cache
             elif self._workers < _WORKERS_MAX and not self.ended.is_set():
                 self._begin_request(nursery)
             else:
@@ -111,7 +111,7 @@ class RequestLoop:
             self._workers += 1
             start_now(nursery, self._run_worker, nursery, until_received)
         if self._idle:  # unless the session has ended
-            resume_now(self._idle)
+            run_round(step, self._idle.popitem()[0])
         until_received.shield = False
 
     async def _run_worker(self, nursery: trio.Nursery, scope: trio.CancelScope) -> None:

@@ -126,6 +126,7 @@ class Responder:
                 self._room.give_back(asked.payload.nbytes)
             if result is not None and self._connection.ended is None:
                 self._driver.send(self._frame_of(asked, result), True)
+            del result  # an error refers to this frame, and would keep all that the handler had until a collection
 
     async def _serve_notifications(self) -> None:
         queue = self._notifications

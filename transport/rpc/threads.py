@@ -46,10 +46,11 @@ class Threads:
         try:
             while job.result is None:
                 await park(job.caller)
+            result: T = job.result.unwrap()
+            return result
         finally:
             self._queued.pop(job, None)
-        result: T = job.result.unwrap()
-        return result
+            del job  # an error refers to this frame
 
     def abandon(self, error: Exception) -> None:
         """Raise ``error`` in all callers. Calls that have begun go on."""

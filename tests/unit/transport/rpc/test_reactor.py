@@ -1,8 +1,10 @@
 """Native code moves the bytes of sockets, against a peer that may be slow, wrong or gone; and trio gets its turns."""
 
+import gc
 import os
 import random
 import socket
+import weakref
 from collections import Counter
 from pathlib import Path
 
@@ -244,3 +246,21 @@ async def test_the_error_of_a_trigger_reaches_its_task_also_if_that_is_cancelled
     with pytest.raises(KeyError), trio.CancelScope() as scope:
         await Trigger(fail, fd).run()
     os.close(fd)
+
+
+async def test_a_handler_that_fails_keeps_nothing_until_a_collection(nursery, tmp_path_factory):
+    place, kept = Place(Carriers.standard(), f"unix:{tmp_path_factory.mktemp('u')}/s", nursery), weakref.WeakSet()
+
+    async def fail(*_):
+        kept.add(_local := Turns())
+        raise DeadlineExceeded
+
+    (server := await place.start()).service.replace(ECHO, fail)
+    gc.disable()
+    try:
+        async with place.network() as network:
+            with pytest.raises(DeadlineExceeded):
+                await network.call(server.address, ECHO, Number(1))
+            assert not kept
+    finally:
+        gc.enable()
