@@ -42,6 +42,7 @@ READER_NODES: Final = Feature("reader-nodes", 12)
 CHANGE_LOG: Final = Feature("change-log", 13)
 CHANGE_TIMES: Final = Feature("change-times", 13)
 LIMITS: Final = Feature("limits", 13)
+CREATE_SIZES: Final = Feature("create-sizes", 13)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -61,6 +62,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     CHANGE_LOG,
     CHANGE_TIMES,
     LIMITS,
+    CREATE_SIZES,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -15,8 +15,8 @@ Steps of a commit, and what remains if this client dies before the next step:
 4. Release the bytes. *Nothing is left to do.*
 
 A file that was created locally, and that the metadata service does not know yet, is sent together with its content,
-many files in one request (`fs/pending/closed_files.py`). :meth:`Committer.whole` returns that content, and step 3 is
-``CREATE``. *Remains before it: the chunks, as after 1, and no file.*
+many files in one request (`fs/pending/closed_files.py`). Step 3 is then ``CREATE``.
+*Remains before it: the chunks, as after 1, and no file.*
 
 A small append, or a small synced write at the end of the file, skips steps 1 and 2: its commit has the bytes
 (`fs/data/merging/tail.py`).
@@ -36,7 +36,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 import trio
@@ -55,12 +55,13 @@ from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import (
     Backlog,
-    Held,
+    ClosedBytes,
     Unit,
     commits_of,
     fit_in_create,
     give_up_refused,
     patches_of,
+    receipts_of,
 )
 from shoalfs.fs.data.reservation import Reservation
 from shoalfs.mds.messages import (
@@ -72,14 +73,12 @@ from shoalfs.mds.messages import (
     Inode,
     Op,
     Patch,
-    Receipt,
     SetAttr,
 )
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
 
 T = TypeVar("T")
-StoreMany = Callable[[Sequence[Write]], Awaitable[Sequence[Stored | ShoalError]]]
 
 
 @dataclass(slots=True)
@@ -149,11 +148,11 @@ class Committer:
         self._reservation.stored(inode.pool)
         return stored
 
-    async def store_whole(self, whole: "WholeFile", *, is_stale: bool) -> None:
+    async def store_closed(self, closed: ClosedBytes, *, is_stale: bool) -> None:
         """Store what is missing of it. ``is_stale``: the leader has refused its chunks."""
         if is_stale:
-            await self._give_up_refused(whole.units)
-        await self._store_all([*whole.units])
+            await self._give_up_refused(closed.units)
+        await self._store_all([*closed.units])
 
     async def _give_up_refused(self, units: Iterable[Unit]) -> None:
         give_up_refused(units, {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets})
@@ -199,57 +198,40 @@ class Committer:
         request = CommitExtents(self._contents.inode.ino, (), (), size_bytes=size_bytes)
         self._contents.lengthened(await self._until_current(partial(self._send, Op.COMMIT_EXTENTS, request), tuple))
 
-    def whole(self) -> "WholeFile | None":
-        """The whole content of a file without any commit, if the request that creates the file can contain it."""
-        inode = self._contents.inode
+    def whole(self, closed: ClosedBytes) -> ClosedBytes:
+        """``closed`` has the backlog of a new file. Marks it as whole, if the file's CREATE can carry it."""
+        inode, units = self._contents.inode, closed.units
         if self._contents.inline != b"" or inode.data_version != 1 or inode.size_bytes:
-            return None
-        units = self._backlog.units
+            return closed
+        if closed.hole_end_bytes and not self._metadata.room.takes_sizes:
+            return closed
         if not self._fits_inline(self._backlog.end_bytes):
             fits = all(unit.parts for unit in units) and fit_in_create([part for unit in units for part in unit.parts])
-            return WholeFile(self, units) if fits else None
+            return closed._replace(is_whole=fits)
         if self._in_flight:
-            return None
+            return closed
         data = bytearray(self._backlog.end_bytes)
         for offset, view in self._backlog.read(0, len(data)):
             data[offset : offset + len(view)] = view
-        return WholeFile(self, units, bytes(data))
+        return closed._replace(is_whole=True, data=bytes(data))
 
-    @staticmethod
-    async def store_wholes(wholes: Sequence["WholeFile"], store_many: StoreMany) -> None:
-        """As :meth:`store` for all units of several files, with one call of ``store_many``, and one attempt."""
-        units = [(whole.committer, unit) for whole in wholes for unit in whole.units]
-        while busy := [one._in_flight[unit] for one, unit in units if unit in one._in_flight]:
-            await busy[0].wait()
-        units = [(one, unit) for one, unit in units if unit.stored is None or not unit.stored.is_durable]
-        landed = trio.Event()
-        for one, unit in units:
-            one._in_flight[unit] = landed
-        try:
-            if units:
-                await _sync(units[0][0]._writer, [unit for _, unit in units])
-            missing = [(one, unit) for one, unit in units if unit.stored is None]
-            writes = [Write(one._contents.inode, unit.offset_bytes, unit.payload) for one, unit in missing]
-            results = await store_many(writes)
-        finally:
-            for one, unit in units:
-                del one._in_flight[unit]
-            landed.set()
-        for (_, unit), result in zip(missing, results, strict=True):
-            if isinstance(result, Stored):
-                unit.stored = result
+    async def wait_streamed(self, units: Iterable[Unit]) -> None:
+        """Wait for those that are being stored in the background."""
+        for unit in units:
+            while (landed := self._in_flight.get(unit)) is not None:
+                await landed.wait()
 
-    def committed_whole(self, whole: "WholeFile", created: Inode) -> None:
+    def committed_whole(self, closed: ClosedBytes, created: Inode) -> None:
         """The file was created with this content."""
         reply = Committed(created, 0, previous_data_version=1)
-        if whole.data is None:
-            self._contents.committed_extents(reply, _extents(whole.units))
-            self._report(whole.units)
-        elif whole.data:
-            self._contents.committed_inline(reply, (Patch(0, whole.data),))
+        if closed.data is None:
+            self._contents.committed_extents(reply, closed.held().extents)
+            self._report(closed.units)
+        elif closed.data or closed.hole_end_bytes:
+            self._contents.committed_inline(reply, (Patch(0, closed.data),))
         else:
             self._contents.learn(created)
-        self._backlog.drop(whole.units)  # bytes taken since then are newer, and stay
+        self._backlog.drop(closed.units)  # bytes taken since then are newer, and stay
 
     async def append(self, data: Buffer) -> int:
         """Append ``data`` to the file in a commit of its own, and return its offset. Raises ShoalError. Failed or
@@ -372,7 +354,7 @@ class Committer:
         refusal = await self._store_in_order(units)
         if refusal is not None:
             # Bytes written before are still committed, so that the file is short and not empty.
-            await _sync(self._writer, units)
+            await sync_units(self._writer, units)
             units = tuple(takewhile(lambda unit: unit.stored is not None and unit.stored.is_durable, units))
         batches = list(commits_of(units))
         for index, batch in enumerate(batches):
@@ -381,7 +363,7 @@ class Committer:
             request = CommitExtents(
                 self._contents.inode.ino,
                 tuple(extents),
-                _receipts(linked),
+                receipts_of(linked),
                 inline_version=version if index == 0 else None,
                 durable=True,
             )
@@ -425,7 +407,7 @@ class Committer:
         request = CommitExtents(
             inode.ino,
             tuple(extents),
-            _receipts(linked),
+            receipts_of(linked),
             append=not promote,
             inline_version=version,
             durable=True,
@@ -483,7 +465,7 @@ class Committer:
 
         others = [partial(store, unit) for unit in units if unit.stored is None and unit not in self._in_flight]
         await all_of([store_begun, *others] if begun else others)
-        await _sync(self._writer, units)
+        await sync_units(self._writer, units)
         if lost := [partial(store, unit) for unit in units if unit.stored is None]:
             await all_of(lost)
 
@@ -493,7 +475,7 @@ class Committer:
                 self._writer.committed(unit.stored)
 
 
-async def _sync(writer: ChunkWriter, units: Iterable[Unit]) -> None:
+async def sync_units(writer: ChunkWriter, units: Iterable[Unit]) -> None:
     """Sync those that were stored without. One that does not reach enough disks is no longer stored."""
     volatile = {unit: unit.stored for unit in units if unit.stored is not None and not unit.stored.is_durable}
     if volatile:
@@ -512,28 +494,3 @@ def divide(extents: Sequence[Extent], reply: Committed) -> tuple[tuple[Extent, .
         done = (*done, first.part(first.offset_bytes, at))
         left = (first.part(at, first.end_bytes), *left[1:])
     return done, left
-
-
-class WholeFile(NamedTuple):
-    """The content of a new file: the units that were written, and all their bytes if these fit into the inode."""
-
-    committer: Committer
-    units: tuple[Unit, ...]
-    data: bytes | None = None
-
-    @property
-    def is_stored(self) -> bool:
-        return all(unit.stored is not None and unit.stored.is_durable for unit in self.units)
-
-    def linked(self) -> Held:
-        """What to send with a file whose units are stored."""
-        return Held(b"", _extents(self.units), _receipts(self.units))
-
-
-def _extents(units: Iterable[Unit]) -> tuple[Extent, ...]:
-    return tuple(extent for unit in units for extent in unit.extents())
-
-
-def _receipts(units: Iterable[Unit]) -> tuple[Receipt, ...]:
-    """Only durable ones: the leader counts any receipt of a CREATE."""
-    return tuple(receipt for unit in units if unit.stored for receipt in unit.stored.receipts if receipt.durable)

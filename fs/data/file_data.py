@@ -34,7 +34,7 @@ from shoalfs.fs.data.appends import APPENDED_BYTES_MAX
 from shoalfs.fs.data.commit_lock import CommitLock, Fault, HeldUp, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.committed_reads import CommittedReads
 from shoalfs.fs.data.committed_state import CommittedState
-from shoalfs.fs.data.committer import Committer, WholeFile
+from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
@@ -119,7 +119,7 @@ class FileData(FileView):
         )
         super().__init__(contents, backlog, committer)
         self.opener = self._committer.opener
-        self.whole = self._committer.whole  # of what :meth:`begin_close` has just taken of a new file
+        self.wait_streamed = committer.wait_streamed
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
@@ -262,10 +262,11 @@ class FileData(FileView):
         sent_bytes = max(committed_bytes, self.backlog.end_bytes, self._hole.taken_bytes or 0)
         if not sent_bytes <= size_bytes <= FILE_SIZE_BYTES_MAX:
             return False
-        self._resize(size_bytes, time.time_ns())
+        self.resize(size_bytes, time.time_ns())
         return True
 
-    def _resize(self, size_bytes: int, at_ns: int) -> None:
+    def resize(self, size_bytes: int, at_ns: int) -> None:
+        """As :meth:`fill`, for a size that is accepted."""
         try:
             self._dirty.truncate(size_bytes)
             self._hole.set(size_bytes)
@@ -396,6 +397,8 @@ class FileData(FileView):
                 self._put(0, self._appends.take(), self._written_ns, is_given=True)
             if is_new and (self._written_ns or not self.size_bytes):
                 self._services.metadata.keep_times(self.inode)  # or files would be ordered by their commits
+            if is_new and self._closes and self._dirty:
+                self._take_back()
             if self._dirty:
                 self._take(self._dirty.take_all)
         except PosixError:
@@ -404,22 +407,44 @@ class FileData(FileView):
             self._lock.acquire_nowait()
         self._closes += 1
         hole_bytes = self._take_hole()
-        return ClosedBytes(self.backlog.units, self._appends.added_bytes, self.kept.count, self._cost_bytes, hole_bytes)
+        closed = ClosedBytes(
+            self.backlog.units, self._appends.added_bytes, self.kept.count, self._cost_bytes, hole_bytes
+        )
+        return self._committer.whole(closed) if is_new else closed
+
+    def _take_back(self) -> None:
+        """Make the backlog dirty again, below the newer bytes, so that a commit has each byte once and in order."""
+        dirty = DirtyRanges(self._contents.inode.chunk_bytes)
+        for offset_bytes, data in self.in_memory(0, self.size_bytes)[0]:
+            dirty.write(offset_bytes, data, is_given=True)
+        self._dirty = dirty
+        self.backlog.clear()
+
+    def resume_close(self, closed: ClosedBytes) -> None:
+        """Go on as if :meth:`begin_close` had returned this for a new file, which had no FileData then."""
+        self.refresh(self._contents.inode, b"")
+        self._lock.acquire_nowait()
+        self._closes = 1
+        for unit in closed.units:
+            self.backlog.add(unit)
+        self._wrote(0)
 
     def end_close(self) -> None:
         self._closes -= 1
         if not self._closes:
             self._lock.release()
 
-    async def store_whole(self, whole: WholeFile, *, is_stale: bool) -> None:
-        """As :meth:`Committer.store_whole`, for a close."""
+    async def store_closed(self, closed: ClosedBytes, *, is_stale: bool) -> None:
+        """As :meth:`Committer.store_closed`."""
         async with self._exclusive(is_of_close=True):
-            await self._committer.store_whole(whole, is_stale=is_stale)
+            await self._committer.store_closed(closed, is_stale=is_stale)
 
-    def created_whole(self, whole: WholeFile, inode: Inode) -> None:
+    def created_whole(self, closed: ClosedBytes, inode: Inode) -> None:
         """The file was created with this content."""
         try:
-            self._committer.committed_whole(whole, inode)
+            self._committer.committed_whole(closed, inode)
+            if closed.hole_end_bytes is not None:
+                self._hole.committed(closed.hole_end_bytes)
             self.recharge()
         except Exception as error:
             self.break_off(error)

@@ -1,16 +1,16 @@
 """FileTable: creates the parts that store and read the bytes of one mount, and keeps the data of its files.
 
 There is one FileData per inode as long as anything of it is worth keeping: dirty bytes or cached extents. So a file
-that is opened again finds what its last close left. New files get theirs when they are first used
-(`fs/data/plain_files.py`, `fs/data/written_files.py`).
+that is opened again finds what its last close left. Most files of an ingest are never opened again, and a FileData
+would cost more than storing them. So those that were closed in the native extension get theirs at their first use.
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, cast
 
 import trio
 
@@ -18,19 +18,20 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX, MIB
 from shoalfs.fs.base.gather import settle_all
-from shoalfs.fs.base.interfaces import Chunks, Metadata
+from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
-from shoalfs.fs.chunks.chunk_writer import ChunkWriter
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.refused_chunks import Discards
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.chunks.slow_targets import SlowTargets
+from shoalfs.fs.data.committer import sync_units
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.compactor import Compactor
-from shoalfs.fs.data.plain_files import PlainFiles
+from shoalfs.fs.data.pending_writes import ClosedBytes, Unit
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.fs.data.reservation import Reservation
 from shoalfs.fs.data.writeback import WriteBack
@@ -80,7 +81,7 @@ class FileTable:
         written = self._cache if has_page_cache else None
         self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, engine)
         natively, puts = engine.has_threads, budget.puts
-        writer = ChunkWriter(
+        self.writer = writer = ChunkWriter(
             metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively, puts_max=puts
         )
         self._write_back = WriteBack(budget.dirty_bytes, writer)
@@ -103,11 +104,12 @@ class FileTable:
             watch_tail=self._merger.watch_tail,
             discard=self._discards.add,
         )
-        self._services.reader.limit_gets(budget.gets)
-        self.writer = self._services.writer
+        self.reader.limit_gets(budget.gets)
         self.slow_targets = SlowTargets(metadata, [self.writer.take_done, engine.take_done])
-        self.plain = PlainFiles(self._services, self.written, self.file, files_max)
-        self.tables = (self._files.keys(), self.plain.dirty.keys())  # see `Known` in fs/native/miss_interface.py
+        self.peek = self._files.get  # as :meth:`find`, but it makes no FileData
+        # Closed, pending files without a FileData: each as it was empty, but with the times that it will keep.
+        self.unopened: dict[InodeId, tuple[Inode, ClosedBytes]] = {}
+        self.tables = (self._files.keys(), self.unopened.keys())  # see `Known` in fs/native/miss_interface.py
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:
@@ -122,7 +124,6 @@ class FileTable:
         """Drop the read cache, and what is cached of the bytes of files that have nothing uncommitted."""
         self._cache.clear()
         self.written.clear()
-        self.plain.created.clear()
         for file in self._files.values():
             if not file.is_dirty:
                 file.forget()
@@ -141,8 +142,17 @@ class FileTable:
         ``refresh``."""
         file = self._files.get(inode.ino)
         if file is None:
-            file = self._make(self._services, self.plain.first_inode(inode))
-            self.plain.restore(file)
+            if (closed := self.unopened.pop(inode.ino, None)) is not None:
+                self.budget.charge(-closed[1].size_bytes)
+                file = self._make(self._services, closed[0])
+                file.resume_close(closed[1])
+            elif (created := self.written.chunks.get(inode.ino)) is not None:
+                file = self._make(self._services, created[0])
+                file.created_with(created[1])
+                if (data := self.written.get(created[0])) is not None:
+                    self.writer.cache(created[1], data)
+            else:
+                file = self._make(self._services, inode)
             file.refresh(inode, self.written.get(inode))
             self.written.drop(inode.ino)
         self._keep(file)
@@ -150,17 +160,45 @@ class FileTable:
 
     def find(self, ino: InodeId) -> FileData | None:
         """The data of this file if it is kept, open or not. It always is if the file has uncommitted bytes."""
-        plain = self.plain.dirty.get(ino)
-        return self._files.get(ino) if plain is None else self.file(plain.inode)
+        closed = self.unopened.get(ino)
+        return self._files.get(ino) if closed is None else self.file(closed[0])
 
-    def keep_date(self, ino: InodeId) -> None:
-        """The file keeps its times through its commit, as if a program had seen them. A plain file always does."""
-        if (file := self._files.get(ino)) is not None:
-            file.shown()
+    def add_unopened(self, inode: Inode, data: bytes) -> ClosedBytes:
+        """A new file was closed with these bytes, which fit into one chunk."""
+        inline = data if len(data) <= inode.inline_bytes_max else None
+        closed = ClosedBytes((Unit(((0, data),)),), 0, 1, len(data), None, True, inline)
+        self.unopened[inode.ino] = inode, closed
+        self.budget.charge(len(data))
+        return closed
+
+    def created_unopened(self, inode: Inode) -> None:
+        """The leader has such a file, with these attributes."""
+        (unit,) = self.unopened.pop(inode.ino)[1].units
+        self.budget.charge(-unit.payload_bytes)
+        self.counters["plain_files"] += 1
+        if unit.stored is not None:
+            self.writer.committed(unit.stored)
+        if inode.nlink:
+            self.written.add(inode, cast("bytes", unit.payload[0].obj), unit.stored)
+
+    async def store_closed(self, closes: Mapping[InodeId, ClosedBytes]) -> None:
+        """Store the chunks of new files together, with one attempt. Each says afterwards whether it is stored."""
+        writes: dict[Unit, Write] = {}
+        for ino, closed in closes.items():
+            if (file := self._files.get(ino)) is not None:
+                await file.wait_streamed(closed.units)
+                writes |= {unit: Write(file.committed_inode, unit.offset_bytes, unit.payload) for unit in closed.units}
+            elif ino in self.unopened:
+                writes[closed.units[0]] = Write(self.unopened[ino][0], 0, closed.units[0].payload, False)
+        await sync_units(self.writer, writes)
+        missing = [unit for unit in writes if unit.stored is None]
+        for unit, result in zip(missing, await self.writer.store_many([writes[unit] for unit in missing]), strict=True):
+            if isinstance(result, Stored):
+                unit.stored = result
 
     def kept_among(self, inos: Sequence[InodeId]) -> set[InodeId]:
         """Those that :meth:`find` finds."""
-        return self._files.keys() & inos | self.plain.dirty.keys() & inos
+        return self._files.keys() & inos | self.unopened.keys() & inos
 
     async def sync(self, inode: Inode) -> None:
         """Make durable what this mount wrote to the file, open or closed. Raises ShoalError."""
@@ -171,7 +209,6 @@ class FileTable:
     def removed(self, ino: InodeId) -> None:
         """The file has lost its last name and is not open: nothing of it is needed any more."""
         self.written.drop(ino)
-        self.plain.created.pop(ino, None)
         file = self._files.pop(ino, None)
         if file is not None:
             for extent in file.known_extents:
@@ -212,26 +249,24 @@ class FileTable:
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
         """Commit all dirty bytes, once (syncfs, unmount); ``durable``: as in :meth:`FileData.flush`. Returns the
         errors of the files that failed."""
-        self.plain.restore_dirty()
         return await _flush_each(
-            [file for file in self._files.values() if (file.needs_fsync if durable else file.is_dirty)],
+            [file for file in self._all() if (file.needs_fsync if durable else file.is_dirty)],
             durable=durable,
         )
 
     @property
     def unsynced_files(self) -> int:
         """The number of files with writes that may not be on disk."""
-        return len(self.plain.dirty) + sum(file.needs_fsync for file in self._files.values())
+        return len(self.unopened) + sum(file.needs_fsync for file in self._files.values())
 
     def is_dirty(self, ino: InodeId) -> bool:
         """Whether this mount has uncommitted bytes of the file."""
         file = self._files.get(ino)
-        return ino in self.plain.dirty if file is None else file.is_dirty
+        return ino in self.unopened if file is None else file.is_dirty
 
     async def commit_kept(self) -> list[tuple[FileData, ShoalError]]:
         """Commit all bytes whose writes have returned, once. Returns the files that still have some, with the error."""
-        self.plain.restore_dirty()
-        files = [file for file in self._files.values() if file.kept]
+        files = [file for file in self._all() if file.kept]
         results = await settle_all([partial(file.flush, durable=False) for file in files], FLUSHES_IN_FLIGHT_MAX)
         return [(file, error) for file, error in zip(files, results, strict=True) if error is not None and file.kept]
 
@@ -250,9 +285,13 @@ class FileTable:
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: uncommitted bytes can never be committed."""
         self.written.clear()
-        self.plain.restore_dirty()
-        for file in self._files.values():
+        for file in self._all():
             file.lose(error)
+
+    def _all(self) -> Iterable[FileData]:
+        for ino in list(self.unopened):
+            self.find(ino)
+        return self._files.values()
 
     def _wrote(self, file: FileData) -> None:
         self._keep(file)

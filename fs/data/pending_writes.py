@@ -29,6 +29,7 @@ class Held(NamedTuple):
     data: bytes = b""
     extents: tuple[Extent, ...] = ()
     receipts: tuple[Receipt, ...] = ()
+    size_bytes: int | None = None  # if it ends with a hole
 
 
 NOTHING: Final = Held()
@@ -102,6 +103,24 @@ class ClosedBytes(NamedTuple):
     writes: int
     size_bytes: int
     hole_end_bytes: int | None = None  # the size of the file, if these bytes do not reach it
+    is_whole: bool = False  # the file is new, and the request that creates it can carry all of this
+    data: bytes | None = None  # then its bytes, if they fit into the inode
+
+    @property
+    def is_stored(self) -> bool:
+        return all(unit.stored is not None and unit.stored.is_durable for unit in self.units)
+
+    def held(self) -> Held:
+        """What to send with a whole file. It needs no chunk, or they are stored."""
+        if self.data is not None:
+            return Held(self.data, size_bytes=self.hole_end_bytes or None)
+        extents = tuple([extent for unit in self.units for extent in unit.extents()])
+        return Held(b"", extents, receipts_of(self.units), self.hole_end_bytes)
+
+
+def receipts_of(units: Iterable[Unit]) -> tuple[Receipt, ...]:
+    """Only durable ones: the leader counts any receipt of a CREATE."""
+    return tuple([receipt for unit in units if unit.stored for receipt in unit.stored.receipts if receipt.durable])
 
 
 def give_up_refused(units: Iterable[Unit], epochs: Mapping[TargetId, int]) -> None:

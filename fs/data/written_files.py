@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.interfaces import Stored
 from shoalfs.mds.messages import Inode
 
 
@@ -19,6 +20,7 @@ class WrittenFiles:
         self._bytes_max = bytes_max
         self._kept = kept
         self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # with their data versions
+        self.chunks: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # of new files; they outlast the bytes
         self._bytes = 0
         self._unshared: set[InodeId] = set()  # of those, for :meth:`take_unshared`
         self._shared: dict[InodeId, Callable[[InodeId], None]] = {}  # of those
@@ -26,13 +28,17 @@ class WrittenFiles:
     def __contains__(self, ino: InodeId) -> bool:
         return ino in self._files
 
-    def add(self, inode: Inode, data: bytes) -> None:
-        """All bytes of a new file."""
+    def add(self, inode: Inode, data: bytes, stored: Stored | None = None) -> None:
+        """All bytes of a new file, and the chunk that has them."""
+        if stored is not None:
+            self.chunks[inode.ino] = inode, stored
+            if len(self.chunks) > self._files_max:
+                self.chunks.popitem(last=False)
         self._files[inode.ino] = inode.data_version, data
         self._unshared.add(inode.ino)
         self._count(len(data))
         while len(self._files) > self._files_max or self._bytes > self._bytes_max:
-            self.drop(next(iter(self._files)))
+            self._drop_bytes(next(iter(self._files)))
 
     def get(self, inode: Inode) -> bytes | None:
         """None if they are not here, or the file has changed."""
@@ -57,6 +63,11 @@ class WrittenFiles:
         return sorted(found)
 
     def drop(self, ino: InodeId) -> None:
+        self.chunks.pop(ino, None)
+        if ino in self._files:
+            self._drop_bytes(ino)
+
+    def _drop_bytes(self, ino: InodeId) -> None:
         if (found := self._files.pop(ino, None)) is not None:
             self._count(-len(found[1]))
             self._unshared.discard(ino)
@@ -64,6 +75,7 @@ class WrittenFiles:
                 self._shared.pop(ino)(ino)
 
     def clear(self) -> None:
+        self.chunks.clear()
         for ino in list(self._files):
             self.drop(ino)
 

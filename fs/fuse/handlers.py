@@ -195,6 +195,8 @@ class Operations(pyfuse3.Operations):
             return self._absent(parent, name)
         self._add_reference(inode)
         attributes = self._pack_entry(ctx, parent, name, inode)
+        if inode.is_dir and self._kernel.keeps_names:  # a mkdir looks even a cached name up, as in os.makedirs()
+            self._vfs.repeats.name(self._ino(parent), name, inode)
         if (expiring := self._vfs.replies.names).timeout_s:
             left_s = self._vfs.attributes.name_left_s(self._ino(parent), name, inode.ino)
             attributes.entry_timeout = expiring.grant(ctx.pid, self._ino(parent), [name], left_s)

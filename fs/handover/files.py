@@ -89,7 +89,7 @@ class KeptFile(FileData):
             if entry.offset_bytes == TRUNCATED:
                 super()._truncate_later(entry.written_ns)
             elif entry.offset_bytes <= RESIZED:
-                self._resize(RESIZED - entry.offset_bytes, entry.written_ns)
+                self.resize(RESIZED - entry.offset_bytes, entry.written_ns)
             elif data:
                 self._put(entry.offset_bytes, data, entry.written_ns)
         self.recharge()

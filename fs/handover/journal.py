@@ -131,19 +131,19 @@ class Journal:
         lengths = (entry.length_bytes for entries in self._entries.values() for _, entry in entries.values())
         return sum(max(one, self._entry_bytes_min) for one in lengths) <= self.size_bytes // 8
 
-    def add_accepted(self, ino: InodeId, data: bytes, written_ns: int, dated_ns: int | None = None) -> None:
+    def add_accepted(self, data: bytes, written: Entry, *later: Entry) -> None:
         """The first bytes of a file, which the native extension has accepted. They cannot be refused, so the memfd may
-        grow by what the extension can hold. ``dated_ns``: the mtime that was set since. Raises OSError."""
+        grow by what the extension can hold. ``later``: entries without bytes. Raises OSError."""
         spacing_bytes = self._entry_bytes_min
         size_bytes = max(len(data), spacing_bytes)
-        needed_bytes = size_bytes if dated_ns is None else size_bytes + spacing_bytes
-        if ino in self._entries or (position := self._take_gap(needed_bytes)) is None:
+        needed_bytes = size_bytes + len(later) * spacing_bytes
+        if written.ino in self._entries or (position := self._take_gap(needed_bytes)) is None:
             position = self._next_position()
         if position + len(data) > JOURNAL_SLOTS_AT or os.pwrite(self._fd, data, position) < len(data):
             raise OSError(errno.ENOSPC, "no memory for the holder's copy of a new file")
-        self._record_at(position, Entry(ino, 0, len(data), written_ns))
-        if dated_ns is not None:
-            self._record_at(position + size_bytes, Entry(ino, DATED, 0, dated_ns))
+        self._record_at(position, written)
+        for count, entry in enumerate(later):
+            self._record_at(position + size_bytes + count * spacing_bytes, entry)
 
     def _take_gap(self, size_bytes: int) -> int | None:
         while self._gaps or self._has_new_gaps:

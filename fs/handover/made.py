@@ -14,12 +14,14 @@ import msgspec
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.handover.files import KeptFiles
 from shoalfs.fs.handover.handles import OPENS_BYTES, OpenFile
-from shoalfs.fs.handover.journal import DATED, Entry
+from shoalfs.fs.handover.journal import DATED, RESIZED, Entry
 from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.handover.requests import APPEND
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.new_inodes import empty_file
-from shoalfs.fs.meta.step_records import MadeRecords, RecordedFile
+from shoalfs.fs.meta.step_records import MadeRecords, RecordedFile, RecordedStep
 from shoalfs.fs.native.interface import Made, MadeCopies
+from shoalfs.fs.native.protocol import Opcode
 from shoalfs.mds import messages as m
 
 
@@ -28,7 +30,7 @@ class KeptMade(MadeRecords):
 
     def __init__(self, records: Records, files: KeptFiles, native: MadeCopies, fd: int, first_handle: int) -> None:
         self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over
-        self._committed_plain: list[InodeId] = []
+        self._committed_unopened: list[InodeId] = []
         self._records = records
         self._files = files
         self._native = native
@@ -37,7 +39,7 @@ class KeptMade(MadeRecords):
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
-        self._left = [(unique, Made(*file)) for unique, file in native.keep_made(fd, OPENS_BYTES, first_handle)]
+        self._left = [(Made(*file), unique, op) for unique, op, file in native.keep_made(fd, OPENS_BYTES, first_handle)]
 
     @property
     def has_room(self) -> bool:
@@ -67,56 +69,66 @@ class KeptMade(MadeRecords):
         self._taken = []
         self._native.made_recorded()
 
-    def filled(self, made: Made, inode: m.Inode, unique: int = 0) -> None:
-        files = self._files
-        if made.data:
-            files.unsynced.put(inode.ino, inode)
-            files.journal.add_accepted(inode.ino, made.data, made.written_ns)
-        if not made.is_closed:
-            self.opened(made, inode, unique)
+    def filled(self, made: Made, inode: m.Inode) -> None:
+        if made.data or made.hole_end_bytes:
+            entries = [Entry(inode.ino, made.offset_bytes, len(made.data), made.written_ns)]
+            if made.hole_end_bytes:
+                entries.append(Entry(inode.ino, RESIZED - made.hole_end_bytes, 0, made.written_ns))
+            if inode.mtime_ns != made.written_ns:
+                entries.append(Entry(inode.ino, DATED, 0, inode.mtime_ns))
+            self._files.unsynced.put(inode.ino, inode)
+            self._files.journal.add_accepted(made.data, *entries)
 
     def opened(self, made: Made, inode: m.Inode, unique: int = 0) -> None:
-        access = made.flags & os.O_ACCMODE
+        access, appends = made.flags & os.O_ACCMODE, bool(made.flags & os.O_APPEND)
         read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(made.flags & os.O_DIRECT)
-        self._files.handles.files.put(made.handle, OpenFile(unique, inode, read, write, False, False, is_direct))
+        self._files.handles.files.put(made.handle, OpenFile(unique, inode, read, write, appends, False, is_direct))
 
-    def filled_plain(self, made: Made, inode: m.Inode) -> None:
-        dated_ns = None if inode.mtime_ns == made.written_ns else inode.mtime_ns
-        self._files.unsynced.put(inode.ino, inode)
-        self._files.journal.add_accepted(inode.ino, made.data, made.written_ns, dated_ns)
-
-    def committed_plain(self, ino: InodeId) -> None:
-        self._committed_plain.append(ino)
+    def committed_unopened(self, ino: InodeId) -> None:
+        self._committed_unopened.append(ino)
 
     def before_commit(self) -> None:
         """Their room in the journal must not be free before the commit."""
-        if self._committed_plain:
+        if self._committed_unopened:
             with self._records.together():
-                for ino in self._committed_plain:
+                for ino in self._committed_unopened:
                     self._files.journal.remove(ino)
                     self._files.unsynced.remove(ino)
-            self._committed_plain.clear()
+            self._committed_unopened.clear()
 
     def take_left(self, steps: KeptSteps) -> None:
         """Record the files that the predecessor had not taken over, as if it had."""
         taken, granted = self._last_taken.read().get(0, ()), self._granted.read()
         number, creators = steps.last_number(), self._creators.read()
-        with self.taking([made.ino for _, made in self._left]):
-            for unique, made in sorted(self._left, key=lambda left: left[1].made_ns):
+        with self.taking([made.ino for made, _, _ in self._left]):
+            for made, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
                 if made.ino in taken:
                     continue
                 directory = granted[made.parent_node]
                 number += 1
                 request = made._replace(mapped=creators.get(made.parent_node)).request(directory.ino)
                 inode = empty_file(directory, request, made.made_ns)
-                steps.put(number, RecordedFile(request, made.directory_ns, made.is_closed))
+                steps.put(number, RecordedFile(request, made.directory_ns, made.is_flushed))
                 steps.leasing((made.ino,))
-                self.filled(made, inode, unique)
-                if made.data and request.attributes is not None and request.attributes.mtime_ns is not None:
-                    self._files.journal.record(Entry(made.ino, DATED, 0, request.attributes.mtime_ns))
-                if not made.is_closed:  # the reply to its create may be missing
-                    self._files.ledger.inherit(unique, m.Op.CREATE, msgspec.msgpack.encode(m.Created(inode, True)))
+                self.filled(made, inode)
+                self._inherit_request(made, inode, unique, opcode)
+                if (origin := granted.get(made.origin_node)) is not None:
+                    number += 1
+                    steps.put(number, RecordedStep(made.dating_step(origin.ino), (origin,)))
             for node in granted:
                 self.revoked(node)
         self._left = []
         self._records.commit()
+
+    def _inherit_request(self, made: Made, inode: m.Inode, unique: int, opcode: int) -> None:
+        """The reply to this request may be missing, and the kernel then sends it again."""
+        ledger = self._files.ledger
+        if opcode == Opcode.RENAME:
+            ledger.inherit(unique, m.Op.RENAME, msgspec.msgpack.encode(m.Renamed(inode, None)))
+        if made.is_closed:
+            return
+        if opcode == Opcode.WRITE:
+            ledger.inherit(unique, APPEND, b"")
+        elif opcode == Opcode.CREATE:
+            ledger.inherit(unique, m.Op.CREATE, msgspec.msgpack.encode(m.Created(inode, True)))
+        self.opened(made, inode, 0 if opcode in (Opcode.RENAME, Opcode.WRITE) else unique)

@@ -16,7 +16,7 @@ import msgspec
 
 FORMAT: Final = 4
 """Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them,
-3 no sizes in its journal."""
+3 no sizes in its journal, and no holes or renames in the copies of new files."""
 
 K = TypeVar("K")
 V = TypeVar("V")

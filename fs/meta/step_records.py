@@ -69,16 +69,13 @@ class MadeRecords:
         return nullcontext()
 
     def filled(self, made: Made, inode: m.Inode) -> None:
-        """It has become a pending file, with its bytes, and with its handle if it is open."""
-
-    def filled_plain(self, made: Made, inode: m.Inode) -> None:
-        """Likewise, a plain one (`fs/data/plain_files.py`). A FileData that it gets later takes these records over."""
+        """It has become a pending file, with its bytes. A FileData that it gets later takes these records over."""
 
     def opened(self, made: Made, inode: m.Inode) -> None:
-        """It has become a step, and its handle is open."""
+        """Its handle is open."""
 
-    def committed_plain(self, ino: InodeId) -> None:
-        """The leader has it. :meth:`StepRecords.commit` must follow without an await."""
+    def committed_unopened(self, ino: InodeId) -> None:
+        """The leader has it, and it has no FileData. :meth:`StepRecords.commit` must follow without an await."""
 
     def before_commit(self) -> None:
         """Part of :meth:`StepRecords.commit`."""

@@ -1,11 +1,12 @@
 """What the native extension and Python say to each other. Pure."""
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 from enum import IntFlag
 from mmap import mmap
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+
+import msgspec
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.load_interface import Metering
@@ -38,8 +39,6 @@ NOT_INHERITED: Final = -1
 NO_USER: Final = -1
 OUTSIDERS_MAX: Final = 16
 
-_NOTHING_SET = (None,) * 6
-
 LeaderClock = tuple[int, float, float, float]
 """A time of the leader in nanoseconds; on the clock of leases, the two moments that enclose it, and its expiry."""
 
@@ -71,43 +70,30 @@ class Made(NamedTuple):
     is_closed: bool
     made_ns: int
     written_ns: int
-    data: bytes
-    attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
+    data: bytes  # the one run that was written
+    attributes: tuple[int | None, int | None, int | None, int, int, int]  # the first fields of NewAttributes
     directory_ns: int
-    is_flushed: bool  # a close has returned since its last write, but the kernel may not have released it yet
+    is_flushed: bool  # it has a place among the closed files, although its handle may not be released
     is_synced: bool  # it is taken over for an fsync
+    offset_bytes: int  # of the run
+    hole_end_bytes: int  # its size, if it ends with a hole; else 0
+    keeps_place: bool  # a later close may not take another place
+    is_flushed_empty: bool  # all its bytes were written after the close that gave it the place
+    was_read: bool  # through its handle
+    origin_node: int  # the directory from which it was moved; 0: none
+    origin_ns: int
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
 
-    def request(self, parent: InodeId) -> m.Create:
-        """What a program asked for. The kernel has allowed it, so the leader need not know the user's groups."""
-        who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
-        return m.Create(
-            who,
-            parent,
-            self.name,
-            self.mode,
-            exclusive=bool(self.flags & os.O_EXCL),
-            umask=self.umask,
-            ino=self.ino,
-            attributes=None if self.attributes is None else m.NewAttributes(*self.attributes),
-        )
-
-    def whole_request(self, parent: InodeId, data: bytes, directory_ns: int | None = None) -> m.Create:
-        """As :meth:`request`, of a closed file: with these bytes, and the times that programs have seen."""
-        mode, uid, gid, atime_ns, mtime_ns, ctime_ns = self.attributes or _NOTHING_SET
-        written_ns = max(self.made_ns, self.written_ns)
-        given = m.NewAttributes(
-            mode,
-            uid,
-            gid,
-            self.made_ns if atime_ns is None else atime_ns,
-            written_ns if mtime_ns is None else mtime_ns,
-            written_ns if ctime_ns is None else ctime_ns,
-            directory_ns,
-            self.is_closed,
-        )
+    def request(self, parent: InodeId, data: bytes = b"") -> m.Create:
+        """What the file has become. The kernel has allowed it, so the leader need not know the user's groups."""
+        given = m.NewAttributes(*self.attributes, self.directory_ns, self.is_closed)
         who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
+
+    def dating_step(self, origin: InodeId) -> m.Step:
+        """The step that gives the directory from which it was moved the times of that rename."""
+        body = msgspec.msgpack.encode(m.SetAttr(self.request(origin).who, origin, mtime_ns=m.NOW))
+        return m.Step(m.Op.SETATTR, msgspec.Raw(body), origin, InodeId(0), self.origin_ns)
 
 
 class Records(Protocol):
@@ -280,11 +266,14 @@ class Creates(Protocol):
         file, all files of a directory, or all files (0). It must call take_made(). over: the extension creates no more
         files in that directory until it is granted again."""
 
-    def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, /) -> bool:
+    def make_in(
+        self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int = 0, /
+    ) -> bool:
         """From now on the extension creates files in this directory. names: all that exist in the directory or may
         exist. gid: the group that they inherit. permitted: the permission bits of the default access control list,
         which replace the umask. Either may be NOT_INHERITED. acl: the directory's own list, which the kernel requests
-        before each create. False if the table is full, or the directory is granted already."""
+        before each create. kind: unless it is 0, the extension renames its files to directories of the same kind.
+        False if the table is full, or the directory is granted already."""
 
     def make_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
         """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with
@@ -313,22 +302,21 @@ class Creates(Protocol):
         """Write to this eventfd (-1: none) when the next file is closed. False: it may have closed ones now."""
 
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
-        """Take over this file, the files of this directory, or all files (0); with a closed one also all that were
-        closed before it. Closed ones come first, in the order of their closes. Each has the fields of :class:`Made`.
-        attributes: None, or (mode, uid, gid, atime_ns, mtime_ns, ctime_ns) with the values that a program has set or
-        seen."""
+        """Take over all closed files, in the order of their closes; then this open file, those of this directory, or
+        all (0). Each has the fields of :class:`Made`."""
 
     def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
         """As take_made(), for at most `limit` closed files, and also for open ones that were created before that
-        time. If that is not 0, the last closed file is left until its release."""
+        time. If that is not 0, the last closed file is left until its release, and for one more call."""
 
 
 class MadeCopies(Protocol):
     """``kept_files.c``."""
 
-    def keep_made(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, tuple[Any, ...]]]:
+    def keep_made(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, int, tuple[Any, ...]]]:
         """From now on copy each file that is created here into the memfd, from that offset on. Returns the copies that
-        are there already: the kernel's number of the create, and the file as :meth:`Creates.take_made` returns it."""
+        are there already: the number and the opcode of the last request that must not be applied twice, and the file
+        as :meth:`Creates.take_made` returns it."""
 
     def made_recorded(self) -> None:
         """The files that were taken over, and the directories that were granted, are recorded for a successor."""

@@ -24,6 +24,8 @@ class Opcode(enum.IntEnum):
     SETATTR = 4
     UNLINK = 10
     RMDIR = 11
+    RENAME = 12
+    WRITE = 16
     STATFS = 17
     SETXATTR = 21
     RELEASE = 18
@@ -34,6 +36,7 @@ class Opcode(enum.IntEnum):
     GETLK = 31
     SETLK = 32
     SETLKW = 33
+    CREATE = 35
     INTERRUPT = 36
     IOCTL = 39
     FALLOCATE = 43

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
+from shoalfs.fs.pending.file_record import OPEN, Entry, FileRecord
 from shoalfs.fs.pending.lost_steps import LostSteps
-from shoalfs.fs.pending.new_file import Entry, NewFile
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.batches")
@@ -76,7 +76,7 @@ class Batches:
             shown = replace(shown, data_version=stored.data_version, next_cookie=stored.next_cookie)
         return shown == stored
 
-    def created(self, file: NewFile) -> None:
+    def created(self, file: FileRecord) -> None:
         """The leader has the file."""
         ino = file.request.ino
         if not self._handles.holders(ino):
@@ -100,11 +100,11 @@ class Batches:
         self._losses.note((request.parent,), changes=1)
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
-    def lost(self, entries: Collection[Entry], files: Collection[NewFile], error: ShoalError) -> None:
+    def lost(self, entries: Collection[Entry], files: Collection[FileRecord], error: ShoalError) -> None:
         """These entries and pending files will never be committed."""
         inodes = {ino for entry in entries for ino in entry.inodes or (entry.ino,)}
         inodes.update(file.request.parent for file in files)
-        count = len(entries) + sum(file.entry is None for file in files)
+        count = len(entries) + sum(file.state is OPEN for file in files)
         log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
         self._losses.add(inodes, count)
         self._metadata.drop_everything()

@@ -16,7 +16,6 @@ from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.mds import messages as m
@@ -34,7 +33,6 @@ class CacheListener:
         below: tuple[ChangeQueue, LeasedView, NativeCreates, Commits],
         closes: ClosedFiles,
         directories: DirectoryLeases | None,
-        creates: LocalCreates,
         names: LocalNames,
         claims: ClaimedNames,
     ) -> None:
@@ -46,7 +44,7 @@ class CacheListener:
         self.shown = queue.shown
         self.settle = commits.settle
         self.wait_closed = closes.wait_for
-        self.keep_times = creates.keep_times
+        self.keep_times = commits.times.keep_times
         self._cache = core.cache
         self._metadata = core.metadata
         self._queue = queue
@@ -55,13 +53,13 @@ class CacheListener:
         self._commits = commits
         self._closes = closes
         self._directories = directories
-        self._creates = creates
+        self._times = commits.times
         self._names = names
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         with self._names.at_leader(request):
             if isinstance(request, m.CommitInline | m.CommitExtents):
-                request = self._creates.with_kept_time(request)
+                request = self._times.with_kept_time(request)
             try:
                 if (committed := await self._commit_earlier(request)) is not None:
                     return cast("M", committed)
@@ -70,9 +68,9 @@ class CacheListener:
                     raise HeldUp(error.errno, f"an earlier change cannot be committed: {error}") from error
                 raise
             if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
-                self._creates.written(request.ino)
+                self._times.written(request.ino)
             if isinstance(request, m.CommitInline | m.CommitExtents):
-                request = self._creates.with_kept_time(request)  # the creation of its file may have left some
+                request = self._times.with_kept_time(request)  # the creation of its file may have left some
             (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
             if isinstance(answer, ShoalError):
                 raise answer

@@ -1,22 +1,13 @@
 """ChangeQueue: what this mount has changed under write leases and the leader has yet to apply, in the order of the
 calls. Pure.
 
-An entry is **waiting** until it has the step that commits it, then **ready**, and leaves when the leader has applied
-it. Only the ready entries before the first waiting one are sent, so the leader always has a prefix of the calls.
+An entry is a complete step, or the record of a file (`fs/pending/file_record.py`), which gets its step when its chunks
+are stored. Only the entries before the first one without a step are sent, so the leader always has a prefix of the
+calls. An entry whose call has returned is **promised**: nothing passes it, and it leaves unapplied only together with
+all behind it, as if the mount had died there.
 
-==================================  =========  ========================================================================
-entry                               begins as  if the leader refuses it for now
-==================================  =========  ========================================================================
-a change of names or attributes,    ready      it stays ready
-or a small file with its bytes
-the close of any other file         waiting    it waits again, until its chunks are stored again (`closed_files.py`)
-the creation of a file that is      ready      it leaves, and the call that asked for it gets the error
-still open
-==================================  =========  ========================================================================
-
-The first two are **promised**: their calls have returned. Nothing passes such an entry, and it leaves unapplied only
-together with all behind it, as if the mount had died there. A pending file that is still open is in no order, or an
-open log would hold up all other calls.
+The queue goes on in the native extension, with the files that were closed there. Whatever needs its true end gets it
+from :meth:`ChangeQueue.end`, :meth:`ChangeQueue.behind` or :meth:`LeasedView.to_change`, which drain the extension.
 
 **Invariant**: for each inode that an entry changes, and each directory of a pending file, the leader counts this
 session as the holder of the write lease, or will with the step that makes the inode, or the file's name is claimed;
@@ -41,7 +32,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Message
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.step_records import RecordedClose, RecordedFile, RecordedStep, StepRecords
-from shoalfs.fs.pending.new_file import Entry, NewFile
+from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, READY, REQUESTED, STORING, Entry, FileRecord
 from shoalfs.fs.pending.pending_files import PendingFiles
 from shoalfs.mds import messages as m
 
@@ -66,6 +57,13 @@ def step_of(op: int, request: Message, ino: InodeId, at_ns: int | None = None, r
     return m.Step(op, msgspec.Raw(_encode(request)), ino, replaced, at_ns)
 
 
+def _step_for(file: FileRecord, content: Held | m.CommitExtents) -> m.Step:
+    file.has_receipts = bool(content.receipts)
+    if isinstance(content, Held):
+        return step_of(_CREATE, file.sent_with(content), file.ino)
+    return step_of(m.Op.COMMIT_EXTENTS, content, file.ino)
+
+
 class ChangeQueue:
     """``added`` is called when there is something to send, with True if it fills a batch. Bounds: STEPS_MAX complete
     steps, and NEW_FILES_MAX pending files; `closed_files.py` bounds the closes."""
@@ -73,6 +71,8 @@ class ChangeQueue:
     def __init__(self, records: StepRecords, added: Callable[[bool], None]) -> None:
         self._records = records
         self._added = added
+        self.drain: Callable[[InodeId | None], None] = lambda ino: None  # :meth:`NativeCreates.drain`
+        self.steps_made = 0  # since the start, without new files
         self._entries: OrderedDict[int, Entry] = OrderedDict()  # by numbers that rise
         self.entries: Collection[Entry] = self._entries.values()
         self.last = 0  # of these numbers
@@ -99,15 +99,18 @@ class ChangeQueue:
             shown = replace(shown, mtime_ns=inode.mtime_ns, ctime_ns=inode.ctime_ns, nlink=1)  # 1: it is unknown
         return shown if shown.version >= inode.version else replace(shown, version=inode.version)
 
-    def has(self, entry: Entry) -> bool:
-        return self._entries.get(entry.number) is entry
-
     def has_up_to(self, number: int) -> bool:
         """Whether an entry with this number, or a lower one, is still here."""
         return next(iter(self._entries), number + 1) <= number
 
+    def end(self) -> int:
+        """The number up to which the entries are those of all calls so far."""
+        self.drain(None)
+        return self.last
+
     def behind(self, entry: Entry) -> Iterator[Entry]:
         """From the last one on."""
+        self.drain(None)
         for other in reversed(self._entries.values()):
             if other.number <= entry.number:
                 return
@@ -160,6 +163,7 @@ class ChangeQueue:
         self._append(Entry(step.ino, step, tuple([inode.ino for inode in changed]), acl_bytes=len(changed[0].acl)))
         self._records.put(self.last, RecordedStep(step, tuple(changed)))
         self.steps += 1
+        self.steps_made += step.op != _CREATE
         if step.op == m.Op.COMMIT_INLINE:
             self.last_rewrite = self.last
         if step.op in _WITH_BYTES:
@@ -184,6 +188,7 @@ class ChangeQueue:
             shown[ino] = file
         self.last += len(others)
         self.steps += len(others)
+        self.steps_made += len(others)
         self.add(last_step, (last_file, directory))
 
     def _append(self, entry: Entry) -> None:
@@ -196,15 +201,16 @@ class ChangeQueue:
         """Add a pending file that is open. ``request`` has its inode number. ``directory_ns``: the time that it gives
         its directory; None: it was created under a claim, and the leader dates the directory."""
         self.last += 1
-        file = NewFile(request, due_s, self.last, has_claim=directory_ns is None, acl_bytes=acl_bytes)
+        file = FileRecord(request.ino, number=self.last, is_pending=True, request=request, due_s=due_s)
+        file.has_claim, file.acl_bytes = directory_ns is None, acl_bytes
         self.files.add(file)
         self._name(file, directory_ns)
         self._records.leasing((request.ino,))
         self._added(False)
 
-    def may_amend(self, file: NewFile) -> bool:
+    def may_amend(self, file: FileRecord) -> bool:
         """Whether a call may still change how the file is created: it would pass no other call in that way."""
-        return file.entry is None or (file.entry.step is None and next(self.behind(file.entry), None) is None)
+        return file.state is OPEN or (next(self.behind(file), None) is None and file.step is None)
 
     def rename_file(self, ino: InodeId, name: bytes, directory_ns: int | None) -> bool:
         """Give a pending file a free name in its directory. False: that needs a step or a command of its own."""
@@ -216,53 +222,48 @@ class ChangeQueue:
         self._name(file, directory_ns)
         return True
 
-    def _name(self, file: NewFile, at_ns: int | None) -> None:
+    def _name(self, file: FileRecord, at_ns: int | None) -> None:
         self.files.name(file, at_ns)
         self.record(file)
         if at_ns is not None and (shown := self._shown.get(file.request.parent)) is not None:
             self._shown[shown.ino] = self.files.dated(shown, shown.size_bytes)  # also once the file is committed
 
-    def record(self, file: NewFile) -> None:
+    def record(self, file: FileRecord) -> None:
         """Must follow each change of the file's request."""
         self._records.put(file.number, RecordedFile(file.request, file.directory_ns, file.is_promised))
 
-    def add_entry(self, ino: InodeId, *, is_promised: bool = True) -> Entry:
-        """Append a waiting entry for the close of a file, or for the creation of a pending one."""
-        self._append(entry := Entry(ino, is_promised=is_promised))
-        if (file := self.files.get(ino)) is None:
-            assert is_promised, ino
-            self.last_rewrite = self.last
-            self._records.put(entry.number, RecordedClose(ino))
+    def place(self, file: FileRecord, requested: Held | None = None) -> None:
+        """Append a file that is closed; or an open one whose creation is ``requested``, with that content."""
+        self.drain(None)
+        if requested is None:
+            file.move(CLOSED)
         else:
-            assert file.entry is None, ino
+            file.move(REQUESTED, _step_for(file, requested))
+        if file.is_pending:
             self._records.remove(file.number)
-            file.entry, file.number = entry, entry.number
+            self._append(file)
             self.record(file)
-        self._added(False)
-        return entry
-
-    def offer(self, entry: Entry, content: Held | m.CommitExtents, *, has_more: bool = False) -> None:
-        """Make a waiting entry ready, with the content of its pending file, or with the commit of its older one.
-        ``has_more``: it waits again after this step."""
-        assert entry.step is None, entry
-        assert self.has(entry), entry
-        if isinstance(content, Held):
-            entry.step = step_of(_CREATE, self.files[entry.ino].sent_with(content), entry.ino)
-            entry.has_receipts, entry.acl_bytes = bool(content.receipts), self.files[entry.ino].acl_bytes
         else:
-            entry.step, entry.has_receipts = step_of(m.Op.COMMIT_EXTENTS, content, entry.ino), True
-        entry.has_more = has_more
+            self._append(file)
+            self.last_rewrite = file.number
+            self._records.put(file.number, RecordedClose(file.ino))
+        self._added(False)
+
+    def offer(self, file: FileRecord, content: Held | m.CommitExtents, *, has_more: bool = False) -> None:
+        """Make a closed file ready: a pending one with its content, an older one with its commit."""
+        file.move(READY, _step_for(file, content))
+        file.has_more = has_more
 
     def remove(self, entry: Entry) -> None:
         """The entry is committed, lost, or replaced by a later one. A file that is still pending is open again."""
         del self._entries[entry.number]
-        if (file := self.files.get(entry.ino)) is not None and file.entry is entry:
-            file.entry = None
-            self.record(file)
-            return
         self._records.remove(entry.number)
-        if entry.step is None or not entry.inodes:
+        if isinstance(entry, FileRecord):
+            entry.move(OPEN if entry.is_pending else DONE)
+            if entry.is_pending:
+                self.record(entry)
             return
+        assert entry.step is not None
         self.steps -= 1
         if entry.step.op in _WITH_BYTES:
             self._files -= 1
@@ -274,10 +275,13 @@ class ChangeQueue:
                 del self._shown[ino]
                 self.opened_up.discard(ino)
 
-    def remove_file(self, file: NewFile) -> None:
-        """It is committed, lost, or replaced by a complete step."""
+    def remove_file(self, file: FileRecord) -> None:
+        """It is no longer pending, but committed, lost, or replaced by a complete step."""
         self.files.remove(file)
         self._records.remove(file.number)
+        file.is_pending = False
+        if file.state is OPEN:
+            file.move(DONE)
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
@@ -306,26 +310,19 @@ class ChangeQueue:
                 break
         return batch, False
 
-    def created(self, entry: Entry, inode: m.Inode) -> m.Inode:
-        """The leader has created the entry's pending file. Returns it as later steps leave it."""
+    def created(self, file: FileRecord, inode: m.Inode) -> m.Inode:
+        """The leader has created the pending file. Returns it as later steps leave it."""
         if inode.ino in self._shown:
             inode = self._shown[inode.ino] = self.shown(inode)
-        self.remove_file(file := self.files[entry.ino])
+        self.remove_file(file)
         if (parent := self._shown.get(file.request.parent)) is not None:  # later steps build on a size with the file
             self._shown[parent.ino] = replace(parent, size_bytes=parent.size_bytes + 1)
-        if entry.has_more:
-            entry.step = None
-            self._records.put(entry.number, RecordedClose(entry.ino))
+        if file.has_more:
+            file.move(STORING)
+            self._records.put(file.number, RecordedClose(file.ino))
         else:
-            self.remove(entry)
+            self.remove(file)
         return inode
-
-    def refused(self, entry: Entry) -> None:
-        """The leader has not applied the step, or only a part of it, and may later."""
-        if not entry.is_promised:
-            self.remove(entry)
-        elif not entry.inodes:
-            entry.step = None
 
     def check(self) -> None:
         """Assert that the counts and indexes are those of the entries."""
@@ -338,7 +335,8 @@ class ChangeQueue:
         assert self._changed == Counter(ino for entry in entries for ino in entry.inodes)
         assert self._changed.keys() == self._shown.keys()
         for ino, file in self.files.items():
-            assert file.entry is None or self._entries[file.number] is file.entry, ino
+            assert file.is_pending, ino
+            assert (file.state is OPEN) != (self._entries.get(file.number) is file), ino
             assert ino not in self._shown or file.is_promised, f"a step is ahead of the creation of inode {ino}"
-        assert all(one.is_promised or (one.step is not None and one.ino in self.files) for one in entries)
+        assert all(one.state not in (OPEN, DONE) for one in entries)
         self.files.check()

@@ -4,23 +4,23 @@ A call that no other client can observe returns without a request (docs/internal
 bottom up:
 
 =================== ===========================================================================================
-`change_queue`      the closes and steps in the order of the calls: a pure state machine
+`file_record`       one uncommitted file: its states, and the transitions between them
+`change_queue`      these records and the steps, in the order of the calls
 `queue_sender`      sends it in batches (`batches`), and lets calls wait for it
-`closed_files`      stores the chunks of the closes in it; `close_commits` commits those that need a task
+`late_closes`       makes changes wait for unmapped pages, and for closes that have failed or were abandoned
+`closed_files`      stores the chunks of closed files; `close_commits` commits those that need a task
 `credits`           decides which writes have a reservation
-`failed_closes`     tries again what a close could not commit
 `leased_view`       directories and files as the queue has left them
-`native_creates`    takes over the files that the native extension has created
 `commits`           what has to be committed before a request
-`late_closes`       makes changes wait for unmapped pages, and for the closes of programs that have ended
 `directory_leases`  and `entry_leases` request and release write leases
-`local_create`      and `local_names` put new files, and other changes, into the queue
+`file_changes`      adds records, gives them places in the queue, and makes complete steps of small files
+`native_creates`    drains the files that the native extension has buffered
+`local_create`      and `local_names` create files, and change names and attributes
 `local_sizes`       changes the sizes of open files
-`data_steps`        makes complete steps of what is written to small files
-`closing`           decides which closes return early
-`claimed_names`     puts new files there in shared directories
+`closing`           close(2), and the release of a handle
+`claimed_names`     creates files in shared directories
 `range_leases`      requests write leases for writes, in shared files on byte ranges
-`unlink_run`        does that for many unlinks at a time
+`unlink_run`        makes steps of many unlinks at a time
 `write_recalls`     commits when the leader recalls a write lease, and gives leases back while the queue is stuck
 `cache_listener`    is how the metadata cache calls all of these
 =================== ===========================================================================================
@@ -45,10 +45,9 @@ from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing import Closing
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.credits import Credits
-from shoalfs.fs.pending.data_steps import DataSteps
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
 from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.failed_closes import FailedCloses
+from shoalfs.fs.pending.file_changes import FileChanges
 from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
@@ -56,7 +55,7 @@ from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.local_sizes import LocalSizes
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.native_creates import Adopters, NativeCreates
+from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
@@ -103,54 +102,39 @@ class PendingChanges:
         self._core = core
         self._records = core.records
         self._modes = modes
-        # A part calls those that are made after it through functions.
-        self._sender: QueueSender = QueueSender(core, lambda request: self._creates.created(request))
+        self._sender = sender = QueueSender(core)
+        self._times = sender.times
         self._queue = queue = self._sender.queue
         self.stepped = queue.inodes  # those that steps have changed
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
-        self._failed = FailedCloses(core, lambda file: self.commit(file, durable=False), released)
-        self._closes = ClosedFiles(core, self._sender, self._failed.release)
-        self._commits = Commits(core, self._sender, self._closes)
-        self.late = LateCloses(core, self._commits)
+        self.late = late = LateCloses(core, sender, released)
+        self._closes = closes = ClosedFiles(core, sender, late)
+        self._commits = commits = Commits(core, sender, closes)
         view = LeasedView(core, queue)
-        self._native: NativeCreates = NativeCreates(
-            native if modes.returns_early else None,
-            core,
-            self._closes,
-            self._sender,
-            view,
-            self._commits.prepare,
-            self.late,
-            Adopters(
-                lambda some: self._names.make_closed(some),
-                lambda *one: self._creates.add(*one),
-                lambda file: self.closing.take_over(file),
-            ),
+        self.lacks_xattr = view.xattrs.lacks
+        self._directories = leases = DirectoryLeases(
+            core, queue, commits, on_page, takes_steps=modes.takes_steps, is_eager=modes.is_eager
         )
-        self.make_room = self._native.make_room
-        self._directories: DirectoryLeases = DirectoryLeases(
-            core, queue, self._native, self._commits, on_page, takes_steps=modes.takes_steps, is_eager=modes.is_eager
-        )
-        self._entries = EntryLeases(core, queue, self._directories)
+        self._entries = EntryLeases(core, queue, leases)
         self.listed = self._entries.listed
-        below = (core, queue, view, self._native, self._commits)
-        self._creates: LocalCreates = LocalCreates(*below, self._directories, self._entries)
-        self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
-        self._data_steps = DataSteps(core, queue, self._closes, self._names, self._creates, is_enabled=modes.is_eager)
-        self.make_step = self._data_steps.write
-        closers = (queue, self._closes, self._failed, self._native, self.late)
-        self.closing: Closing = Closing(core, modes, closers, self._creates, self._data_steps, self.commit)
+        self._files = files = FileChanges(core, modes, sender, view, closes, self._entries)
+        self.make_step = files.rewrite
+        native = native if modes.returns_early else None
+        self._native = NativeCreates(native, core, closes, sender, view, commits, leases, files)
+        self.make_room = self._native.make_room
+        below = (core, queue, view, self._native, commits)
+        self._creates = LocalCreates(*below, leases, self._entries, files)
+        self._names = LocalNames(*below, leases, self._entries)
+        self.closing = Closing(core, modes, sender, closes, files)
         self.credits = Credits(core, queue)
-        self.sizes = LocalSizes(core, queue, self.credits, self._creates, is_enabled=modes.returns_early)
+        self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
         self.begin_unlinks = self._names.begin_unlinks
         self.remove_now = self._names.remove_now
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
         self._recalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
         directories = self._directories if modes.creates_locally else None
-        self.listener = CacheListener(
-            core, below[1:], self._closes, directories, self._creates, self._names, self.claims
-        )
+        self.listener = CacheListener(core, below[1:], self._closes, directories, self._names, self.claims)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
@@ -161,7 +145,7 @@ class PendingChanges:
         self._core.cache.is_stuck = lambda: self._closes.is_held_up
         self._core.releases.changed = self._queue.inodes
         async with trio.open_nursery() as nursery:
-            for part in (self._sender, self._closes, self._failed, self._native):
+            for part in (self._sender, self._closes, self.late, self._native):
                 nursery.start_soon(part.run)
             for leases in (self._directories, self._entries, self._recalls):
                 nursery.start_soon(leases.run)
@@ -182,7 +166,7 @@ class PendingChanges:
     @property
     def counts(self) -> Counts:
         lost = self._sender.losses.changes + self._core.files.counters["files_lost"]
-        return Counts(len(self._queue.files), self._queue.steps, self._names.made, lost, len(self._queue.entries))
+        return Counts(len(self._queue.files), self._queue.steps, self._queue.steps_made, lost, len(self._queue.entries))
 
     # --- names and attributes ----------------------------------------------------------------------------------------
 
@@ -198,7 +182,7 @@ class PendingChanges:
         if isinstance(request, (m.Unlink, m.Rmdir)):
             inode = await self._names.remove(request)
         elif isinstance(request, m.Link):
-            self.closing.place(request.ino)
+            self._files.place(request.ino)
             inode = await self._names.link(request)
         else:
             inode = await self._names.make(request)
@@ -215,8 +199,9 @@ class PendingChanges:
         if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
             return pending
         renamed, source = None, self._core.cache.name(request.parent, request.name)
-        if isinstance(source, int) and source in self._queue.files:
-            renamed = await self._names.rename(request, is_synced=False, is_whole=self.closing.place(source))
+        is_whole = isinstance(source, int) and self._files.place(source)
+        if source in self._queue.files:
+            renamed = await self._names.rename(request, is_synced=False, is_whole=is_whole)
         if renamed is None:
             await sync_source()
             if isinstance(source, int):
@@ -234,7 +219,7 @@ class PendingChanges:
         return await self._names.set_attributes(request)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
-        return await self._names.set_xattr(request, is_whole=request.is_plain and self.closing.place(request.ino))
+        return await self._names.set_xattr(request, is_whole=request.is_plain and self._files.place(request.ino))
 
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """For a pending file, which is committed with them."""
@@ -244,12 +229,12 @@ class PendingChanges:
         if (changed := self._creates.set_attributes(request, file.committed_inode)) is None:
             if request.size_bytes is not None or self._records.was_applied(m.Op.SETATTR):
                 return None
-            if not (self._closes.has_all_of(file) or self.closing.place(file.ino)):
+            if not self._files.place(file.ino):
                 return None
             if (now := self._names.set_closed_attributes(request, file.inode)) is None:
                 return None
             committed = file.committed_inode
-            self._creates.relearn(changed := replace(now, size_bytes=committed.size_bytes))
+            self._times.relearn(changed := replace(now, size_bytes=committed.size_bytes))
             return file.attributes_set(changed, mtime=True)
         return file.attributes_set(changed, mtime=request.mtime_ns is not None)
 
@@ -270,11 +255,11 @@ class PendingChanges:
     async def before_write(self, ino: InodeId) -> None:
         if ino in self._queue.files and ino in self._queue:
             await self._commits.commit_these((ino,))  # or the steps would set the ctime of this write back
-        self._creates.written(ino)
+        self._times.written(ino)
 
     def written(self, ino: InodeId) -> None:
         """Bytes were written: times that were set or shown before are no longer valid."""
-        self._creates.written(ino)
+        self._times.written(ino)
 
     def pages_lost(self, file: FileData) -> None:
         """Stores through a mapping were refused, and their program has no descriptor to get the error."""
@@ -286,18 +271,15 @@ class PendingChanges:
         self._recalls.closed(ino)
         if self.late.files and (file := self._core.files.find(ino)) is not None:
             self.late.discard(file)
-        self._creates.forget(ino)
+        self._times.forget(ino)
         self._core.files.reservation.end_credits(ino)
         return self._entries.closed(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------
 
-    async def commit(self, file: FileData, *, durable: bool) -> None:
-        """Commit what was written to the file, and its creation: for a small new file that is one command."""
-        await file.flush(durable=durable)
-        if file.ino in self._queue.files:
-            await self._commits.commit_these((file.ino,))
-            await file.flush(durable=False)  # raises if the leader has refused it
+    def commit(self, file: FileData, *, durable: bool) -> Awaitable[None]:
+        """Commit what was written to the file, and its creation."""
+        return self._sender.commit(file, durable=durable)
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier changes of names are on disk, or it fails."""
@@ -370,4 +352,4 @@ class PendingChanges:
         """Nothing here can be committed any more."""
         self._recalls.session_lost()
         self._sender.lose_all(SessionGone())
-        self._creates.session_lost()
+        self._times.session_lost()

@@ -21,10 +21,10 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Asking, Name, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.file_record import can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.mds import messages as m
 
 
@@ -96,7 +96,6 @@ class ClaimedNames:
             return None
         if self._cache.shared.name(*new) is not None:
             return None
-        self._native.take_closed()
         if not self.is_shared(parent) or not self._queue.may_amend(self._queue.files[ino]):
             return None
         if (early := self._early.take(request.who, *new)) is not None:
@@ -109,7 +108,6 @@ class ClaimedNames:
         reply, is_valid = await self._claim(claim)
         if (directory := reply.directory) is None or not is_valid or self.name(*old) != ino:
             return None
-        self._native.take_closed()
         return self._move(request, ino, directory, reply.claimed_ns)
 
     def _move(self, request: m.Rename, ino: InodeId, directory: m.Inode, claimed_ns: int | None) -> InodeId | None:

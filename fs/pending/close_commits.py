@@ -3,8 +3,7 @@ older files, and new ones after a failure. Each task tries until its entry is co
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import trio
@@ -13,14 +12,12 @@ from shoalfs.base.errors import ChunkNotReserved, DamagedRecord, PosixError, Sho
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.commit_lock import Fault
-from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX, WholeFile
+from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.fs.data.pending_writes import ClosedBytes, Held
-from shoalfs.fs.data.plain_files import PlainFile
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending import queue_sender
-from shoalfs.fs.pending.new_file import Entry, is_final
-from shoalfs.fs.pending.queue_sender import QueueSender, Result
+from shoalfs.fs.pending.file_record import DONE, FileRecord, Result, is_final
+from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.closed_files")
@@ -28,113 +25,92 @@ log = logging.getLogger("shoal.fs.closed_files")
 _FAULTS_MAX: Final = 3  # a file that meets a bug so often is lost, or it would stop the mount for ever
 
 
-@dataclass(slots=True, eq=False)
-class Close:
-    """One close. ``plain``: until that gets a FileData. ``whole``: of a new file that one CREATE can carry."""
-
-    entry: Entry
-    size_bytes: int
-    plain: PlainFile | None = None
-    file: FileData | None = None
-    written: ClosedBytes | None = None
-    whole: WholeFile | None = None
-    handles: int = 0  # released handles, which count as open until the commit is done
-    begun_s: float | None = None
-    faults: int = 0
-    refusals: int = 0  # by the leader, in a row
-    task: trio.CancelScope | None = None
-    replies: list[Result] = field(default_factory=list)  # to the step for which its task waits
-    is_alone: bool = False  # the leader has refused it as a step
-    is_over: bool = False  # it is committed, lost, or replaced by a later one
-
-    def follow_plain(self) -> None:
-        if self.plain is not None and self.plain.file is not None:
-            self.file, self.written, self.whole = self.plain.file, self.plain.written, self.plain.whole
-            self.plain = None
-
-
 class CloseCommits:
-    """``first_of`` returns the oldest close of a file; ``finish`` gets one whose entry has left the queue."""
+    """``closes``: the records of each file, the oldest first."""
 
-    def __init__(
-        self, core: Core, sender: QueueSender, first_of: Callable[[InodeId], Close], finish: Callable[[Close], None]
-    ) -> None:
+    def __init__(self, core: Core, sender: QueueSender, closes: Mapping[InodeId, Sequence[FileRecord]]) -> None:
+        self.replies: dict[FileRecord, Result] = {}  # to the steps for which tasks wait
         self._session = core.session
+        self._files = core.files
         self._sender = sender
         self._queue = sender.queue
-        self._first_of = first_of
-        self._finish = finish
+        self._closes = closes
+        self._tasks: dict[FileRecord, trio.CancelScope] = {}
 
-    async def commit_new(self, closed: Close, error: ShoalError | None) -> None:
-        """Store a new file by itself, and make its entry ready. ``error``: with which the leader has refused it."""
-        file, whole = closed.file, closed.whole
+    async def commit(self, record: FileRecord, error: ShoalError | None) -> bool:
+        """``error``: with which the leader has refused it. True: it is committed. False: it is ready, or lost."""
+        file = self._files.find(record.ino)
         assert file is not None
-        assert whole is not None
-        is_stale = isinstance(error, StaleReceipt | ChunkNotReserved)
-        closed.refusals = 0 if error is None else closed.refusals + 1
-        if error is not None and (not is_stale or closed.refusals >= COMMIT_ATTEMPTS_MAX):
-            await self._failed(closed, error)
-        if whole.data is None:
-            await self._until_done(closed, lambda: file.store_whole(whole, is_stale=is_stale))
-        if closed.is_over:
-            return
-        if whole.data is None and _is_closing(self._session.map, file.committed_inode):
-            closed.whole = None  # only the leader knows into which pool it goes, so its content has to follow
-            await self.commit_older(closed)
-        else:
-            self._queue.offer(closed.entry, whole.linked() if whole.data is None else Held(whole.data))
-            self._sender.send_soon()
+        with trio.CancelScope() as self._tasks[record]:
+            try:
+                if record.closed.is_whole and await self._store_new(record, file, error):
+                    return False
+                await self._until_done(record, lambda: self._flush(record, file))
+            finally:
+                del self._tasks[record]
+                self.replies.pop(record, None)
+        if record.state is not DONE:
+            self._sender.remove(record)
+        return record.content is not None
 
-    async def commit_older(self, closed: Close) -> None:
-        """Commit as a flush does; :meth:`send` gets the commands."""
-        file, written, entry, sender = closed.file, closed.written, closed.entry, self._sender
-        assert file is not None
-        assert written is not None
+    def cancel(self, record: FileRecord) -> None:
+        """It is lost."""
+        if (task := self._tasks.get(record)) is not None:
+            task.cancel()
 
-        async def attempt() -> None:
-            while self._first_of(entry.ino) is not closed:
-                await sender.progress.wait()
-                await trio.lowlevel.checkpoint_if_cancelled()
-            if entry.ino in self._queue.files:
-                sender.offer_empty(entry, has_more=True)
-                file.created_empty((await self._reply(closed)).inode)
-            if file.committed_inode.nlink:
-                await file.commit_closed(written)
+    async def _store_new(self, record: FileRecord, file: FileData, error: ShoalError | None) -> bool:
+        """False: only the leader knows into which pool it goes, so its content has to follow its creation."""
+        content, is_stale = record.closed, isinstance(error, StaleReceipt | ChunkNotReserved)
+        record.refusals = 0 if error is None else record.refusals + 1
+        if error is not None and (not is_stale or record.refusals >= COMMIT_ATTEMPTS_MAX):
+            await self._failed(record, error)
+        if content.data is None:
+            await self._until_done(record, lambda: file.store_closed(content, is_stale=is_stale))
+        if record.state is DONE:
+            return True
+        if content.data is None and _is_closing(self._session.map, file.committed_inode):
+            record.content = content._replace(is_whole=False)
+            return False
+        self._queue.offer(record, content.held())
+        self._sender.send_soon()
+        return True
 
-        await self._until_done(closed, attempt)
-        if not closed.is_over:
-            if self._queue.has(entry):
-                sender.remove(entry)
-            self._finish(closed)
-            sender.wake()
+    async def _flush(self, record: FileRecord, file: FileData) -> None:
+        """:meth:`send` gets the commands."""
+        content = record.closed
+        while self._closes[record.ino][0] is not record:
+            await self._sender.progress.wait()
+            await trio.lowlevel.checkpoint_if_cancelled()
+        if record.is_pending:
+            self._sender.offer_empty(record, has_more=True)
+            file.created_empty((await self._reply(record)).inode)
+        if file.committed_inode.nlink:
+            await file.commit_closed(content)
 
-    async def _until_done(self, closed: Close, attempt: Callable[[], Awaitable[None]]) -> None:
-        """Or until the entry has left the queue."""
-        with trio.CancelScope() as closed.task:
-            while self._queue.has(closed.entry):
-                try:
-                    return await attempt()
-                except ShoalError as error:
-                    await self._failed(closed, error)
-                except Exception as fault:
-                    number = errno_of("committing a closed file", f"inode {closed.entry.ino}", fault)
-                    await self._failed(closed, Fault(number, "a bug in shoalfs: see the mount's log"))
+    async def _until_done(self, record: FileRecord, attempt: Callable[[], Awaitable[None]]) -> None:
+        """Or until the record has left the queue."""
+        while record.state is not DONE:
+            try:
+                return await attempt()
+            except ShoalError as error:
+                await self._failed(record, error)
+            except Exception as fault:
+                number = errno_of("committing a closed file", f"inode {record.ino}", fault)
+                await self._failed(record, Fault(number, "a bug in shoalfs: see the mount's log"))
         return None
 
-    async def _failed(self, closed: Close, error: ShoalError) -> None:
-        """Pause before the next attempt. If there is none, lose the entry and all behind it."""
-        entry, sender = closed.entry, self._sender
-        closed.faults += isinstance(error, Fault | DamagedRecord)
-        is_lost = closed.file is not None and closed.file.is_lost
-        if not self._queue.has(entry):
+    async def _failed(self, record: FileRecord, error: ShoalError) -> None:
+        """Pause before the next attempt. If there is none, lose the record and all behind it."""
+        record.faults += isinstance(error, Fault | DamagedRecord)
+        if record.state is DONE:
             return
-        if is_final(error) or is_lost or closed.faults >= _FAULTS_MAX:
-            await self._first(closed)
-            if not closed.is_over:
-                sender.lose_all(error)
+        file = self._files.peek(record.ino)
+        if is_final(error) or (file is not None and file.is_lost) or record.faults >= _FAULTS_MAX:
+            if await self._first(record):
+                self._sender.lose_all(error)
         else:
-            log.error("inode %d: closed, and cannot be committed yet, so later changes wait: %s", entry.ino, error)
-            sender.fail(error, entry.number)
+            log.error("inode %d: closed, and cannot be committed yet, so later changes wait: %s", record.ino, error)
+            self._sender.fail(error, record.number)
             await trio.sleep(queue_sender.AGAIN_S)
 
     # --- the commands of older files ---------------------------------------------------------------------------------
@@ -142,46 +118,42 @@ class CloseCommits:
     async def send(self, request: m.CommitInline | m.CommitExtents | m.SetAttr) -> m.Committed | None:
         """The task of a close commits. Returns the reply if the request has travelled as a step. None: it is its turn
         now, and it has to be sent as a command of its own. Raises ShoalError."""
-        closed = self._first_of(request.ino)
-        if isinstance(request, m.CommitExtents) and self._may_be_step(closed):
-            self._queue.offer(closed.entry, request)
-            reply = await self._reply(closed)
+        record = self._closes[request.ino][0]
+        if isinstance(request, m.CommitExtents) and self._may_be_step(record):
+            self._queue.offer(record, request)
+            reply = await self._reply(record)
             assert isinstance(reply, m.Committed)
             return reply
-        await self._first(closed)
-        if closed.is_over:
+        if not await self._first(record):
             raise PosixError(errno.EIO, "an earlier change is lost")
         return None
 
-    def _may_be_step(self, closed: Close) -> bool:
+    def _may_be_step(self, record: FileRecord) -> bool:
         """Only if one request has all its bytes. A full metadata store takes it only as a command. So does a grant, if
         no user of this machine may write to the file any more."""
-        assert closed.file is not None
-        assert closed.written is not None
-        session, inode = self._session, closed.file.committed_inode
-        if not session.room.takes_promises or session.room.is_store_full or closed.is_alone:
+        session, file, content = self._session, self._files.peek(record.ino), record.closed
+        if file is None or not session.room.takes_promises or session.room.is_store_full or record.needs_command:
             return False
-        who = m.Credentials(inode.uid, inode.gid)
-        is_one_request = len(closed.written.units) <= 1 and closed.written.hole_end_bytes is None
-        return is_one_request and session.ids.may_open(who, inode, False, True)
+        inode, is_one_request = file.committed_inode, len(content.units) <= 1 and content.hole_end_bytes is None
+        return is_one_request and session.ids.may_open(m.Credentials(inode.uid, inode.gid), inode, False, True)
 
-    async def _reply(self, closed: Close) -> m.Created | m.Committed:
+    async def _reply(self, record: FileRecord) -> m.Created | m.Committed:
         """Wait for the outcome of the step that was just offered, however long that takes. Raises it if it is an
         error."""
         self._sender.send_soon()
-        while not closed.replies:
+        while (reply := self.replies.pop(record, None)) is None:
             await self._sender.progress.wait()
-        reply = closed.replies.pop()
-        closed.is_alone |= isinstance(reply, PosixError)
+        record.needs_command |= isinstance(reply, PosixError)
         if isinstance(reply, ShoalError):
             raise reply
         return reply
 
-    async def _first(self, closed: Close) -> None:
-        """Wait until no entry is before its own."""
-        while not closed.is_over and self._queue.has_up_to(closed.entry.number - 1):
+    async def _first(self, record: FileRecord) -> bool:
+        """Wait until no entry is before it. False: it is lost."""
+        while record.content is not None and self._queue.has_up_to(record.number - 1):
             self._sender.send_soon()
             await self._sender.progress.wait()
+        return record.content is not None
 
 
 def _is_closing(map_: m.ClusterMap, inode: m.Inode) -> bool:

@@ -18,7 +18,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN
 from shoalfs.fs.meta.op_effects import names_of
 from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.new_file import content_of
+from shoalfs.fs.pending.file_record import content_of
 from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
@@ -41,7 +41,7 @@ def _listed_by(request: object) -> tuple[InodeId, ...]:
 class Commits:
     def __init__(self, core: Core, sender: QueueSender, closes: ClosedFiles) -> None:
         self.losses = sender.losses
-        self.add_file = sender.add_file
+        self.times = sender.times
         self.is_holding_up = sender.is_holding_up
         self.wake = sender.wake
         self.offer_empty = sender.offer_empty
@@ -102,8 +102,7 @@ class Commits:
 
     async def commit_queue(self) -> None:
         """Wait for all closes and steps so far, as :meth:`QueueSender.wait_committed` does."""
-        self._sender.take_closed()
-        await self._sender.wait_committed(self._queue.last)
+        await self._sender.wait_committed(self._queue.end())
 
     def is_closing(self, ino: InodeId) -> bool:
         """Whether a close of the file waits for its commit."""

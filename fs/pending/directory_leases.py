@@ -26,8 +26,8 @@ from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.mds import messages as m
+from shoalfs.transport.runner import now
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
 
@@ -61,7 +61,6 @@ class DirectoryLeases:
         self,
         core: Core,
         queue: ChangeQueue,
-        native: NativeCreates,
         commits: Commits,
         on_page: OnPage,
         *,
@@ -76,7 +75,7 @@ class DirectoryLeases:
         self._metadata = core.metadata
         self._releases = core.releases
         self._queue = queue
-        self._native = native
+        self.on_leased: Callable[[InodeId, bool], None] = lambda directory, is_new: None  # :meth:`NativeCreates.grant`
         self._commits = commits
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
@@ -103,7 +102,7 @@ class DirectoryLeases:
         whether the mount wants that of a large one. Raises ShoalError."""
         if not self.is_eager or directory in self._cache.writes or directory in self._cache.shared:
             return False
-        if (candidate := self._candidates.get(directory)) is not None and trio.current_time() < candidate.not_before:
+        if (candidate := self._candidates.get(directory)) is not None and now() < candidate.not_before:
             return False
         if await self._entries(directory) > RECALLED_ENTRIES_MAX:
             return True
@@ -119,7 +118,7 @@ class DirectoryLeases:
             await self.before_change(directory)
         if directory in self._ungranted:
             self._ungranted.remove(directory)
-            self._native.grant(directory, is_new=True)
+            self.on_leased(directory, True)
         if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
             return
         if self.changes_per_s():
@@ -149,12 +148,12 @@ class DirectoryLeases:
         """How fast this mount creates files and changes names just now; 0: too slowly for leases to pay."""
         if len(self._last_creates) < _MADE:
             return 0.0
-        took_s = trio.current_time() - self._last_creates[0]
+        took_s = now() - self._last_creates[0]
         return _MADE / max(took_s, _SHORTEST_S) if took_s <= _WITHIN_S else 0.0
 
     def changed_attributes(self) -> None:
         """A program sets attributes, where a step could. That needs no directory, but counts for the rate."""
-        self._last_creates.append(trio.current_time())
+        self._last_creates.append(now())
 
     def owns(self, directory: InodeId) -> bool:
         """Whether the lease of the directory is requested, or will be released, here."""
@@ -162,7 +161,7 @@ class DirectoryLeases:
 
     def is_busy(self, directory: InodeId) -> bool:
         """Whether programs are changing names there so fast that the lease is worth more than other clients' caches."""
-        since_s = trio.current_time() - _BUSY_S
+        since_s = now() - _BUSY_S
         if directory not in self._own or self._own[directory] <= since_s:
             return False
         # Before it had the lease, the mount could not be fast.
@@ -173,7 +172,7 @@ class DirectoryLeases:
         """Another mount wants the directory, and probably the rest of its tree: release those that are idle."""
         if directory not in self._own:
             return
-        since_s = trio.current_time() - _BUSY_S
+        since_s = now() - _BUSY_S
         for other in list(takewhile(lambda one: self._own[one] <= since_s, self._own)):
             if other != directory and other in self._own and other not in self._asking and other not in self._queue:
                 self._give_back(other)
@@ -182,14 +181,14 @@ class DirectoryLeases:
     def keep(self, directory: InodeId) -> None:
         """Names in the directory will be changed soon, so its lease is not idle."""
         if directory in self._own:
-            self._own[directory] = trio.current_time()
+            self._own[directory] = now()
             self._own.move_to_end(directory)
 
     def born(self, directory: InodeId) -> None:
         """A step has made the directory, with its write lease."""
         self.made_directory(directory)  # it may be filled only after the lease is released
         self._adopt(directory)
-        self._native.grant(directory, is_new=True)
+        self.on_leased(directory, True)
 
     def stepped_in(self, directory: InodeId, count: int = 1) -> None:
         """So many steps have changed names in the directory, so this mount has its write lease."""
@@ -201,7 +200,7 @@ class DirectoryLeases:
     def _adopt(self, directory: InodeId) -> None:
         """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
-        self._own[directory] = trio.current_time()
+        self._own[directory] = now()
         self._records.leasing((directory,))
         self._cache.filled.add(directory)
         if self._is_idle:
@@ -214,29 +213,29 @@ class DirectoryLeases:
 
     def made(self, directory: InodeId, count: int = 1) -> None:
         """So many files were created in the directory or, where steps are made, other names were changed."""
-        now = trio.current_time()
-        self._last_creates.extend([now] * count)
+        now_s = now()
+        self._last_creates.extend([now_s] * count)
         is_new = directory in self._new
         self._new.pop(directory, None)  # others may come to share it
         if directory in self._own:
-            self._own[directory] = now
+            self._own[directory] = now_s
             self._own.move_to_end(directory)
             if directory not in self._cache.writes:
                 self._work.set()  # it was recalled, and has to be released before it can be requested again
             return  # :meth:`run` checks these regularly
         candidate = self._candidates.get(directory)
-        if candidate is None or now - candidate.since > _WITHIN_S:
+        if candidate is None or now_s - candidate.since > _WITHIN_S:
             candidate = self._count_again(directory, 0.0 if candidate is None else candidate.not_before, is_new=is_new)
         candidate.made += count
         # Programs that begin together: once one has its lease, its batches delay each close of the others too much.
         is_earned = candidate.made >= _MADE or (candidate.is_new and candidate.made > 1 and self.changes_per_s())
-        if is_earned and now >= candidate.not_before:
+        if is_earned and now_s >= candidate.not_before:
             candidate.made = 0
             self._wanted[directory] = None
             self._work.set()
 
     def _count_again(self, directory: InodeId, not_before: float, *, is_new: bool = False) -> _Candidate:
-        candidate = self._candidates[directory] = _Candidate(0, trio.current_time(), not_before, is_new)
+        candidate = self._candidates[directory] = _Candidate(0, now(), not_before, is_new)
         self._candidates.move_to_end(directory)
         if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
             self._candidates.popitem(last=False)
@@ -281,13 +280,13 @@ class DirectoryLeases:
                 self._cache.drop_write(directory)
                 self._releases.add(directory)  # the request has opened it at the leader
                 return
-            self._own[directory] = trio.current_time()
+            self._own[directory] = now()
             self._newest = directory, self._own[directory]
             self._cache.filled.add(directory)
             if not self._cache.is_complete(directory):
                 await self._list(directory)
             await self._metadata.getattr(directory)  # its attributes had no lease while another mount wrote there
-            self._native.grant(directory, is_new=True)
+            self.on_leased(directory, True)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
         finally:
@@ -312,14 +311,14 @@ class DirectoryLeases:
 
     def _not_soon(self, directory: InodeId) -> None:
         candidate = self._candidates.get(directory) or self._count_again(directory, 0.0)
-        candidate.not_before = trio.current_time() + _AGAIN_S
+        candidate.not_before = now() + _AGAIN_S
 
     def _look_at(self, directory: InodeId, used: float) -> None:
-        is_of_use = trio.current_time() - used <= _IDLE_S and self._cache.is_complete(directory)
+        is_of_use = now() - used <= _IDLE_S and self._cache.is_complete(directory)
         if not is_of_use or not self._metadata.has_write_lease(directory):
             self._give_back(directory)
         elif directory not in self._ungranted:
-            self._native.grant(directory, is_new=False)
+            self.on_leased(directory, False)
 
     def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later

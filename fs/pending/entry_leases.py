@@ -26,6 +26,8 @@ from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.removed_trees import RemovedTrees
 from shoalfs.mds import messages as m
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Signal, sleep
 
 ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
 
@@ -53,11 +55,11 @@ class EntryLeases:
         self._closed: set[InodeId] = set()  # those of them that may be requested again, as after a close
         self._refused: set[InodeId] = set()  # those that may be, with recalls
         self._own: set[InodeId] = set()  # those of them that were made or closed here
-        self._work = trio.Event()
+        self._work = Signal()
         self._trees = RemovedTrees()
-        self._has_ahead = trio.Event()
+        self._has_ahead = Signal()
         self._coming: frozenset[InodeId] = frozenset()  # the entries that are being requested ahead
-        self._came = trio.Event()
+        self._came = Signal()
 
     @property
     def has_room(self) -> bool:
@@ -96,12 +98,12 @@ class EntryLeases:
             self._releases.hurry()
 
     def removed_directory(self, directory: InodeId) -> None:
-        if self._trees.removed(directory, trio.current_time()):
+        if self._trees.removed(directory, now()):
             self._has_ahead.set()
 
     def listed(self, directory: m.Inode) -> None:
         """A program lists the directory, or will soon. Its names are cached."""
-        if self._trees.listed(directory.ino, directory.parent, trio.current_time()):
+        if self._trees.listed(directory.ino, directory.parent, now()):
             self._has_ahead.set()
 
     async def ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
@@ -177,7 +179,7 @@ class EntryLeases:
         return {ino for user in users for ino in filter(user.__contains__, inos)}
 
     def _keep(self, inos: Collection[InodeId]) -> None:
-        until_s = trio.current_time() + _HELD_S
+        until_s = now() + _HELD_S
         for ino in inos:
             self._until_s[ino] = until_s
             self._until_s.move_to_end(ino)
@@ -192,9 +194,9 @@ class EntryLeases:
     async def _ask_ahead(self) -> None:
         while True:
             await self._has_ahead.wait()
-            self._has_ahead = trio.Event()
+            self._has_ahead = Signal()
             while wanted := self._worth(self._entries_ahead(), self._count() if self.has_room else 0):
-                self._coming, self._came = frozenset(wanted), trio.Event()
+                self._coming, self._came = frozenset(wanted), Signal()
                 try:
                     await self._request((), wanted)
                 finally:
@@ -213,12 +215,12 @@ class EntryLeases:
         while True:
             await self._work.wait()
             while self._until_s:
-                await trio.sleep(_LOOK_S)
+                await sleep(_LOOK_S)
                 self._release_due()
-            self._work = trio.Event()
+            self._work = Signal()
 
     def _release_due(self) -> None:
-        count = sum(1 for _ in takewhile(trio.current_time().__ge__, self._until_s.values()))
+        count = sum(1 for _ in takewhile(now().__ge__, self._until_s.values()))
         due = list(islice(self._until_s, count))
         self._release_idle(due)
         self._keep([ino for ino in due if ino in self._until_s])

@@ -52,6 +52,14 @@ class KnownXattrs:
             self._files.popitem(last=False)
         return replace(inode, xattr_bytes=size_bytes, ctime_ns=at_ns)
 
+    def has_all(self, inode: m.Inode) -> bool:
+        """Whether the file has no attributes but those of steps, which no write removes."""
+        return self._values(inode) is not None
+
+    def lacks(self, inode: m.Inode, name: bytes) -> bool:
+        """Whether the file is known not to have it. The kernel asks for `security.capability` before a write."""
+        return not inode.xattr_bytes or name not in (self._values(inode) or (name,))
+
     def _values(self, inode: m.Inode) -> Mapping[bytes, _Value] | None:
         if not inode.xattr_bytes:
             return {}

@@ -6,21 +6,31 @@ committed**. FUSE does not report munmap(2), so all pages count that the kernel 
 
 They get no entry in the queue, because their commit may need the file's lock, and the task that has it may be waiting
 for the queue. Calls wait before they have changed or leased anything, so no other mount waits with them.
+
+If such a commit fails after the last handle was released, it is tried again. The file counts as open until then, so
+that it keeps its lease.
 """
 
+import logging
 import mmap
-from typing import TYPE_CHECKING, Final
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Final
 
 import trio
 
 from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
+from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending import queue_sender
+from shoalfs.fs.pending.queue_sender import QueueSender
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+log = logging.getLogger("shoal.fs.late_closes")
 
 _POLL_S: Final = 0.002
 _QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between them
@@ -28,22 +38,26 @@ _QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between them
 
 class LateCloses:
     """While there are ``files``, no change may be accepted without :meth:`wait`. :attr:`on_first` has to stop the
-    native extension from creating files. Bound: each file here counts as open."""
+    native extension from creating files. ``released`` is called once for each handle that no longer counts as open.
+    :meth:`run` must be running. Bound: each file here counts as open."""
 
-    def __init__(self, core: Core, commits: Commits) -> None:
+    def __init__(self, core: Core, sender: QueueSender, released: Callable[[InodeId, FileData | None], None]) -> None:
         self._kernel = core.kernel
         self._handles = core.handles
         self._mappings = core.handles.mappings
-        self._commits = commits
+        self._sender = sender
+        self.released = released
+        self.handles: Counter[FileData] = Counter()  # that are released, and wait for a commit
+        self._work = trio.Event()
         self._writes: dict[FileData, int] = {}  # how many of the kept writes of each file are meant
         self.files = self._writes.keys()
         self.on_first: Callable[[], None] = lambda: None
 
     def add(self, file: FileData) -> None:
         """Later changes follow the file's creation, and all writes to it that have returned."""
-        if not self._writes:
+        is_first, self._writes[file] = not self._writes, file.kept.count
+        if is_first:
             self.on_first()
-        self._writes[file] = file.kept.count
 
     def add_abandoned(self, number: int) -> None:
         """A program goes on, or ends, although its close of this handle is still waiting."""
@@ -68,7 +82,7 @@ class LateCloses:
         try:
             if not file.kept.have_ended(count):
                 await file.flush(durable=False)
-            await self._commits.commit_these((file.ino,))
+            await self._sender.create((file.ino,))
         except ShoalError as error:
             if concerns_one_file(error) and not is_lack_of_room(error):
                 file.lose(error)  # or a bug would stop the mount for ever
@@ -83,3 +97,36 @@ class LateCloses:
             await trio.sleep(_POLL_S)
             quiet_polls = 0 if mappings.is_writing(file.ino) or file.kept.count != seen else quiet_polls + 1
             seen = file.kept.count
+
+    def release(self, ino: InodeId, file: FileData | None, handles: int) -> None:
+        """These handles are released. If they were the last, and the file is dirty, they are kept here."""
+        if (
+            file is not None
+            and handles
+            and file.is_dirty
+            and self._handles.holders(ino) <= handles + self.handles[file]
+        ):
+            file.give_up()
+            if file.is_dirty and file.committed_inode.nlink:
+                self.handles[file] += handles
+                self._work.set()
+                return
+        for _ in range(handles):
+            self.released(ino, file)
+
+    async def run(self) -> None:
+        """Commit the files of released handles, until cancelled."""
+        while True:
+            await self._work.wait()
+            while self.handles:
+                await settle_all([partial(self._try, file) for file in self.handles], FLUSHES_IN_FLIGHT_MAX)
+                await trio.sleep(queue_sender.AGAIN_S if self.handles else 0)
+            self._work = trio.Event()
+
+    async def _try(self, file: FileData) -> None:
+        try:
+            if file.committed_inode.nlink:
+                await self._sender.commit(file, durable=False)
+        except ShoalError as error:
+            log.error("inode %d: closed, cannot be committed yet: %s", file.ino, error)
+        self.release(file.ino, file, self.handles.pop(file))

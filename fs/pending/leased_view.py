@@ -1,7 +1,6 @@
 """LeasedView: the directories and files under a write lease of this mount, as its uncommitted changes have left them.
 
-It decides where a file may be created without a request. Files that the native extension has created count once they
-are taken over (`fs/pending/native_creates.py`).
+It decides where a file may be created without a request, and what a step may change.
 """
 
 from collections.abc import Sequence
@@ -14,7 +13,9 @@ from shoalfs.base.tally import Counting, Tally
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.new_file import can_be_made
+from shoalfs.fs.pending.file_record import can_be_made
+from shoalfs.fs.pending.known_xattrs import KnownXattrs
+from shoalfs.fs.pending.step_effects import is_small
 from shoalfs.mds import messages as m
 
 R = TypeVar("R", bound=Message)
@@ -25,6 +26,9 @@ class LeasedView:
         self._cache = core.cache
         self._metadata = core.metadata
         self._queue = queue
+        self._handles = core.handles
+        self.at_leader = Tally[InodeId]()  # that requests of this mount are changing
+        self.xattrs = KnownXattrs()
         self._ids = core.session.ids
         # Names that mutations of this mount are changing. Invariant: no zero entries.
         self._changing = Tally[Name]()
@@ -44,6 +48,21 @@ class LeasedView:
         """The inode as steps have left it, if it is cached and this mount has its write lease."""
         inode = self._cache.inode(ino) if ino in self._cache.writes and self._metadata.left_s() else None
         return None if inode is None else self._queue.shown(inode)
+
+    def to_change(self, ino: InodeId) -> m.Inode | None:
+        """As :meth:`writable`, with all that the native extension has accepted. Each step of a call begins here, and
+        no task may wait between this and the step."""
+        self._handles.end_gathering()
+        self._queue.drain(ino)
+        return self.writable(ino)
+
+    def writable(self, ino: InodeId) -> m.Inode | None:
+        """The inode as the steps have left it, if this mount alone decides its next change, and the queue has room. The
+        size of a directory is without its pending files."""
+        inode = self.under_lease(ino) if self._queue.room and ino not in self.at_leader else None
+        if inode is None or not inode.nlink or not is_small(inode):
+            return None
+        return self._queue.files.dated(inode, inode.size_bytes) if ino in self._queue.files.directories else inode
 
     def allowed(self, request: R, maker: m.Credentials | None = None) -> R | None:
         """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""

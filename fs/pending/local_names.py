@@ -1,26 +1,24 @@
-"""LocalNames: mkdir, symlink, link, unlink, rmdir, rename, changes of attributes and small files without a request.
+"""LocalNames: mkdir, symlink, link, unlink, rmdir, rename and changes of attributes without a request.
 
 A call becomes a step (`fs/pending/change_queue.py`) if this mount holds all that decides its outcome, and no other
 client can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where
 its names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these,
-after the steps before them. So it does for a file that has uncommitted bytes, and for a rename or link of one that is
-open here. But a pending file gets attributes and names by steps behind its place in the queue, as long as it keeps a
-name. An open one can be removed.
+after the steps before them. So it does for an older file with uncommitted chunks. A pending file gets attributes
+and names by steps behind its place in the queue.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the queue it
 does not wait.
 """
 
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
+from shoalfs.base.limits import LINK_COUNT_MAX
 from shoalfs.base.method import Message
-from shoalfs.base.tally import Counting, Tally
+from shoalfs.base.tally import Counting
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.meta.op_effects import doubtful
@@ -29,17 +27,14 @@ from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.known_xattrs import KnownXattrs
+from shoalfs.fs.pending.file_record import OPEN, can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.mds import messages as m
-from shoalfs.mds.messages.new_files import blank_file, new_file
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
-_CREATE: Final = int(m.Op.CREATE)
 _ctime_of: Final[Callable[[m.Inode], int]] = attrgetter("ctime_ns")
 
 
@@ -56,7 +51,6 @@ class LocalNames:
         directories: DirectoryLeases,
         entries: EntryLeases,
     ) -> None:
-        self.made = 0  # steps, without new files
         self._core = core
         self._session = core.session
         self._cache = core.cache
@@ -69,8 +63,8 @@ class LocalNames:
         self._commits = commits
         self._directories = directories
         self._entries = entries
-        self._xattrs = KnownXattrs()
-        self._at_leader = Tally[InodeId]()  # that requests of this mount are changing
+        self._xattrs = view.xattrs
+        self._at_leader = view.at_leader
 
     def _takes(self, who: m.Credentials) -> bool:
         return self._directories.takes_steps and self._session.takes_steps and effects.is_allowed(who)
@@ -111,37 +105,6 @@ class LocalNames:
             self._entries.born(ino)
         return inode
 
-    def make_closed(self, requests: Sequence[m.Create]) -> list[m.Inode]:
-        """Files that the native extension has created, and that were closed there, with their numbers, bytes and times.
-        Returns the first ones; the next has to become a pending file, whose commit may be refused and repeated."""
-        cache, queue = self._cache, self._queue
-        if not (self._directories.takes_steps and self._session.takes_steps and self._entries.has_room):
-            return []
-        if cache.has_quotas and not self._session.room.takes_promises:
-            return []
-        files: list[m.Inode] = []
-        parents: dict[InodeId, m.Inode] = {}
-        blanks: dict[InodeId, m.Inode] = {}
-        for request in requests[: queue.room]:
-            directory, ino, given = request.parent, request.ino, request.attributes
-            parent = parents.get(directory) or self._changeable(directory)
-            if parent is None or given is None or not queue.has_room_for_files:
-                break
-            if len(request.data) > parent.inline_bytes_max or len(request.data) > INLINE_BYTES_MAX:
-                break
-            if directory not in blanks:
-                blanks[directory] = blank_file(parent, parent.pool)
-            at_ns = max(parent.ctime_ns, given.ctime_ns or 0, given.directory_ns or 0)
-            files.append(inode := new_file(blanks[directory], parent, request, at_ns, at_ns))
-            parents[directory] = parent = effects.with_file(parent, given.directory_ns or at_ns)
-            queue.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
-            cache.own_name(directory, request.name, ino)
-            cache.born(inode)
-        self._entries.born(*[file.ino for file in files])
-        for directory, count in Counter([file.parent for file in files]).items():
-            self._directories.made(directory, count)
-        return files
-
     async def link(self, request: m.Link) -> m.Inode | None:
         """The inode with its second name. It must have a number of this mount, because a full metadata store refuses
         other links (`mds/ops/namespace/steps.py`)."""
@@ -149,12 +112,12 @@ class LocalNames:
         if not (self._takes(request.who) and self._session.takes_links and effects.is_name(request.new_name)):
             return None
         await self._directories.before_change(request.new_parent)
-        parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True)
+        parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True, or_open=True)
         if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
             return None
         if inode.is_dir or inode.nlink > 1 or not self._commits.has_new_number(ino):
             return None
-        if self._cache.has_quotas or inode.realm != parent.realm:
+        if (self._cache.has_quotas and inode.parent != parent.ino) or inode.realm != parent.realm:
             return None  # only the leader knows whether it fits; or it says EXDEV
         if (allowed := self._view.allowed(request)) is None:
             return None
@@ -169,13 +132,11 @@ class LocalNames:
         """None: each needs :meth:`remove`."""
         if parent not in self._cache.writes or not self._takes(who) or self._directories.is_wanted(parent):
             return None
-        self._native.take_closed()
         if (directory := self._held(parent)) is None or not (allowed := self._view.allowed(m.Unlink(who, parent, b""))):
             return None
         return UnlinkRun(self._core, self._queue, allowed.who, directory, self._at_leader, self._unlinked)
 
     def _unlinked(self, directory: m.Inode, count: int) -> None:
-        self.made += count
         self._native.stepped(directory)
         self._directories.stepped_in(directory.ino, count)
 
@@ -199,17 +160,13 @@ class LocalNames:
         if (allowed := self._view.allowed(request)) is None:
             return None
         request, is_new = allowed, self._promise_removed(name)
-        parent, inode, is_rmdir = (
-            self._held(request.parent),
-            self._held_at(name, or_open=True),
-            type(request) is m.Rmdir,
-        )
+        parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
         if is_rmdir and (inode.size_bytes or inode.ino in self._queue.files.directories):
             return None
-        if inode.nlink == 1 and inode.ino in self._queue.files and not is_new:
-            return None  # the leader has to know that it is open
+        if not (is_new or self._may_lose_name(inode)):
+            return None
         at_ns = _now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
         changed = (removed, effects.with_entries(parent, at_ns, -1, -is_rmdir))
@@ -225,11 +182,20 @@ class LocalNames:
         if ino is None or ino in self._queue or self._cache.has_quotas or not self._session.takes_commit_times:
             return False
         file = self._queue.files[ino]
-        if file.entry is not None or file.was_sent:
+        if file.state is not OPEN or file.was_sent:
             return file.is_promised and not file.was_sent and not self._files.is_dirty(ino)
-        self._native.take_closed()
-        self._commits.offer_empty(self._queue.add_entry(ino))
+        self._queue.place(file)
+        self._commits.offer_empty(file)
         return True
+
+    def _may_lose_name(self, inode: m.Inode) -> bool:
+        """Not its last one while it is open, unless the leader knows that, and so keeps the file."""
+        ino = inode.ino
+        if inode.is_dir or inode.nlink > 1:
+            return True
+        if (file := self._queue.files.get(ino)) is not None:
+            return file.content is not None and file.content.is_whole and self._handles.holders(ino) == file.handles
+        return not self._handles.holders(ino) or ino in self._handles.registered
 
     async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
         """Only the leader moves a directory to another parent, because only it can find loops; and a file if there
@@ -238,6 +204,9 @@ class LocalNames:
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
+        if request.new_parent != request.parent and self._cache.name(*old) in self._cache.writes:
+            await self._directories.ask_first(request.new_parent)  # for that directory it is a new file
+            await self._directories.before_create(request.new_parent)
         if not effects.is_name(request.new_name) or not await self._lease((old, new)):
             return None
         source, moved = self._held(request.parent), self._held_at(old)
@@ -266,7 +235,7 @@ class LocalNames:
     def _may_replace(self, moved: m.Inode, replaced: m.Inode, *, is_whole: bool) -> bool:
         """After a crash the name must lead to all old bytes, or to all new ones."""
         is_plain = not (moved.is_dir or replaced.is_dir or moved.ino == replaced.ino)
-        return is_plain and (is_whole or moved.ino not in self._queue.files) and replaced.ino not in self._queue.files
+        return is_plain and (is_whole or moved.ino not in self._queue.files) and self._may_lose_name(replaced)
 
     def _has_leases(self, name: Name) -> bool:
         """Whether :meth:`_lease` has nothing to do for this name."""
@@ -357,11 +326,6 @@ class LocalNames:
 
     # --- what all steps share ----------------------------------------------------------------------------------------
 
-    def writable(self, ino: InodeId) -> m.Inode | None:
-        """The inode as the steps have left it, if this mount alone decides its next change, and the queue has room."""
-        inode = self._view.under_lease(ino) if self._queue.room and ino not in self._at_leader else None
-        return inode if inode is not None and inode.nlink and effects.is_small(inode) else None
-
     def _is_at_rest(self, ino: InodeId, *, or_open: bool = False) -> bool:
         return not (
             ino in self._queue.files or self._files.is_dirty(ino) or (not or_open and self._handles.holders(ino))
@@ -370,33 +334,19 @@ class LocalNames:
     def _held(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
         """The inode as the steps so far have left it, if another step may change it. The size of a directory is without
         its pending files. ``or_pending``: the step does not depend on its content."""
-        self._native.take(ino)
-        return self._changeable(ino, or_pending=or_pending, or_open=or_open)
-
-    def _changeable(self, ino: InodeId, *, or_pending: bool = False, or_open: bool = False) -> m.Inode | None:
-        """As :meth:`_held`, without what the native extension has created in it."""
-        if (inode := self.writable(ino)) is None:
+        if (inode := self._view.to_change(ino)) is None:
             return None
         if or_pending and (file := self._queue.files.get(ino)) is not None:
             return inode if file.is_promised else None
-        if not inode.is_dir:
-            return inode if self._is_at_rest(ino, or_open=or_open) else None
-        return self._queue.files.dated(inode, inode.size_bytes) if ino in self._queue.files.directories else inode
+        return inode if inode.is_dir or self._is_at_rest(ino, or_open=or_open) else None
 
-    def _held_at(self, name: Name, *, or_open: bool = False) -> m.Inode | None:
-        """``or_open``: if the leader knows that, and so keeps the file without a name."""
+    def _held_at(self, name: Name) -> m.Inode | None:
         ino = self._cache.name(*name)
-        if not isinstance(ino, int):
-            return None
-        return self._held(InodeId(ino), or_pending=True, or_open=or_open and ino in self._handles.registered)
+        return self._held(InodeId(ino), or_pending=True, or_open=True) if isinstance(ino, int) else None
 
     def add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""
-        self._native.take_closed()  # they were closed before this call, so they enter the queue before it
-        if names:
-            self._handles.end_gathering()  # that may commit records, which must not part the step from its outcome
         self._queue.add(step, changed)
-        self.made += 1
         for (directory, name), ino in names.items():
             self._cache.own_name(directory, name, ino)
             if ino is not None:

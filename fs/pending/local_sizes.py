@@ -8,7 +8,8 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.credits import Credits
-from shoalfs.fs.pending.local_create import LocalCreates
+from shoalfs.fs.pending.kept_times import KeptTimes
+from shoalfs.fs.pending.leased_view import LeasedView
 
 
 class LocalSizes:
@@ -19,13 +20,15 @@ class LocalSizes:
         core: Core,
         queue: ChangeQueue,
         room: Credits,
-        creates: LocalCreates,
+        view: LeasedView,
+        times: KeptTimes,
         *,
         is_enabled: bool,
     ) -> None:
         self._core = core
         self._room = room
-        self._creates = creates
+        self._view = view
+        self._times = times
         self._queue = queue
         self._is_enabled = is_enabled
 
@@ -35,8 +38,9 @@ class LocalSizes:
 
     def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
         """As fallocate(2), for a range whose write would have a reservation."""
-        self._core.handles.end_gathering()
         file = handle.file
+        if not self._is_current(file):
+            return False
         if end_bytes > FILE_SIZE_BYTES_MAX or not self._room.is_reserved(file, end_bytes, length_bytes):
             return False
         return self.truncate(handle, max(file.size_bytes, 0 if keeps_size else end_bytes))
@@ -46,7 +50,7 @@ class LocalSizes:
             return False  # the steps behind its creation would set the times back
         if not self._is_current(file) or not file.resize_in_memory(size_bytes):
             return False
-        self._creates.written(file.ino)
+        self._times.written(file.ino)
         self._core.handles.invalidator.invalidate((file.ino,))
         return True
 
@@ -58,11 +62,10 @@ class LocalSizes:
     def _is_current(self, file: FileData) -> bool:
         """Whether this mount alone changes the file, knows its size, and is certain that the leader will take the
         commit. Only the leader takes privileges away."""
-        core, session = self._core, self._core.session
+        session = self._core.session
         if not (self._is_enabled and session.room.takes_promises) or session.room.is_store_full or session.has_doubtful:
             return False
-        core.handles.end_gathering()
-        known = core.metadata.known(file.ino) if core.metadata.has_write_lease(file.ino) else None
+        known = self._view.to_change(file.ino) or self._view.under_lease(file.ino)  # it needs no step, and no name
         if known is None or known.data_version != file.committed_inode.data_version:
             return False
         return not (known.mode & (stat.S_ISUID | stat.S_ISGID) or known.xattr_bytes or known.is_sealed)

@@ -1,9 +1,11 @@
 """Modes: how long the calls of a mount wait, from its settings."""
 
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
 
 
-class Modes(NamedTuple):
+@dataclass(frozen=True)
+class Modes:
     """Which calls return before their commit."""
 
     creates_locally: bool  # False: the leader creates all files
@@ -13,15 +15,15 @@ class Modes(NamedTuple):
     durable_close: bool  # none does: a close is an fsync of the file
     committed_close: bool  # no close does, but creates may
 
-    @property
+    @cached_property
     def returns_early(self) -> bool:
         return self.creates_locally and not self.durable_close
 
-    @property
+    @cached_property
     def takes_steps(self) -> bool:
         return self.ordered_names and self.returns_early
 
-    @property
+    @cached_property
     def is_eager(self) -> bool:
         """Whether leases are requested before the first change."""
         return self.takes_steps and self.ordered_close

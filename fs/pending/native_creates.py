@@ -2,13 +2,11 @@
 them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
-mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
-(`fs/pending/local_names.py`), or else a pending file (`fs/pending/new_file.py`). If that is closed and has at most
-one chunk, it gets no FileData (`fs/data/plain_files.py`).
+mount takes over such files CLOSE_MS after their close, many at a time. It hands them over in one sequence: the closed
+ones in the order of their closes, then open ones.
 
-**Code of this package that reads what was created here, or changes who may create files, must first call**
-:meth:`NativeCreates.take` **or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so,
-as it knows what they concern. For recalls, a new leader and a new session `fs/pending/cache_listener.py` does.
+:meth:`NativeCreates.drain` takes that sequence. The extension calls it before a request that concerns one of its files,
+the queue before it grows (`fs/pending/change_queue.py`), and :meth:`NativeCreates.revoke` before a lease ends.
 """
 
 import errno
@@ -17,29 +15,35 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
-from itertools import groupby
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
+import msgspec
 import trio
+import xxhash
+from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Made, Part
 from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.late_closes import LateCloses
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.file_changes import FileChanges
+from shoalfs.fs.pending.file_record import OPEN, can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.step_effects import is_small
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import acl
+from shoalfs.mds.messages.new_files import blank_file
+from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.native_creates")
 
@@ -59,12 +63,20 @@ def _inherited(directory: m.Inode) -> tuple[int, int]:
     return gid, acl.permission_bits(acl.decode(directory.default_acl)) if directory.default_acl else NOT_INHERITED
 
 
+def _kind(directory: m.Inode) -> int:
+    """A number for all that a new file inherits from the directory."""
+    blank = replace(blank_file(directory, directory.pool), parent=0, default_acl=directory.default_acl)
+    return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode((blank, _inherited(directory))))
+
+
 class _MappedCreators:
     """Where ids are mapped, the kernel's permission check is not the leader's. So in each of the ``granted``
     directories the native extension creates files for one user only, whom Python has checked. ``take`` takes over the
     files of a directory."""
 
-    def __init__(self, native: Creates, core: Core, granted: dict[int, m.Inode], take: Callable[[int], None]) -> None:
+    def __init__(
+        self, native: Creates, core: Core, granted: dict[int, m.Inode], take: Callable[[InodeId], None]
+    ) -> None:
         self._native = native
         self._ids = core.session.ids
         self._handles = core.handles
@@ -80,7 +92,7 @@ class _MappedCreators:
         if self._ids.maps_ids:
             self._last, node = who, self._handles.node_of(directory)
             if node in self._granted and self._admitted.get(node) != who:
-                self._take(node)
+                self._take(directory)
                 self.restrict(node)
 
     def restrict(self, node: int) -> None:
@@ -102,18 +114,9 @@ class _MappedCreators:
         self.mapped.pop(node, None)
 
 
-class Adopters(NamedTuple):
-    """The parts above this one: :meth:`LocalNames.make_closed`, :meth:`LocalCreates.add`, and the release of a handle
-    whose close is in the queue."""
-
-    make_steps: Callable[[list[m.Create]], list[m.Inode]]
-    make_pending: Callable[[m.Inode, m.Create, int, int | None], m.Inode]
-    release: Callable[[FileData], object]
-
-
 class NativeCreates:
     """:meth:`run` must be running. The native extension bounds the number of directories and files. ``native`` None:
-    it creates none. ``prepare`` is :meth:`Commits.prepare`."""
+    it creates none."""
 
     def __init__(
         self,
@@ -122,18 +125,17 @@ class NativeCreates:
         closes: ClosedFiles,
         sender: QueueSender,
         view: LeasedView,
-        prepare: Callable[[], Awaitable[bool]],
-        late: LateCloses,
-        adopters: Adopters,
+        commits: Commits,
+        directories: DirectoryLeases,
+        changes: FileChanges,
     ) -> None:
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
         self._session = core.session
         self._files = core.files
         self._handles = core.handles
-        self._pages = core.pages
         self._closes = closes
-        self._late = late.files
+        self._late = closes.late.files
         self._drop_caches = core.metadata.drop_everything
         self._has_lost = False  # files that the caches may still show
         self._sender = sender
@@ -142,12 +144,14 @@ class NativeCreates:
         self._view = view
         self._records = core.records.made
         self._commit_records = core.records.commit  # never within a call, whose own records may be incomplete
-        self._prepare = prepare
-        self._make_steps, self._make_pending, self._release = adopters
+        self._prepare = commits.prepare
+        self._directories = directories
+        self._changes = changes
+        self._is_adopting = False
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
-        self._creators = _MappedCreators(self._native, core, self._granted, self._take_node)
+        self._creators = _MappedCreators(self._native, core, self._granted, self.drain)
         self.admit = self._creators.admit
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
         self._range = 0  # the end of the range of reserved numbers from which it last got some
@@ -155,8 +159,9 @@ class NativeCreates:
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
-            late.on_first = lambda: self.revoke(None)
-            sender.take_closed = self.take_closed
+            closes.late.on_first = self._hold_back
+            sender.queue.drain = self.drain
+            directories.on_leased = self.grant
             self._reservation.on_shortage = self._limit
 
     async def run(self) -> None:
@@ -173,7 +178,7 @@ class NativeCreates:
 
     async def _tick(self, wake: int) -> None:
         self._rest = trio.CancelScope()
-        await trio.sleep(_TICK_S)
+        await sleep(_TICK_S)
         if self._has_lost:
             self._drop_caches()
             self._has_lost = False
@@ -197,20 +202,24 @@ class NativeCreates:
     @property
     def _must_pause(self) -> bool:
         """Whether Python has to create the files: a call has to wait, or a write has to make room."""
-        must_wait = self._closes.is_held_up or bool(self._late)
-        return must_wait or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
+        return self._closes.is_held_up or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
+
+    def _hold_back(self) -> None:
+        """Changes have to wait for a late close, so the extension is left without files, and without room for any."""
+        if self._granted:
+            self._adopt(self._native.take_made(0))
+            self._limit()
 
     def _limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
         pools = {directory.pool for directory in self._granted.values()}
-        bytes_max = self._reservation.spare_bytes(pools) // 2
+        bytes_max = 0 if self._late else self._reservation.spare_bytes(pools) // 2
         self._reservation.aside_bytes = self._native.limit_made(bytes_max) if self._is_enabled else 0
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
         room = 0 if self._queue.has_many_files else self._closes.room
-        if due := self._native.take_closed(room, time.time_ns() - _OPEN_NS):
-            self._adopt(due)
+        self._adopt(self._native.take_closed(room, time.time_ns() - _OPEN_NS))
 
     async def make_room(self, directory: InodeId) -> bool:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
@@ -233,12 +242,10 @@ class NativeCreates:
 
     # --- where -------------------------------------------------------------------------------------------------------
 
-    def grant(self, directory: InodeId, *, is_new: bool) -> None:
+    def grant(self, directory: InodeId, is_new: bool) -> None:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
         except for the name. If there is no room, a directory whose lease ``is_new`` takes the place of the one that was
         not used for longest."""
-        if not self._is_enabled:
-            return
         node = self._handles.node_of(directory)
         is_full = len(self._granted) == _GRANTS_MAX
         if node in self._granted or (is_full and not is_new) or self._must_pause:
@@ -251,7 +258,9 @@ class NativeCreates:
         if is_full:
             self.revoke(next(iter(self._granted.values())).ino)
         names = self._view.names_in(directory)
-        if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl):
+        takes_steps = self._directories.takes_steps and self._session.takes_steps and is_small(inode)
+        kind = _kind(inode) if takes_steps and not self._session.ids.maps_ids else 0
+        if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl, kind):
             self._granted[node] = inode
             self._records.granted(node, inode)
             self._creators.restrict(node)
@@ -276,7 +285,7 @@ class NativeCreates:
         nodes = list(self._granted) if directory is None else [self._handles.node_of(directory)]
         for node in nodes:
             if node in self._granted:
-                self._take_node(node)
+                self.drain(self._granted[node].ino)
                 self._native.make_no_more(node)
                 del self._granted[node]
                 self._records.revoked(node)
@@ -304,24 +313,28 @@ class NativeCreates:
 
     # --- taking over -------------------------------------------------------------------------------------------------
 
-    def take(self, directory: InodeId) -> None:
-        """Take over what was created in the directory."""
-        node = self._handles.node_of(directory)
-        if node in self._granted:
+    def drain(self, directory: InodeId | None) -> None:
+        """Take over all closed files, and the open ones in this directory."""
+        if not self._granted or self._is_adopting:
+            return
+        if directory is not None and (node := self._handles.node_of(directory)) in self._granted:
             self._granted[node] = self._granted.pop(node)
-            self._take_node(node)
+            self._adopt(self._native.take_made(node))
+        elif closed := self._native.take_closed(sys.maxsize, 0):
+            self._adopt(closed)
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
         if not inode.is_dir:
             return self._queue.shown(inode)
-        self.take(inode.ino)
-        if (leased := self._view.under_lease(inode.ino)) is not None:
-            self.describe(leased)
+        if self._granted and self._handles.node_of(inode.ino) in self._granted:
+            self.drain(inode.ino)
+            if (leased := self._view.under_lease(inode.ino)) is not None:
+                self.describe(leased)
         return self._view.with_own_changes(inode)
 
     def describe(self, directory: m.Inode) -> None:
-        """The directory is leased with these attributes, and :meth:`take` was called. The native extension uses them,
+        """The directory is leased with these attributes, and :meth:`drain` was called. The native extension uses them,
         with the pending files, until the inode is invalidated."""
         node = self._handles.node_of(directory.ino)
         if node in self._granted:
@@ -335,11 +348,6 @@ class NativeCreates:
         elif self._is_enabled and directory.size_bytes:  # else it is about to be removed
             self._handles.offer_attributes(directory.ino, wire.attributes(self._view.with_own_changes(directory)))
 
-    def take_closed(self) -> None:
-        """Take over the files that are closed, wherever they are."""
-        if self._granted and (closed := self._native.take_closed(sys.maxsize, 0)):
-            self._adopt(closed)
-
     def changed(self, directory: InodeId) -> None:
         """Python has added a file to the directory, which the extension's attributes of it lack."""
         self._handles.invalidator.invalidate((directory,), (), Part.GRANTED)
@@ -350,42 +358,32 @@ class NativeCreates:
         if over:
             self.revoke(self._granted[node].ino)
         else:
-            self._take_node(node)
+            self._adopt(self._native.take_made(node))
         self._commit_records()
 
-    def _take_node(self, node: int) -> None:
-        """Take over a file, those of a directory, or (0) all."""
-        if made := self._native.take_made(node):
-            self._adopt(made, in_use=node)
-
-    def _adopt(self, fields: list[tuple[Any, ...]], in_use: int = 0) -> None:
-        files = [Made._make((*one, self._creators.mapped.get(one[0]))) for one in fields]
+    def _adopt(self, fields: list[tuple[Any, ...]]) -> None:
+        if not fields:
+            return
+        granted, mapped, adopted = self._granted, self._creators.mapped, 0
+        files = [Made._make((*one, mapped.get(one[0]))) for one in fields]
         if not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT:
             self._rest.cancel()
         with self._records.taking([made.ino for made in files]):
-            self._adopt_all(files, in_use)
-
-    def _adopt_all(self, files: list[Made], in_use: int) -> None:
-        """``in_use``: the inode that a program asks for. It is not done with that file: rsync opens each again to set
-        its mode, which a pending file takes without a request, and a step does not."""
-
-        def may_be_step(made: Made) -> bool:
-            fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
-            return fits_inode and made.is_closed and made.ino != in_use
-
-        adopted = 0
-        try:
-            for may_be_steps, group in groupby(files, may_be_step):
-                some = list(group)
-                steps = self._adopt_steps(some) if may_be_steps else 0
-                adopted += steps
-                for made in some[steps:]:
-                    is_done = made.is_closed and made.ino != in_use
-                    self._adopt_one(made, self._granted[made.parent_node], is_done=is_done)
+            self._is_adopting = True
+            try:
+                for made in files:
+                    self._changes.adopt(granted[made.parent_node], made)
                     adopted += 1
-        except Exception as error:  # the extension would end the process, with all other uncommitted data
-            errno_of("taking over a new file", f"inode {files[adopted].ino}", error)
-            self._lose(files[adopted:])
+                for node, last in {made.origin_node: made for made in files if made.origin_node}.items():
+                    self._changes.moved_out(granted[node].ino, last)
+                    self._directories.made(granted[node].ino)
+            except Exception as error:  # the extension would end the process, with all other uncommitted data
+                errno_of("taking over a new file", f"inode {made.ino}", error)
+                self._lose(files[adopted:])
+            finally:
+                self._is_adopting = False
+        for node, count in Counter([made.parent_node for made in files]).items():
+            self._directories.made(granted[node].ino, count)
 
     def _lose(self, files: list[Made]) -> None:
         """Drop these files and all that were closed after them, as a crash would, and report that."""
@@ -394,67 +392,10 @@ class NativeCreates:
         for made in (*files, *later):
             inodes.update((made.ino, directory := self._granted[made.parent_node].ino))
             log.error("inode %d, created in directory %d, is lost: the next fsync fails with EIO", made.ino, directory)
-            if (pending := self._queue.files.get(made.ino)) is not None and pending.entry is None:
+            if (pending := self._queue.files.get(made.ino)) is not None and pending.state is OPEN:
                 self._queue.remove_file(pending)
                 self._files.refuse(made.ino, error)
         self._sender.losses.add(inodes, len(files) + len(later))
         self._has_lost = True
         self._rest.cancel()
         self._work.set()
-
-    def _adopt_steps(self, files: list[Made]) -> int:
-        """Returns how many of the first have become steps."""
-        granted = self._granted
-        requests = [one.whole_request(granted[one.parent_node].ino, one.data, one.directory_ns) for one in files]
-        inodes = self._make_steps(requests)
-        for inode, made in zip(inodes, files, strict=False):
-            self._files.written.add(inode, made.data)
-            self._pages.valid_at(inode.ino, inode.data_version)
-        return len(inodes)
-
-    def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
-        parent, data, directory_ns = directory.ino, made.data, made.directory_ns
-        if is_done and 0 < len(data) <= directory.chunk_bytes:
-            inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns, directory_ns)
-            self._handles.hold(inode.ino)
-            self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
-            self._closes.add_plain(inode, data)
-            self._records.filled_plain(made, inode)
-        elif not (made.is_synced and self._adopt_synced(made, directory)):
-            self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns, directory_ns))
-
-    def _adopt_synced(self, made: Made, directory: m.Inode) -> bool:
-        """An fsync commits what a close would. So go on as if a small file had been closed, and opened again."""
-        if made.is_flushed or len(made.data) > directory.inline_bytes_max:
-            return False
-        self.take_closed()
-        if not (inodes := self._make_steps([made.whole_request(directory.ino, made.data, made.directory_ns)])):
-            return False
-        file = self._files.file(inodes[0])
-        file.refresh(inodes[0], made.data)
-        self._handles.hold(file.ino)
-        self._records.opened(made, inodes[0])
-        self._adopt_handle(made, file)
-        return True
-
-    def _adopt_pending(self, made: Made, inode: m.Inode) -> None:
-        """Go on as if the file had been created, written and perhaps closed in Python."""
-        file = self._files.file(inode)
-        file.refresh(inode, b"")
-        self._handles.hold(file.ino)
-        if made.data:
-            file.fill(made.data, made.written_ns)
-        self._records.filled(made, inode)
-        if made.attributes is not None:
-            file.attributes_set(inode, mtime=made.attributes[4] is not None)
-        if made.is_flushed or made.is_closed:
-            self._closes.add_accepted(file)
-        if made.is_closed:
-            self._release(file)
-        else:
-            self._adopt_handle(made, file)
-
-    def _adopt_handle(self, made: Made, file: FileData) -> None:
-        handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
-        handle.is_direct = bool(made.flags & os.O_DIRECT)
-        self._handles.adopt(made.handle, handle)

@@ -7,22 +7,22 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.pending.new_file import NewFile
+from shoalfs.fs.pending.file_record import FileRecord
 from shoalfs.mds import messages as m
 
 
-class PendingFiles(dict[InodeId, NewFile]):
+class PendingFiles(dict[InodeId, FileRecord]):
     """Only `fs/pending/change_queue.py` adds and removes them."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._in: dict[InodeId, dict[InodeId, NewFile]] = {}  # none is empty
+        self._in: dict[InodeId, dict[InodeId, FileRecord]] = {}  # none is empty
         self.directories: Collection[InodeId] = self._in.keys()
         self.named: dict[tuple[InodeId, bytes], InodeId] = {}  # the newest that is created with each name
         self.claimed: dict[InodeId, int] = {}  # how many are in each directory under claims; no zero entries
         self.dated_ns: dict[InodeId, int] = {}  # when they last changed each directory, unless a step has since
 
-    def within(self, directory: InodeId) -> Mapping[InodeId, NewFile]:
+    def within(self, directory: InodeId) -> Mapping[InodeId, FileRecord]:
         """Those that are created there. Valid until they change."""
         return self._in.get(directory, {})
 
@@ -36,7 +36,7 @@ class PendingFiles(dict[InodeId, NewFile]):
             return replace(directory, size_bytes=size_bytes)
         return replace(directory, size_bytes=size_bytes, mtime_ns=dated_ns, ctime_ns=dated_ns)
 
-    def add(self, file: NewFile) -> None:
+    def add(self, file: FileRecord) -> None:
         """:meth:`name` must follow."""
         ino, directory = file.request.ino, file.request.parent
         assert ino not in self, ino
@@ -44,7 +44,7 @@ class PendingFiles(dict[InodeId, NewFile]):
         if file.has_claim:
             self.claimed[directory] = self.claimed.get(directory, 0) + 1
 
-    def name(self, file: NewFile, at_ns: int | None) -> None:
+    def name(self, file: FileRecord, at_ns: int | None) -> None:
         """The file has got the name in its request, at this time."""
         directory = file.request.parent
         self.named[directory, file.request.name] = file.request.ino
@@ -52,7 +52,7 @@ class PendingFiles(dict[InodeId, NewFile]):
         if at_ns is not None:
             self.dated_ns[directory] = max(at_ns, self.dated_ns.get(directory, at_ns))
 
-    def remove(self, file: NewFile) -> None:
+    def remove(self, file: FileRecord) -> None:
         ino, directory, name = file.request.ino, file.request.parent, file.request.name
         del self[ino], self._in[directory][ino]
         if file.has_claim and (left := self.claimed.pop(directory) - 1):

@@ -20,13 +20,17 @@ from shoalfs.base.errors import PosixError, SessionGone, ShoalError, from_wire
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILE_MS
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.batches import Batches
 from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
+from shoalfs.fs.pending.file_record import OPEN, REQUESTED, STORING, Entry, FileRecord, Result, is_final
+from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.pending.lost_steps import LostSteps
-from shoalfs.fs.pending.new_file import Entry, NewFile, is_final
 from shoalfs.mds import messages as m
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Signal
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
 AGAIN_S: Final = 1.0  # after a failed attempt
@@ -38,39 +42,33 @@ _OPEN_S: Final = NEW_FILE_MS / 1000
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
 
-Result = m.Created | m.Committed | ShoalError
-Listener = Callable[[Result], None]
-"""Gets each outcome of an entry, once the queue has taken it in; and the error with which the entry is lost."""
-
 
 class QueueSender:
-    """:meth:`run` must be running while anything is in the queue. ``on_created`` gets the request of each pending file
-    that the leader has; :attr:`on_hurry` is called when waiting entries are needed soon. :attr:`take_closed` has to
-    add the closes that the native extension has answered, which precede any further entry. :attr:`on_round` is
-    called regularly while the queue is not empty."""
+    """:meth:`run` must be running while anything is in the queue. :attr:`on_hurry` is called when closed files are
+    needed soon, :attr:`on_needed` when a task is about to send them, and
+    :attr:`on_round` regularly while the queue is not empty."""
 
-    def __init__(self, core: Core, on_created: Callable[[m.Create], None]) -> None:
+    def __init__(self, core: Core) -> None:
         self.queue = ChangeQueue(core.records, self._added)
         self.losses = LostSteps(core.records)
         self.on_hurry: Callable[[], None] = lambda: None
+        self.on_needed: Callable[[], object] = lambda: None
         self.on_round: Callable[[], None] = lambda: None
-        self.take_closed: Callable[[], None] = lambda: None
-        self.listeners: dict[Entry, Listener] = {}  # their owners remove them
+        self.times = KeptTimes(core, self.queue)
         self.batches = 0
         self.has_ended = False
         self.progressed_s = 0.0  # when an entry last left the queue
         self._batches = Batches(core, self.queue, self.losses)
         self._records = core.records
         self._files = core.files
-        self._on_created = on_created
         self._batch: Batch | None = None  # that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
         self._must_pause = False  # the last attempt has failed
         self._fault: Exception | None = None  # that another task has met; :meth:`run` raises it
         self._failure: tuple[ShoalError, int] | None = None  # the last one, and the number from which it held up
-        self._work = trio.Event()
-        self._hurry = trio.Event()
-        self.progress = trio.Event()  # is set and replaced by :meth:`wake`
+        self._work = Signal()
+        self._hurry = Signal()
+        self.progress = Signal()  # is set and replaced by :meth:`wake`
 
     def _added(self, is_urgent: bool) -> None:
         self._work.set()
@@ -86,12 +84,19 @@ class QueueSender:
 
     def add_file(self, request: m.Create, directory_ns: int | None, age_s: float, acl_bytes: int) -> None:
         """As :meth:`ChangeQueue.add_file`."""
-        self.queue.add_file(request, directory_ns, trio.current_time() + _OPEN_S - age_s, acl_bytes)
+        self.queue.add_file(request, directory_ns, now() + _OPEN_S - age_s, acl_bytes)
 
-    def offer_empty(self, entry: Entry, *, has_more: bool = False) -> None:
-        """Let the entry create its file without content."""
-        self._files.keep_date(entry.ino)  # or the leader would date it now, and an mtime never goes back
-        self.queue.offer(entry, NOTHING, has_more=has_more)
+    def offer_empty(self, file: FileRecord, *, has_more: bool = False) -> None:
+        """Let a file that has a place be created without content."""
+        self.times.keep_date(file.ino)  # or the leader would date it now, and an mtime never goes back
+        self.queue.offer(file, NOTHING, has_more=has_more)
+
+    async def commit(self, file: FileData, *, durable: bool) -> None:
+        """Commit what was written to the file, and its creation: for a small new file that is one command."""
+        await file.flush(durable=durable)
+        if file.ino in self.queue.files:
+            await self.create((file.ino,))
+            await file.flush(durable=False)  # raises if the leader has refused it
 
     async def create(self, inos: Collection[InodeId]) -> None:
         """Return when none of these files is pending. Open ones are created without content. One that the leader
@@ -112,34 +117,32 @@ class QueueSender:
                 return result
         return None
 
-    async def _create(self, files: Sequence[NewFile], held: Held) -> list[Result]:
-        """Returns the results for those that had no entry."""
+    async def _create(self, files: Sequence[FileRecord], held: Held) -> list[Result]:
+        """Returns the results for those that were open."""
         results: list[Result] = []
 
-        def listen(result: Result) -> None:
+        def listen(file: FileRecord, result: Result) -> None:
+            file.listener = None
             results.append(result)
             if isinstance(result, m.Created) and held is NOTHING:
                 self._files.created(result.inode)
 
-        entries = self._add_entries([file for file in files if file.entry is None], held)
-        self.listeners.update(dict.fromkeys(entries, listen))
+        for file in files:
+            if file.state is OPEN:
+                self._request(file, held)
+                file.listener = listen
         try:
-            await self.wait_committed(max(file.number for file in files))
+            await self.wait_committed(max([file.number for file in files]))
         finally:
-            for entry in entries:
-                self.listeners.pop(entry, None)
+            for file in files:
+                if file.listener is listen:
+                    file.listener = None
         return results
 
-    def _add_entries(self, files: Sequence[NewFile], held: Held) -> list[Entry]:
-        if files:
-            self.take_closed()
-        entries = [self.queue.add_entry(file.request.ino, is_promised=False) for file in files]
-        for entry in entries:
-            if held is NOTHING:
-                self.offer_empty(entry)
-            else:
-                self.queue.offer(entry, held)
-        return entries
+    def _request(self, file: FileRecord, held: Held) -> None:
+        if held is NOTHING:
+            self.times.keep_date(file.ino)
+        self.queue.place(file, held)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
@@ -154,6 +157,7 @@ class QueueSender:
 
     async def _send_own(self, last: int) -> None:
         """One attempt, if a batch has all entries up to this number. Failed or cancelled: :meth:`run` repeats it."""
+        self.on_needed()
         batch, has_more = self.queue.next_batch(self._batches.steps_max)
         if not batch or (batch[-1][-1].number < last and sum(map(len, batch)) < len(self.queue.entries)):
             return
@@ -183,8 +187,9 @@ class QueueSender:
 
     def wake(self) -> None:
         """What tasks wait for may have happened."""
-        progress, self.progress = self.progress, trio.Event()
-        progress.set()
+        if self.progress.parked:
+            progress, self.progress = self.progress, Signal()
+            progress.set()
 
     def fail(self, error: ShoalError, first: int) -> None:
         """The entries from this number on cannot be applied yet."""
@@ -204,7 +209,7 @@ class QueueSender:
         """The first entry was committed by a command of its own."""
         self.queue.remove(entry)
         self._records.commit()
-        self.progressed_s = trio.current_time()
+        self.progressed_s = now()
         self.send_soon()
         self.wake()
 
@@ -217,15 +222,14 @@ class QueueSender:
             while True:
                 await self._work.wait()
                 while queue.entries or queue.files or self._must_pause:
-                    if not self._hurry.is_set():
-                        with trio.move_on_after(_PAUSE_S):
-                            await self._hurry.wait()
+                    await self._hurry.wait_until(now() + _PAUSE_S)
                     self.on_round()
-                    now_s = trio.current_time()
-                    self._add_entries([one for one in queue.files.values() if one.is_due(now_s)], NOTHING)
+                    now_s = now()
+                    for file in [one for one in queue.files.values() if one.state is OPEN and one.due_s <= now_s]:
+                        self._request(file, NOTHING)
                     if self._hurry.is_set() or not self._is_sending:
                         await self._send_batch()
-                self._work, self._hurry = trio.Event(), trio.Event()
+                self._work, self._hurry = Signal(), Signal()
         finally:
             self.has_ended = True
             self.wake()
@@ -237,10 +241,9 @@ class QueueSender:
         if self._fault is not None:
             raise self._fault
         if not (self._batch or self._must_pause):
-            self._hurry = trio.Event()
+            self._hurry = Signal()
             batch, has_more = self.queue.next_batch(self._batches.steps_max)
             if not batch:
-                await trio.lowlevel.checkpoint()
                 return
             self._begin(batch, has_more=has_more)
         while self._batch or self._must_pause:
@@ -279,65 +282,65 @@ class QueueSender:
         """Steps without an outcome were not tried, and stay ready."""
         losses = self.losses.count
         for entries, answer in zip(batch, answers, strict=True):
-            results = (
-                [answer] * len(entries) if isinstance(answer, ShoalError) else map(_result, entries, answer.outcomes)
-            )
-            for entry, result in zip(entries, results, strict=False):
+            for at, entry in enumerate(entries if isinstance(answer, ShoalError) else entries[: len(answer.outcomes)]):
                 if self.losses.count != losses:
                     break
-                if result is None:
-                    self.queue.remove(entry)
-                elif isinstance(result, ShoalError):
-                    self._refused(entry, result)
+                if isinstance(answer, ShoalError):
+                    self._refused(entry, answer)
+                elif (outcome := answer.outcomes[at]).code:
+                    self._refused(entry, from_wire(outcome.code, outcome.text))
+                elif isinstance(entry, FileRecord):
+                    self._applied(entry, outcome)
                 else:
-                    self._applied(entry, result)
+                    self.queue.remove(entry)
             if not isinstance(answer, ShoalError) and len(answer.outcomes) < len(entries):
                 self._hurry.set()
-        self.progressed_s = trio.current_time()
+        self.progressed_s = now()
         self._records.commit()
 
-    def _applied(self, entry: Entry, result: m.Created | m.Committed) -> None:
-        listener = self.listeners.get(entry)
-        if isinstance(result, m.Created):
-            file = self.queue.files[entry.ino]
-            result = m.Created(self.queue.created(entry, result.inode), created=True)
-            if listener is None:
+    def _applied(self, file: FileRecord, outcome: m.Outcome) -> None:
+        result: Result
+        if file.is_pending:
+            result = m.Created(self.queue.created(file, _created(outcome.body).inode), created=True)
+            if file.listener is None:
                 self._files.created(result.inode)
-            self._on_created(file.request)
+            self.times.created(file.request)
             self._batches.created(file)
-        elif result.left:
-            self.queue.refused(entry)
+        elif (result := _committed(outcome.body)).left:
+            file.move(STORING)
         else:
-            self.queue.remove(entry)
-        if listener is not None:
-            listener(result)
+            self.queue.remove(file)
+        if file.listener is not None:
+            file.listener(file, result)
 
     def _refused(self, entry: Entry, error: ShoalError) -> None:
         is_for_good = is_final(error) or (bool(entry.inodes) and not isinstance(error, PosixError))
-        if is_for_good and entry.is_promised:
+        if is_for_good and entry.state is not REQUESTED:
             self.lose_all(error)
             return
-        self.queue.refused(entry)
-        if entry.inodes:
+        if not isinstance(entry, FileRecord) or (entry.is_promised and entry.content is None):  # its step stays
             log.warning("inode %d: cannot commit a change yet, and later ones wait: %s", entry.ino, error)
             self.fail(error, entry.number)
-        elif not entry.is_promised:
-            file = self.queue.files[entry.ino]
-            file.due_s = trio.current_time() + AGAIN_S
+            return
+        if entry.is_promised:
+            entry.move(STORING)
+        else:
+            self.queue.remove(entry)
+            entry.due_s = now() + AGAIN_S
             if is_for_good:
-                self.queue.remove_file(file)
-                self._batches.refused(file.request, error)
+                self.queue.remove_file(entry)
+                self._batches.refused(entry.request, error)
             else:
                 log.warning("inode %d: cannot commit its create yet: %s", entry.ino, error)
-        if (listener := self.listeners.get(entry)) is not None:
-            listener(error)
+        if entry.listener is not None:
+            entry.listener(entry, error)
 
     def lose_all(self, error: ShoalError) -> None:
         """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
         session, or with a change of their directory."""
         queue, self._batch = self.queue, None
         entries, is_all = list(queue.entries), isinstance(error, SessionGone)
-        files = [one for one in queue.files.values() if is_all or one.entry or one.request.parent in queue]
+        files = [one for one in queue.files.values() if is_all or one.state is not OPEN or one.request.parent in queue]
         if entries or files:
             self._batches.lost(entries, files, error)
         for file in files:
@@ -345,8 +348,8 @@ class QueueSender:
         for entry in entries:
             queue.remove(entry)
         for entry in entries:
-            if (listener := self.listeners.get(entry)) is not None:
-                listener(error)
+            if isinstance(entry, FileRecord) and entry.listener is not None:
+                entry.listener(entry, error)
         self._records.commit()
         self.wake()
 
@@ -354,13 +357,3 @@ class QueueSender:
 def _reported(fault: Exception, batch: int) -> PosixError:
     errno_of("committing steps", f"batch {batch}", fault)  # logs it
     return PosixError(errno.EIO, "a bug in shoalfs: see the mount's log")
-
-
-def _result(entry: Entry, outcome: m.Outcome) -> Result | None:
-    """None: a complete step was applied."""
-    if outcome.code:
-        return from_wire(outcome.code, outcome.text)
-    assert entry.step is not None
-    if entry.inodes:
-        return None
-    return _created(outcome.body) if entry.step.op == m.Op.CREATE else _committed(outcome.body)

@@ -35,6 +35,7 @@ from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.queue_sender import AGAIN_S
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.mds import messages as m
+from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.write_recalls")
 
@@ -48,7 +49,7 @@ class _Work:
     """A write-back. It outlasts the request that has started it."""
 
     reply: m.WrittenBack | None = None  # once it has succeeded
-    ended: trio.Event = field(default_factory=trio.Event)
+    ended: Signal = field(default_factory=Signal)
 
 
 class WriteRecalls:
@@ -86,7 +87,7 @@ class WriteRecalls:
         self._work: dict[tuple[InodeId, int], _Work] = {}  # in progress, by inode and serial
         self._waits = 0
         self._was_stuck = False
-        self._running = trio.Event()
+        self._running = Signal()
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -287,7 +288,7 @@ class WriteRecalls:
 
     async def _look(self, ino: InodeId, name: bytes | None) -> _Result:
         """Another client reads the directory. Without the directory in the reply, a recall follows."""
-        self._native.take(ino)
+        self._native.drain(ino)
         directory = self._view.under_lease(ino)
         if directory is None or not self._directories.is_busy(ino):
             return m.WrittenBack(done=False), []

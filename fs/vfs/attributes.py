@@ -36,7 +36,7 @@ class Attributes:
         self._cache = core.cache
         self._metadata = core.metadata
         self._file_table = core.files
-        self._plain = core.files.plain
+        self._unopened = core.files.unopened
         self._handles = core.handles
         self._kernel = core.kernel
         self._changing = core.changing
@@ -63,8 +63,8 @@ class Attributes:
 
     async def stat(self, ino: InodeId, *, is_for_read: bool = False) -> m.Inode:
         """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`."""
-        if ino in self._plain.dirty:
-            return self._metadata.shown(self._plain.shown(ino))
+        if ino in self._unopened:
+            return self._of_unopened(ino)
         if (running := self._metadata.shared.stat(ino)) is not None:
             return running
         found = await self.getattr(ino)
@@ -172,7 +172,7 @@ class Attributes:
         leased = self._cache.inode(ino)
         if leased is None or (version is not None and version < leased.version):
             return 0.0
-        if self._kernel.is_forgetting(ino) or ino in self._plain.dirty:
+        if self._kernel.is_forgetting(ino) or ino in self._unopened:
             return 0.0
         file = self._file_table.find(ino)
         return 0.0 if file is not None and file.is_dirty else self._metadata.left_s()
@@ -196,13 +196,18 @@ class Attributes:
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The inode with uncommitted writes of this mount applied."""
-        if inode.ino in self._plain.dirty:
-            return self._metadata.shown(self._plain.shown(inode.ino))
+        if inode.ino in self._unopened:
+            return self._of_unopened(inode.ino)
         file = self._file_table.find(inode.ino)
         seen = inode if file is None else self.of_file(file, inode)
         if not seen.used_bytes and seen.size_bytes and self._handles.mappings.may_fill_holes(seen.ino):
             seen = replace(seen, used_bytes=1)  # `tar --sparse` does not read a file without blocks
         return seen if self.access_times is None else self.access_times.shown(seen)
+
+    def _of_unopened(self, ino: InodeId) -> m.Inode:
+        """Its commit keeps these."""
+        inode, closed = self._unopened[ino]
+        return self._metadata.shown(replace(inode, size_bytes=closed.size_bytes, used_bytes=closed.size_bytes))
 
     def of_file(self, file: FileData, inode: m.Inode) -> m.Inode:
         """As :meth:`FileData.shown`. ``inode`` may be newer: a prefetch leases inodes without telling their files."""
@@ -223,8 +228,8 @@ class Attributes:
 
     def seen(self, inode: m.Inode) -> m.Inode:
         """Take over an inode from a reply of the metadata service, if the file has data here."""
-        plain = self._plain.dirty.get(inode.ino)
-        if plain is not None and plain.inode.data_version == inode.data_version and inode.ino not in self._changing:
+        closed = self._unopened.get(inode.ino)
+        if closed is not None and closed[0].data_version == inode.data_version and inode.ino not in self._changing:
             return self.view(inode)  # there is nothing new, so it stays without a FileData
         file = self._file_table.file(inode) if inode.ino in self._changing else self._file_table.find(inode.ino)
         if file is None:

@@ -214,7 +214,7 @@ class OpenFiles:
         start the prefetch of its directory."""
         fetched = self._scans.take(inode)  # in any case: only a FileData notices that a chunk has moved
         table = self._file_table
-        file = table.file(inode) if inode.ino in table.plain.created else table.find(inode.ino)
+        file = table.file(inode) if inode.ino in table.written.chunks else table.find(inode.ino)
         if (file is not None and file.is_complete(inode)) or table.written.get(inode) is not None:
             return True
         if fetched is None and not (reads or inode.size_bytes):

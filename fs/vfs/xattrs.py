@@ -70,7 +70,7 @@ class Xattrs:
             return value
         if name == m.USAGE_XATTR:
             await self._pending.commit_closed()
-        if _may_be_absent(name) and not (await self._rights_of(ino)).xattr_bytes:
+        if _may_be_absent(name) and self._pending.lacks_xattr(await self._rights_of(ino), name):
             self._metadata.offer_bare(ino)
             raise PosixError(errno.ENODATA)
         return (await self._metadata.read(m.GETXATTR, m.GetXattr(who, ino, name))).body.value

@@ -453,6 +453,7 @@ class MdsService:
             is_store_full=self._batcher.is_full(),
             has_quotas=may_have_quotas(txn),
             takes_promises=self._state.setting(txn, reads.takes_promises),
+            takes_sizes=self._state.setting(txn, reads.takes_sizes),
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(

@@ -75,6 +75,7 @@ class NewAttributes(Message, frozen=True):
     directory_ns: int | None = None
     is_closed: bool = False  # for the change log: the request has all that its creator has written
     claimed_ns: int | None = None
+    size_bytes: int | None = None  # of a file that ends with a hole
 
 
 class Create(Message, frozen=True):

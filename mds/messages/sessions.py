@@ -83,6 +83,7 @@ class Room(Message, frozen=True):
     takes_promises: bool = False  # the cluster knows ``CommitInline.is_promised``, and a step may be a COMMIT_EXTENTS
     extra: int = 0  # a further share for this session; RESERVE_PARTS would be as much as all equal shares together
     roomy_pools: tuple[PoolId, ...] = ()  # those in which it applies
+    takes_sizes: bool = False  # the cluster knows ``NewAttributes.size_bytes``
 
 
 class Renewed(Message, frozen=True):

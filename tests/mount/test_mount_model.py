@@ -78,6 +78,7 @@ def save(way, path, data):
         "rename": lambda: os.rename(first, path),
         "move": lambda: os.rename(first, path),
         "link": lambda: (os.link(first, path), os.unlink(first)),
+        "reopen": lambda: reopen(0),
         "O_TRUNC": lambda: reopen(os.O_TRUNC),
         "O_APPEND": lambda: reopen(os.O_APPEND),
     }
@@ -97,8 +98,12 @@ WAYS = (
     "write xattr",
     "write move",
     "write link",
+    "xattr write",
+    "move write",
     "O_TRUNC write",
     "head O_APPEND tail",
+    "size reopen store",
+    "write read head reopen head",
 )
 
 
@@ -160,9 +165,10 @@ def attributes_of(file):
 @pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 @pytest.mark.parametrize("uid", [0, 1000])
 def test_the_leader_gives_new_files_the_attributes_that_their_mount_has_shown(patient, mnt, uid):
-    """Most of them are created by the native extension, and those with O_APPEND by Python."""
+    """Most of them are created by the native extension, and those with O_DIRECT by Python."""
     patient.chmod(0o755)
-    for name, mode in (("plain", 0o777), ("group", 0o2777), ("listed", 0o2777)):
+    directories = ("plain", "other", "group", "listed")
+    for name, mode in zip(directories, (0o777, 0o755 if uid == 0 else 0o1777, 0o2777, 0o2777), strict=True):
         (patient / name).mkdir()
         os.chown(patient / name, 0, 77)
         (patient / name).chmod(mode)
@@ -171,20 +177,25 @@ def test_the_leader_gives_new_files_the_attributes_that_their_mount_has_shown(pa
     def work():
         chance, shown = random.Random(uid), {}
         for number in range(450):
-            name = f"{chance.choice(('plain', 'group', 'listed'))}/{number}"
+            name = f"{chance.choice(directories)}/{number}"
             os.umask(chance.randrange(0o1000))
-            flags = os.O_CREAT | os.O_WRONLY | chance.choice((0, 0, os.O_APPEND))
+            flags = os.O_CREAT | os.O_WRONLY | chance.choice((0, os.O_APPEND, os.O_DIRECT))
             fd = os.open(patient / name, flags, chance.randrange(0o2000))
             calls = [
                 partial(os.write, fd, b"x"),
+                partial(os.ftruncate, fd, 1),
+                partial(os.utime, fd),
                 partial(os.chmod, fd, chance.randrange(0o2000)),
                 partial(os.chown, fd, chance.choice((-1, 1000)), chance.choice((-1, uid, 78))),
                 partial(os.utime, fd, ns=(chance.randrange(-(10**18), 10**18), chance.randrange(10**18))),
             ]
             for call in chance.sample(calls, chance.randrange(4)):
                 call()
+            if chance.random() < 0.3:
+                os.rename(patient / name, patient / (name := f"{chance.choice(directories)}/{number}.moved"))
             shown[name] = attributes_of(fd)
             os.close(fd)
+        shown |= {name: attributes_of(patient / name) for name in directories}
         for name, attributes in shown.items():
             assert attributes_of(mnt / name) == attributes, name
 

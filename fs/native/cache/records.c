@@ -134,8 +134,7 @@ uint64_t inode_count_entry(struct records *records, uint64_t node, int change, u
     if (!inode || inode->loaded_as)
         return at_ns;
     mutex_lock(&records->lock);
-    if (change > 0)
-        at_ns = MAX(at_ns, inode->attr.ctime * NS + inode->attr.ctimensec + 1);
+    at_ns = MAX(at_ns, inode->attr.ctime * NS + inode->attr.ctimensec + (change >= 0));
     inode->attr.size += change;
     inode->attr.mtime = inode->attr.ctime = at_ns / NS;
     inode->attr.mtimensec = inode->attr.ctimensec = at_ns % NS;

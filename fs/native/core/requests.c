@@ -10,6 +10,8 @@
 #include "core/reply.h"
 #include "core/session.h"
 #include "core/trace.h"
+#include "create/made_bytes.h"
+#include "create/made_names.h"
 #include "create/made_requests.h"
 #include "create/makes.h"
 #include "read/in_flight.h"
@@ -49,7 +51,7 @@ static bool ignore_forget(struct session *session, struct request *Py_UNUSED(req
 
 static const struct request_kind kinds[] = {
     [FUSE_LOOKUP] = {.cached = answer_lookup,
-                     .for_new_files = deny_here,
+                     .for_new_files = lookup_here,
                      .deferred = ask_reader,
                      .concerns = ITS_NAME,
                      WAITED_FOR,
@@ -64,10 +66,11 @@ static const struct request_kind kinds[] = {
     [FUSE_MKDIR] = {.concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mkdir_in), CHANGES, WAITED_FOR},
     [FUSE_UNLINK] = {.concerns = ITS_NAME, CHANGES, WAITED_FOR},
     [FUSE_RMDIR] = {.concerns = EVERY_FILE, CHANGES, WAITED_FOR},
-    [FUSE_RENAME] = {.concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
+    [FUSE_RENAME] =
+        {.for_new_files = rename_made, .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
     [FUSE_LINK] = {.concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES, WAITED_FOR},
-    [FUSE_OPEN] = {.cached = answer_open, .concerns = ITS_FILE, WAITED_FOR, APART},
-    [FUSE_READ] = {.cached = answer_read, .concerns = ITS_FILE, APART},
+    [FUSE_OPEN] = {.cached = answer_open, .for_new_files = open_made, .concerns = ITS_FILE, WAITED_FOR, APART},
+    [FUSE_READ] = {.cached = answer_read, .for_new_files = read_made, .concerns = ITS_FILE, APART},
     [FUSE_WRITE] = {.unlocked = write_permitted, .for_new_files = write_made, .concerns = ITS_FILE, CHANGES, APART},
     [FUSE_STATFS] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, APART},
@@ -93,9 +96,10 @@ static const struct request_kind kinds[] = {
     [FUSE_IOCTL] = {.unlocked = deny_ioctl, .concerns = ITS_FILE},
     [FUSE_POLL] = {.concerns = ITS_FILE},
     [FUSE_BATCH_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
-    [FUSE_FALLOCATE] = {.concerns = ITS_FILE, CHANGES},
+    [FUSE_FALLOCATE] = {.for_new_files = allocate_made, .concerns = ITS_FILE, CHANGES},
     [FUSE_READDIRPLUS] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR, LOOKS},
-    [FUSE_RENAME2] = {.concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
+    [FUSE_RENAME2] =
+        {.for_new_files = rename_made, .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
     [FUSE_LSEEK] = {.concerns = ITS_FILE},
     [FUSE_COPY_FILE_RANGE] = {.concerns = EVERY_FILE, CHANGES},
     [TMPFILE] = {.concerns = ITS_FILE, CHANGES},

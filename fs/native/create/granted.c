@@ -1,6 +1,7 @@
 #include "create/granted.h"
 
 #include "cache/invalidate.h"
+#include "core/request.h"
 #include "core/session.h"
 
 #define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond this, Python creates its files */
@@ -8,6 +9,13 @@
 struct grant *granted_find(const struct node_table *grants, uint64_t node)
 {
     return node_table_find(grants, node);
+}
+
+struct grant *granted_now(struct session *session, const struct request *request, uint64_t node)
+{
+    struct grant *grant = granted_find(&session->makes.grants, node);
+
+    return grant && !grant->over && request->left_s > 0 ? grant : NULL;
 }
 
 struct grant *granted_add(struct session *session, uint64_t node)
@@ -79,6 +87,12 @@ struct made_name *granted_note(struct session *session, struct grant *grant, con
     free(name);
     granted_stop(session, grant);
     return NULL;
+}
+
+void granted_forget(struct grant *grant, struct made_name *name)
+{
+    hash_table_remove(&grant->names, &name->link, name_hash, NULL);
+    free_name(name);
 }
 
 bool granted_parse(const char *bytes, size_t size, size_t *length)

@@ -6,6 +6,7 @@
 #include "core/node_table.h"
 #include "create/made_files.h"
 
+struct request;
 struct session;
 
 struct made_name {
@@ -19,6 +20,7 @@ struct grant {
     uint64_t node;
     int64_t gid; /* of new files; negative: that of their creator */
     int32_t permitted; /* the permission bits that its default access control list allows; negative: it has none */
+    uint64_t kind; /* a new file inherits the same from all directories of one kind; 0: it is like no other */
     bool is_mapped; /* files are created for one caller only, and get another owner */
     int64_t caller_uid; /* negative: none */
     uint32_t caller_gid, owner_uid, owner_gid;
@@ -31,6 +33,9 @@ struct grant {
 
 /* NULL if it is not granted. The pointer is valid until a grant is added or removed. */
 struct grant *granted_find(const struct node_table *grants, uint64_t node);
+
+/* The same, if files may be created in it now. */
+struct grant *granted_now(struct session *session, const struct request *request, uint64_t node);
 
 /* These three invalidate the directory's attributes. NULL: the table is full, or the directory is granted already. */
 struct grant *granted_add(struct session *session, uint64_t node);
@@ -45,3 +50,6 @@ struct made_name *granted_name(const struct grant *grant, const char *bytes, siz
 
 /* Records that the name exists or may exist. NULL: there is no memory or the table is full, which stops the grant. */
 struct made_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length);
+
+/* The name of a file here does not exist any more. This frees it. */
+void granted_forget(struct grant *grant, struct made_name *name);

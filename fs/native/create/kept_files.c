@@ -11,11 +11,12 @@
 
 #define COPY_BYTES 512 /* within one page, so that SIGKILL cannot end its write halfway */
 #define COPIED_FROM offsetof(struct made_file, parent)
-#define COPIED_BYTES (offsetof(struct made_file, name) - COPIED_FROM) /* without the name */
+#define COPIED_BYTES (sizeof(struct made_file) - COPIED_FROM)
 #define RESIDENT_BYTES_MAX KEPT_BYTES_ALL_MAX /* free slots keep their pages: new ones cost more than the copy */
 
-_Static_assert(COPIED_BYTES + NAME_MAX <= COPY_BYTES, "a copy fits into its slot");
-_Static_assert(COPIED_BYTES == 152, "a successor may be of a later release: raise FORMAT in fs/handover/records.py");
+_Static_assert(COPIED_BYTES <= COPY_BYTES, "a copy fits into its slot");
+_Static_assert(offsetof(struct made_file, name) - COPIED_FROM == 152 && COPIED_BYTES == 440,
+               "a successor may be of a later release: raise FORMAT in fs/handover/records.py");
 
 static off_t copy_at(const struct kept_files *kept, size_t slot)
 {
@@ -53,7 +54,15 @@ bool keep_file(struct kept_files *kept, const struct made_file *file)
 {
     const char *copied = (const char *)file + COPIED_FROM;
 
-    return !kept->is_on || write_whole(kept, copied, COPIED_BYTES + file->length, copy_at(kept, file->kept_slot));
+    return !kept->is_on || write_whole(kept, copied, COPIED_BYTES, copy_at(kept, file->kept_slot));
+}
+
+bool keep_changed(struct kept_files *kept, struct made_file *file, const struct made_file *changed)
+{
+    if (!keep_file(kept, changed))
+        return false;
+    *file = *changed;
+    return true;
 }
 
 static void set_size(struct kept_files *kept, size_t slot, size_t size)
@@ -62,16 +71,16 @@ static void set_size(struct kept_files *kept, size_t slot, size_t size)
     kept->slots[slot].size = (uint32_t)size;
 }
 
-bool keep_bytes(struct kept_files *kept, const struct made_file *file, const void *data, size_t size)
+bool keep_bytes(struct kept_files *kept, const struct made_file *file, size_t offset, const void *data, size_t size)
 {
-    size_t slot = file->kept_slot, end = file->size + size;
+    size_t slot = file->kept_slot, end = offset + size;
 
     if (!kept->is_on)
         return true;
     if (end > MADE_BYTES_MAX)
         return false;
     set_size(kept, slot, MAX(kept->slots[slot].size, end));
-    return write_whole(kept, data, size, data_at(kept, slot) + (off_t)file->size);
+    return write_whole(kept, data, size, data_at(kept, slot) + (off_t)offset);
 }
 
 /* Of a slot whose file is no longer here. */
@@ -88,6 +97,15 @@ static bool drop_copy(struct kept_files *kept, size_t slot)
     return !fallocate(kept->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, data_at(kept, slot), MADE_BYTES_MAX);
 }
 
+static bool read_run(const struct kept_files *kept, size_t slot, const struct made_file *file)
+{
+    size_t start = file->hole_before, size = made_file_run_bytes(file);
+
+    if (file->size > MADE_BYTES_MAX || start + file->hole_after > file->size)
+        return false;
+    return pread(kept->fd, file->data + start, size, data_at(kept, slot) + (off_t)start) == (ssize_t)size;
+}
+
 /* Appends the file that a predecessor has left in the slot, if any. False: an exception is set. */
 static bool append_left(struct kept_files *kept, size_t slot, struct made_file *file, PyObject *list)
 {
@@ -101,13 +119,13 @@ static bool append_left(struct kept_files *kept, size_t slot, struct made_file *
         set_size(kept, slot, MADE_BYTES_MAX); /* it was used, and may have as many pages */
     if (!file->parent)
         return true;
-    if (file->length > NAME_MAX || file->size > MADE_BYTES_MAX ||
-        pread(kept->fd, file->data, file->size, data_at(kept, slot)) != (ssize_t)file->size)
+    if (file->length > NAME_MAX || !read_run(kept, slot, file))
         return PyErr_Format(PyExc_ValueError, "the holder's copy of inode %llu is damaged",
                             (unsigned long long)file->node);
     kept->slots[slot].has_copy = true;
     kept->slots[slot].node = 0;
-    one = Py_BuildValue("KN", (unsigned long long)file->unique, made_tuple(file));
+    one = Py_BuildValue("KIN", (unsigned long long)file->unique, file->opcode ? file->opcode : FUSE_CREATE,
+                        made_tuple(file));
     is_appended = one && !PyList_Append(list, one);
     Py_XDECREF(one);
     return is_appended;

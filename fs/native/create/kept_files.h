@@ -30,6 +30,9 @@ struct kept_files {
 /* These return false if there is no memory. The bytes count once the file is copied with its new size. */
 bool keep_new_file(struct kept_files *kept, struct made_file *file);
 bool keep_file(struct kept_files *kept, const struct made_file *file);
-bool keep_bytes(struct kept_files *kept, const struct made_file *file, const void *data, size_t size);
+bool keep_bytes(struct kept_files *kept, const struct made_file *file, size_t offset, const void *data, size_t size);
+
+/* Replaces the file by a changed copy of its struct, if that can be kept. */
+bool keep_changed(struct kept_files *kept, struct made_file *file, const struct made_file *changed);
 
 extern PyMethodDef kept_files_methods[];

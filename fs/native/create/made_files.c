@@ -1,5 +1,6 @@
 #include "create/made_files.h"
 
+#include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
@@ -18,7 +19,7 @@ bool made_files_are_crowded(const struct made_files *files)
 
 struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length)
 {
-    struct made_file *file = calloc(1, sizeof *file + length);
+    struct made_file *file = calloc(1, sizeof *file);
 
     if (!file)
         return NULL;
@@ -38,33 +39,33 @@ struct made_file *made_files_find(const struct made_files *files, uint64_t node)
     return file && file->node == node ? file : NULL;
 }
 
-bool made_files_write(struct made_files *files, struct made_file *file, const void *data, size_t size)
+bool made_files_reserve(struct made_files *files, struct made_file *file, size_t size)
 {
-    size_t end = file->size + size;
+    size_t room = MIN(MAX(size, 2 * file->room), MADE_BYTES_MAX); /* most files get a single write */
+    char *grown;
 
-    if (!size || end > MADE_BYTES_MAX)
+    if (size <= file->room)
+        return true;
+    if (size > room || files->bytes + room > files->limit_bytes + file->room || !(grown = realloc(file->data, room)))
         return false;
-    if (end > file->room) {
-        size_t room = MIN(MAX(end, 2 * file->room), MADE_BYTES_MAX); /* most files get a single write */
-        char *grown = files->bytes + room <= files->limit_bytes + file->room ? realloc(file->data, room) : NULL;
-        if (!grown)
-            return false;
-        file->data = grown;
-        files->bytes += room - file->room;
-        file->room = room;
-    }
-    memcpy(file->data + file->size, data, size);
-    file->size = end;
-    if (file->flushed) {
-        file->flushed = false;
-        TAILQ_REMOVE(&files->closed, file, link);
-        TAILQ_INSERT_TAIL(&files->open, file, link);
-    }
+    file->data = grown;
+    files->bytes += room - file->room;
+    file->room = room;
     return true;
+}
+
+void made_files_reopen(struct made_files *files, struct made_file *file)
+{
+    if (!file->flushed)
+        return;
+    file->flushed = false;
+    TAILQ_REMOVE(&files->closed, file, link);
+    TAILQ_INSERT_TAIL(&files->open, file, link);
 }
 
 void made_files_flush(struct made_files *files, struct made_file *file)
 {
+    file->flushed_empty = !file->size;
     if (file->flushed)
         return;
     file->flushed = true;
@@ -75,6 +76,30 @@ void made_files_flush(struct made_files *files, struct made_file *file)
 bool made_files_is_passed(const struct made_file *file)
 {
     return file->flushed && TAILQ_NEXT(file, link);
+}
+
+bool made_file_may_write(const struct made_file *file)
+{
+    return !file->closed && (file->flags & O_ACCMODE) != O_RDONLY && !(file->keeps_place && made_files_is_passed(file));
+}
+
+void made_file_touch(struct made_file *file)
+{
+    file->written_ns = present_ns();
+    file->set &= ~(uint32_t)FATTR_MTIME;
+}
+
+void made_file_resize(struct made_file *file, size_t size)
+{
+    size_t end = MIN(file->size - file->hole_after, size);
+
+    if (size > file->size)
+        memset(file->data + file->size, 0, size - file->size);
+    if (end <= file->hole_before)
+        end = file->hole_before = 0;
+    file->hole_after = (uint32_t)(size - end);
+    file->size = size;
+    made_file_touch(file);
 }
 
 void made_files_remove(struct made_files *files, struct made_file *file)
@@ -124,6 +149,8 @@ void made_file_describe(const struct made_file *file, struct fuse_attr *attr)
 {
     attr->ino = file->node;
     attr->size = file->size;
+    /* A mapping may have filled a hole, and `tar --sparse` does not read a file without blocks. */
+    attr->blocks = MAX(howmany(made_file_run_bytes(file), S_BLKSIZE), (size_t)(file->size && file->was_read));
     set_time(made_file_atime_ns(file), &attr->atime, &attr->atimensec);
     set_time(made_file_mtime_ns(file), &attr->mtime, &attr->mtimensec);
     set_time(made_file_ctime_ns(file), &attr->ctime, &attr->ctimensec);

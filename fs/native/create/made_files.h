@@ -4,6 +4,7 @@
 
 #include "core/lease_clock.h"
 
+#include <limits.h>
 #include <linux/fuse.h>
 #include <stdbool.h>
 #include <stddef.h>
@@ -17,6 +18,8 @@
 
 struct made_name;
 
+/* ``data`` has all its bytes. One run of them was written, and the zeros before and after that are holes. It has at
+ * most one handle. */
 struct made_file {
     TAILQ_ENTRY(made_file) link;
     char *data;
@@ -25,11 +28,14 @@ struct made_file {
     bool is_mapped; /* as its directory was */
     uint32_t first_uid;
     size_t kept_slot; /* of its copy */
-    bool flushed; /* it is among the closed files: a close has returned since its last write */
+    bool flushed; /* it is among the closed files: a close has returned since its last write, or it keeps its place */
+    bool flushed_empty; /* it had no bytes at that close */
+    bool was_read; /* through its handle */
+    bool was_spared; /* it was left here once, as the last of the closed files */
     bool synced; /* it is being handed over for an fsync */
     /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;
-    uint64_t unique; /* the kernel's number of its CREATE */
+    uint64_t unique; /* the kernel's number of the last request that must not be applied twice */
     uint32_t mode, umask, flags, uid, gid; /* of the request */
     uint32_t first_mode, first_gid; /* of the file, with what it inherits from its directory */
     bool closed;
@@ -39,10 +45,16 @@ struct made_file {
     uint32_t set_mode, set_uid, set_gid;
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
-    bool reported; /* a program has seen the times since their last change, so they must not change */
+    bool unused;
     size_t size; /* of the data */
     size_t length;
-    char name[]; /* not NUL-terminated */
+    char name[NAME_MAX]; /* not NUL-terminated */
+    /* These are zero in a copy of 0.6.0. */
+    bool keeps_place; /* it was opened again, moved or unmapped, and stays among the closed files when written */
+    uint32_t opcode; /* of ``unique``; 0: CREATE */
+    uint32_t hole_before, hole_after;
+    uint64_t origin; /* the directory from which it was moved; 0: none */
+    int64_t origin_ns; /* the mtime and ctime that this gave that directory */
 };
 
 TAILQ_HEAD(made_list, made_file);
@@ -67,14 +79,31 @@ struct made_file *made_files_add(struct made_files *files, uint64_t node, const 
 /* NULL if it is not here. */
 struct made_file *made_files_find(const struct made_files *files, uint64_t node);
 
-/* Appends the bytes. False: there are none or too many, or there is no memory; nothing has changed. */
-bool made_files_write(struct made_files *files, struct made_file *file, const void *data, size_t size);
+/* Makes room for a file of this size. False: a limit is reached, or there is no memory. */
+bool made_files_reserve(struct made_files *files, struct made_file *file, size_t size);
+
+/* It counts as open again: only a duplicate of its descriptor was closed, as shells do before they write. */
+void made_files_reopen(struct made_files *files, struct made_file *file);
 
 /* A close returns. The file takes its place behind those that were closed before, until its next write. */
 void made_files_flush(struct made_files *files, struct made_file *file);
 
 /* Whether a change of it would pass another file's close. */
 bool made_files_is_passed(const struct made_file *file);
+
+/* Whether its bytes or its size may change here. */
+bool made_file_may_write(const struct made_file *file);
+
+/* Dates a change of its bytes or its size. */
+void made_file_touch(struct made_file *file);
+
+/* It must have room for this size. */
+void made_file_resize(struct made_file *file, size_t size);
+
+static inline size_t made_file_run_bytes(const struct made_file *file)
+{
+    return file->size - file->hole_before - file->hole_after;
+}
 
 /* Removes the file, and frees it. */
 void made_files_remove(struct made_files *files, struct made_file *file);

@@ -45,27 +45,23 @@ static PyObject *number_or_none(uint32_t is_set, long long number)
     return is_set ? PyLong_FromLongLong(number) : Py_NewRef(Py_None);
 }
 
-static PyObject *attributes_of(const struct made_file *file)
-{
-    if (!file->set && !file->reported)
-        return Py_NewRef(Py_None);
-    return Py_BuildValue("NNNNNN", number_or_none(file->set & FATTR_MODE, file->set_mode),
-                         number_or_none(file->set & FATTR_UID, file->set_uid),
-                         number_or_none(file->set & FATTR_GID, file->set_gid),
-                         number_or_none(file->reported || file->set & FATTR_ATIME, made_file_atime_ns(file)),
-                         number_or_none(file->reported || file->set & FATTR_MTIME, made_file_mtime_ns(file)),
-                         number_or_none(file->reported, made_file_ctime_ns(file)));
-}
-
 PyObject *made_tuple(const struct made_file *file)
 {
-    return Py_BuildValue("Ky#KKIIIIINLLy#NLNN", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
-                         (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
-                         (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid,
-                         (unsigned int)file->gid, PyBool_FromLong(file->closed), (long long)file->made_ns,
-                         (long long)file->written_ns, file->data ? file->data : "", (Py_ssize_t)file->size,
-                         attributes_of(file), (long long)file->directory_ns,
-                         PyBool_FromLong(file->flushed || file->closed), PyBool_FromLong(file->synced));
+    PyObject *attributes = Py_BuildValue(
+        "NNNLLL", number_or_none(file->set & FATTR_MODE, file->set_mode),
+        number_or_none(file->set & FATTR_UID, file->set_uid), number_or_none(file->set & FATTR_GID, file->set_gid),
+        (long long)made_file_atime_ns(file), (long long)made_file_mtime_ns(file), (long long)made_file_ctime_ns(file));
+
+    return Py_BuildValue(
+        "Ky#KKIIIIINLLy#NLNNInNNNKL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+        (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
+        (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
+        PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
+        file->data ? file->data + file->hole_before : "", (Py_ssize_t)made_file_run_bytes(file), attributes,
+        (long long)file->directory_ns, PyBool_FromLong(file->flushed || file->closed || file->keeps_place),
+        PyBool_FromLong(file->synced), (unsigned int)file->hole_before, (Py_ssize_t)(file->hole_after ? file->size : 0),
+        PyBool_FromLong(file->keeps_place), PyBool_FromLong(file->flushed && file->flushed_empty && file->size),
+        PyBool_FromLong(file->was_read), (unsigned long long)file->origin, (long long)file->origin_ns);
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
@@ -92,16 +88,16 @@ static bool is_meant(const struct made_file *file, uint64_t node)
     return node == ALL_FILES || file->node == node || file->parent == node;
 }
 
-/* The closed files up to the last that is meant, at most the given number. If open files are taken by their age, a
- * young one that was closed last waits for its release, which is about to come. */
-static bool hand_over_closed(struct makes *makes, PyObject *list, uint64_t node, Py_ssize_t limit, int64_t before_ns)
+/* The closed files in their order, at most the given number. If open files are taken by their age, a
+ * young one that was closed last stays until its release, and once more: its program may not be done with it. */
+static bool hand_over_closed(struct makes *makes, PyObject *list, Py_ssize_t limit, int64_t before_ns)
 {
     struct made_file *last = TAILQ_LAST(&makes->files.closed, made_list);
 
-    if (last && !last->closed && before_ns && last->made_ns >= before_ns)
+    if (last && !(last->closed && last->was_spared) && before_ns && last->made_ns >= before_ns) {
+        last->was_spared = last->closed;
         last = TAILQ_PREV(last, made_list, link);
-    while (last && !is_meant(last, node))
-        last = TAILQ_PREV(last, made_list, link);
+    }
     for (bool is_done = !last; !is_done && PyList_GET_SIZE(list) < limit;) {
         struct made_file *file = TAILQ_FIRST(&makes->files.closed);
 
@@ -127,7 +123,7 @@ static PyObject *take(struct makes *makes, uint64_t node, Py_ssize_t closed_max,
 {
     PyObject *list = PyList_New(0);
 
-    if (list && !(hand_over_closed(makes, list, node, closed_max, open_before_ns) &&
+    if (list && !(hand_over_closed(makes, list, closed_max, open_before_ns) &&
                   hand_over_open(makes, list, node, open_before_ns)))
         Py_CLEAR(list);
     return list;

@@ -8,25 +8,25 @@
 
 #include "core/askers.h"
 #include "core/session.h"
+#include "create/granted.h"
+#include "create/made_bytes.h"
 
 #define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
 #define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, missing in older headers; each chown(2) sets it */
+#define SETTABLE (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME)
+#define MADE_HERE ((uint64_t)1 << 62) /* set in each handle that is given here */
+#define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
 
-/* The kernel requests the attributes after each open with O_TRUNC. Python answers for a closed file, except when they
- * are set: git, rsync and unzip do that after the close. */
 bool describe_made(struct session *session, struct request *request)
 {
     struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
     bool is_setattr = request->header.opcode == FUSE_SETATTR;
     struct fuse_attr attr = {0};
 
-    if (!file || (file->closed && !is_setattr) || request->left_s <= 0)
+    if (!file || request->left_s <= 0)
         return false;
     made_file_describe(file, &attr);
-    file->reported = true;
-    if (!keep_file(&session->makes.kept, file))
-        return false;
     reply_attributes(request, &session->leases, &attr);
     /* The kernel must not cache a reply that is not tracked, nor the attributes of a file that is being written. */
     if ((is_setattr && !asker_gets(&session->askers, request, file->node)) || file->size)
@@ -34,42 +34,20 @@ bool describe_made(struct session *session, struct request *request)
     return true;
 }
 
-bool write_made(struct session *session, struct request *request)
-{
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
-    struct fuse_write_in asked;
-
-    if (!file || !request_argument(request, &asked, sizeof asked))
-        return false;
-    if (asked.fh != file->handle || !write_is_plain(&asked) || asked.offset != file->size ||
-        asked.size != request->size - sizeof asked || (file->flags & O_ACCMODE) == O_RDONLY)
-        return false;
-    if (!keep_bytes(&session->makes.kept, file, request->body + sizeof asked, asked.size) ||
-        !made_files_write(&session->makes.files, file, request->body + sizeof asked, asked.size))
-        return false;
-    file->written_ns = present_ns();
-    file->set &= ~(uint32_t)FATTR_MTIME;
-    file->reported = false;
-    request->reply.write.size = asked.size;
-    return keep_file(&session->makes.kept, file) &&
-           reply_with(request, &request->reply.write, sizeof request->reply.write);
-}
-
 static bool can_count(uint64_t seconds, uint32_t nanoseconds)
 {
     return (int64_t)seconds >= TIME_S_MIN && (int64_t)seconds < TIME_S_MAX && nanoseconds < NS;
 }
 
-/* What the leader will allow the file's creator to set (mds/messages/new_files.py), excluding times that only the
- * leader may choose. */
+/* What the leader will allow the file's creator to set (mds/messages/new_files.py). */
 static bool may_set(const struct fuse_in_header *header, const struct made_file *file,
                     const struct fuse_setattr_in *asked)
 {
-    const uint32_t known = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME | FATTR_FH | FATTR_LOCKOWNER;
+    const uint32_t known = SETTABLE | FATTR_ATIME_NOW | FATTR_MTIME_NOW | FATTR_FH | FATTR_LOCKOWNER;
 
     if (header->uid != file->uid || asked->valid & ~(known | KILL_SET_ID)) /* no file here has such bits */
         return false;
-    if (!(asked->valid & (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME)))
+    if (!(asked->valid & SETTABLE))
         return false;
     if (asked->valid & FATTR_MODE && asked->mode & (S_ISUID | S_ISGID))
         return false;
@@ -81,28 +59,45 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
     return can_count(asked->atime, asked->atimensec) && can_count(asked->mtime, asked->mtimensec);
 }
 
+static void set_attributes(struct made_file *file, const struct fuse_setattr_in *asked)
+{
+    file->changed_ns = present_ns();
+    if (asked->valid & FATTR_MODE)
+        file->set_mode = asked->mode & 07777;
+    if (asked->valid & FATTR_UID)
+        file->set_uid = asked->uid;
+    if (asked->valid & FATTR_GID)
+        file->set_gid = asked->gid;
+    if (asked->valid & FATTR_ATIME)
+        file->set_atime_ns =
+            asked->valid & FATTR_ATIME_NOW ? file->changed_ns : (int64_t)asked->atime * NS + asked->atimensec;
+    if (asked->valid & FATTR_MTIME)
+        file->set_mtime_ns =
+            asked->valid & FATTR_MTIME_NOW ? file->changed_ns : (int64_t)asked->mtime * NS + asked->mtimensec;
+    file->set |= asked->valid & SETTABLE;
+}
+
+static bool is_ftruncate(const struct fuse_setattr_in *asked)
+{
+    const uint32_t dated = asked->valid & FATTR_MTIME_NOW ? FATTR_MTIME | FATTR_MTIME_NOW : 0;
+
+    return (asked->valid & ~(dated | FATTR_LOCKOWNER | KILL_SET_ID)) == (FATTR_SIZE | FATTR_FH);
+}
+
 bool set_made(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid), changed;
     struct fuse_setattr_in asked;
 
-    if (!file || !request_argument(request, &asked, sizeof asked))
+    if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
-    if (request->left_s <= 0 || made_files_is_passed(file) || !may_set(&request->header, file, &asked))
+    if (is_ftruncate(&asked))
+        return resize_made(session, file, asked.fh, asked.size) && describe_made(session, request);
+    if (made_files_is_passed(file) || !may_set(&request->header, file, &asked))
         return false;
-    if (asked.valid & FATTR_MODE)
-        file->set_mode = asked.mode & 07777;
-    if (asked.valid & FATTR_UID)
-        file->set_uid = asked.uid;
-    if (asked.valid & FATTR_GID)
-        file->set_gid = asked.gid;
-    if (asked.valid & FATTR_ATIME)
-        file->set_atime_ns = (int64_t)asked.atime * NS + asked.atimensec;
-    if (asked.valid & FATTR_MTIME)
-        file->set_mtime_ns = (int64_t)asked.mtime * NS + asked.mtimensec;
-    file->set |= asked.valid & (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME);
-    file->changed_ns = present_ns();
-    return describe_made(session, request);
+    changed = *file;
+    set_attributes(&changed, &asked);
+    return keep_changed(&session->makes.kept, file, &changed) && describe_made(session, request);
 }
 
 /* It has none of the attributes that the kernel requests before a write or a permission check. */
@@ -118,6 +113,64 @@ bool deny_attribute_of_made(struct session *session, struct request *request)
     return reply_error(request, ENODATA);
 }
 
+void give_handle(struct session *session, struct made_file *file, uint32_t flags)
+{
+    const struct grant *grant = granted_find(&session->makes.grants, file->parent);
+    bool expects_small = grant->small_files >= SMALL_FILES_MIN && (flags & (O_ACCMODE | O_APPEND)) == O_WRONLY;
+
+    file->flags = flags | (expects_small ? O_DIRECT : 0);
+    file->handle = MADE_HERE | (session->makes.first_handle + ++session->makes.handles);
+    file->closed = false;
+}
+
+/* The kernel drops the pages of earlier handles. */
+struct fuse_open_out describe_handle(const struct made_file *file)
+{
+    return (struct fuse_open_out){.fh = file->handle,
+                                  .open_flags = file->flags & (O_DIRECT | O_APPEND) ? FOPEN_DIRECT_IO : 0};
+}
+
+static bool may_open(const struct fuse_in_header *header, const struct made_file *file, uint32_t flags)
+{
+    uint32_t mode = file->set & FATTR_MODE ? file->set_mode : file->first_mode, access = flags & O_ACCMODE;
+
+    if (!file->closed || header->uid != file->uid || flags & WAITING_FLAGS)
+        return false;
+    if (file->is_mapped && ~mode & (S_IRUSR | S_IWUSR)) /* the kernel lets root pass, and the leader may not */
+        return false;
+    if (access != O_WRONLY && file->set & FATTR_ATIME) /* the read may have to be recorded */
+        return false;
+    return !(flags & O_TRUNC && (file->size || made_files_is_passed(file))); /* a crash must leave old or new bytes */
+}
+
+bool open_made(struct session *session, struct request *request)
+{
+    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid), changed;
+    struct fuse_open_in asked;
+
+    if (!file || !request_argument(request, &asked, sizeof asked) || !granted_now(session, request, file->parent))
+        return false;
+    if (!may_open(&request->header, file, asked.flags))
+        return false;
+    changed = *file;
+    give_handle(session, &changed, asked.flags);
+    if (asked.flags & O_TRUNC)
+        made_file_touch(&changed);
+    changed.keeps_place = true;
+    changed.unique = request->header.unique;
+    changed.opcode = FUSE_OPEN;
+    request->reply.open = describe_handle(&changed);
+    return keep_changed(&session->makes.kept, file, &changed) &&
+           reply_with(request, &request->reply.open, sizeof request->reply.open);
+}
+
+void place_made(struct session *session, struct made_file *file)
+{
+    made_files_flush(&session->makes.files, file);
+    if (session->makes.wake >= 0 && !eventfd_write(session->makes.wake, 1))
+        session->makes.wake = -1;
+}
+
 bool close_made(struct session *session, struct request *request)
 {
     struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
@@ -131,9 +184,8 @@ bool close_made(struct session *session, struct request *request)
         file->closed = true;
         if (!keep_file(&session->makes.kept, file))
             return file->closed = false;
+        file->was_read = false;
     }
-    made_files_flush(&session->makes.files, file);
-    if (session->makes.wake >= 0 && !eventfd_write(session->makes.wake, 1))
-        session->makes.wake = -1;
+    place_made(session, file);
     return reply_with(request, NULL, 0);
 }

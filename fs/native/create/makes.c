@@ -10,32 +10,8 @@
 #include "core/serve.h"
 #include "core/session.h"
 #include "create/granted.h"
+#include "create/made_names.h"
 #include "create/made_requests.h"
-
-#define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
-#define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
-
-/* The request's directory, if files may be created in it now. */
-static struct grant *grant_of(struct session *session, const struct request *request)
-{
-    struct grant *grant = granted_find(&session->makes.grants, request->header.nodeid);
-
-    return grant && !grant->over && request->left_s > 0 ? grant : NULL;
-}
-
-bool deny_here(struct session *session, struct request *request)
-{
-    const struct grant *grant = grant_of(session, request);
-    size_t length;
-
-    if (!grant || made_files_are_crowded(&session->makes.files))
-        return false;
-    if (!granted_parse(request->body, request->size, &length))
-        return false;
-    if (length == strlen(SNAPSHOTS_NAME) && !memcmp(request->body, SNAPSHOTS_NAME, length))
-        return false; /* no listing has it */
-    return !granted_name(grant, request->body, length) && reply_entry(request, &session->leases, NULL);
-}
 
 /* The kernel forgets a directory's list with its attributes, so after each create. */
 static bool answer_acl(const struct grant *grant, struct request *request, const struct fuse_getxattr_in *asked)
@@ -48,7 +24,7 @@ static bool answer_acl(const struct grant *grant, struct request *request, const
 bool answer_attribute_here(struct session *session, struct request *request)
 {
     static const char access_acl[] = "system.posix_acl_access";
-    const struct grant *grant = grant_of(session, request);
+    const struct grant *grant = granted_now(session, request, request->header.nodeid);
     struct fuse_getxattr_in asked;
 
     if (!grant)
@@ -61,20 +37,9 @@ bool answer_attribute_here(struct session *session, struct request *request)
 /* Whether the request creates a file as Python would. */
 static bool is_plain(const struct fuse_create_in *asked)
 {
-    if (asked->flags & (O_APPEND | O_DIRECT | O_SYNC | O_DSYNC | __O_TMPFILE) || asked->mode & (S_ISUID | S_ISGID))
+    if (asked->flags & (WAITING_FLAGS | __O_TMPFILE) || asked->mode & (S_ISUID | S_ISGID))
         return false;
     return S_ISREG(asked->mode) || !(asked->mode & S_IFMT);
-}
-
-/* After a create the kernel would still install an older reply to a GETATTR of the directory (fuse_dir_changed()). */
-static void show_in_directory(struct session *session, struct made_file *file)
-{
-    struct name_record *absent = name_find(&session->records, file->parent, file->name, file->length);
-
-    if (absent && !absent->is_loaded)
-        name_remove(&session->records, absent);
-    file->directory_ns = (int64_t)inode_count_entry(&session->records, file->parent, 1, (uint64_t)file->made_ns);
-    notify_attributes(&session->device, file->parent);
 }
 
 static bool reply_created(struct session *session, struct request *request, const struct made_file *file)
@@ -84,8 +49,7 @@ static bool reply_created(struct session *session, struct request *request, cons
 
     made_file_describe(file, &attr);
     reply_entry(request, &session->leases, &attr);
-    reply->open.fh = file->handle;
-    reply->open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
+    reply->open = describe_handle(file);
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
 }
 
@@ -101,7 +65,6 @@ static void begin_file(struct made_file *file, const struct fuse_in_header *head
     file->unique = header->unique;
     file->mode = asked->mode & 07777;
     file->umask = asked->umask;
-    file->flags = asked->flags | (grant->small_files >= SMALL_FILES_MIN && asked->flags & O_WRONLY ? O_DIRECT : 0);
     file->uid = header->uid;
     file->gid = header->gid;
     file->first_mode = file->mode & (grant->permitted < 0 ? ~asked->umask : (uint32_t)grant->permitted | S_ISVTX);
@@ -116,7 +79,7 @@ static void begin_file(struct made_file *file, const struct fuse_in_header *head
 bool make_here(struct session *session, struct request *request)
 {
     const struct fuse_in_header *header = &request->header;
-    struct grant *grant = grant_of(session, request);
+    struct grant *grant = granted_now(session, request, request->header.nodeid);
     struct makes *makes = &session->makes;
     struct fuse_create_in asked;
     struct made_file *file;
@@ -140,16 +103,16 @@ bool make_here(struct session *session, struct request *request)
     if (!file)
         return false; /* the name stays without a file, and Python answers for it */
     begin_file(file, header, &asked, grant);
-    file->handle = MADE_HERE | (makes->first_handle + makes->handles + 1);
+    give_handle(session, file, asked.flags);
     if (!keep_new_file(&makes->kept, file)) {
         made_files_remove(&makes->files, file);
         return false;
     }
     name->file = file;
     file->entry = name;
-    makes->handles++;
+    makes->made++;
     makes->next++;
-    show_in_directory(session, file);
+    show_in_directory(session, file, 1);
     return reply_created(session, request, file);
 }
 
@@ -195,7 +158,7 @@ static bool note_names(struct session *session, struct grant *grant, PyObject *n
 static PyObject *make_in(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
-    unsigned long long node;
+    unsigned long long node, kind = 0;
     long long gid;
     int permitted;
     const char *acl;
@@ -203,12 +166,13 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     PyObject *names;
     struct grant *grant;
 
-    if (!PyArg_ParseTuple(args, "KOLiy#", &node, &names, &gid, &permitted, &acl, &acl_size))
+    if (!PyArg_ParseTuple(args, "KOLiy#|K", &node, &names, &gid, &permitted, &acl, &acl_size, &kind))
         return NULL;
     grant = session->makes.taker ? granted_add(session, node) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
     session->makes.kept.is_behind = true;
+    grant->kind = kind;
     grant->gid = gid;
     grant->permitted = permitted;
     grant->acl_size = (size_t)acl_size;
@@ -334,7 +298,7 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct makes *makes = &session_of(module)->makes;
 
-    return PyLong_FromUnsignedLongLong(makes->handles);
+    return PyLong_FromUnsignedLongLong(makes->made);
 }
 
 PyMethodDef makes_methods[] = {

@@ -14,7 +14,7 @@ struct makes {
     struct kept_files kept;
     uint64_t next, end; /* reserved inode numbers */
     unsigned long long first_handle;
-    uint64_t handles; /* also the number of files created */
+    uint64_t handles, made; /* how many were opened, and created */
     int wake; /* an eventfd for the next close; -1: none */
     PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
 };

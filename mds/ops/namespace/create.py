@@ -11,8 +11,8 @@ import stat
 import msgspec
 
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
-from shoalfs.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
+from shoalfs.base.versions import CHANGE_TIMES, CREATE_SIZES, DIRECTORY_TIMES
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
@@ -129,10 +129,17 @@ def _is_empty(child: Inode) -> bool:
 
 
 def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
-    child = filled(txn, context, request, child)
+    is_first, child = _is_empty(child), filled(txn, context, request, child)
     given = request.attributes
     if given is None:
         return child
+    if (
+        is_first
+        and child.size_bytes < (given.size_bytes or 0) <= FILE_SIZE_BYTES_MAX
+        and CREATE_SIZES.is_in(context.cluster_version)
+    ):
+        child = inodes.content_changed(child, context.now_ns, size_bytes=given.size_bytes)
+        inodes.store(txn, child)
     if given.mtime_ns is not None and _are_times(given) and request.who.uid in (0, child.uid):
         # The usual case for files that a mount created. The code below does the same, and takes three times as long.
         atime_ns = child.atime_ns if given.atime_ns is None else given.atime_ns
@@ -140,7 +147,7 @@ def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inod
         return inodes.store_changed(txn, child, ctime_ns, atime_ns=atime_ns, mtime_ns=given.mtime_ns)
     asked = msgspec.structs.asdict(given)
     ctime_ns = asked.pop("ctime_ns")
-    del asked["directory_ns"], asked["is_closed"], asked["claimed_ns"]
+    del asked["directory_ns"], asked["is_closed"], asked["claimed_ns"], asked["size_bytes"]
     if any(value is not None for value in asked.values()):
         child = setattr_(txn, context, SetAttr(request.who, child.ino, **asked)).inode
     if ctime_ns is not None:

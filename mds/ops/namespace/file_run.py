@@ -109,7 +109,7 @@ class FileRun:
     def _is_ordinary(self, request: m.Create, parent: m.Inode, pool: PoolId) -> bool:
         """Raises ShoalError."""
         txn, size_bytes = self._txn, len(request.data)
-        if request.mode & _SET_ID:
+        if request.mode & _SET_ID or (request.attributes or NO_ATTRIBUTES).size_bytes:
             return False
         if size_bytes > parent.inline_bytes_max or size_bytes > INLINE_BYTES_MAX:
             return False

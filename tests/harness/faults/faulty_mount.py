@@ -13,11 +13,11 @@ from shoalfs.fs.data import writeback
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
-from shoalfs.fs.data.plain_files import PlainFiles
+from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
-from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.file_changes import FileChanges
 from shoalfs.fs.vfs.directory_stream import Listing
 from shoalfs.fs.vfs.vfs import Vfs
 
@@ -28,11 +28,11 @@ PLACES = {
     "burst": (DirectoryPages, "first_from_memory"),  # the ordinary handler answers then
     "taking": (NativeOps, "_who"),  # the same, before anything is asked
     "page": (Listing, "_request"),  # in the background, and in front
-    "adopting": (NativeCreates, "_adopt_pending"),  # taking over from the native extension
+    "adopting": (FileChanges, "_fill"),  # taking over from the native extension
     "noting": (DirtyRanges, "_write_in_window"),  # half-way through keeping track
     "gathered": (DirtyRanges, "_add"),  # the same, of writes that have returned
     "committing": (Committer, "_commit_backlog"),  # by a close, an fsync, or in the background
-    "closing": (PlainFiles, "store"),  # many files at a time
+    "closing": (FileTable, "store_closed"),  # many files at a time
     "extents": (ExtentFetcher, "committed"),  # a read, and readahead
 }
 

@@ -8,6 +8,7 @@ import random
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 NAMES = [f"{directory}/{name}" for directory in "xy" for name in "abcde"]
@@ -75,11 +76,26 @@ def _session(chance: Chance, path: Path, other: Path) -> Iterator[object]:
             yield name, size, calls[name](size)
 
 
+def _save(chance: Chance, root: Path, number: int) -> Iterator[object]:
+    """Calls on a file with unused names, which the native extension creates."""
+    paths = (root / chance.choice("xy") / f"{number}.{count}" for count in itertools.count())
+    path = next(paths)
+    for _ in range(chance.randrange(1, 4)):
+        other = next(paths)
+        with suppress(FileNotFoundError, FileExistsError):
+            yield from _session(chance, path, other)
+            if chance.random() < 0.3:
+                os.rename(path, other)
+        if (path := other if other.exists() else path).exists() and chance.random() < 0.5:
+            yield _status(path.stat()), zlib.crc32(path.read_bytes())
+
+
 def _calls(here: Path, there: Path, seed: int) -> Iterator[object]:
     """Yields each call with its result. One file stays open across the others."""
     chance, slow = Chance(seed), iter(())
     calls: dict[str, Callable[[Path, Path], object]] = {
         "open": lambda path, other: list(_session(chance, path, other)),
+        "save": lambda path, _: list(_save(chance, path.parents[1], count)),
         "go on": lambda *_: next(slow, None),
         "look": lambda path, _: _look(path),
         "utime": lambda path, _: os.utime(path, ns=(1, chance.randrange(SET_NS_MAX))),
@@ -94,7 +110,11 @@ def _calls(here: Path, there: Path, seed: int) -> Iterator[object]:
         if count % 100 == 0:
             chance.new_odds()
             share_there = chance.choice((0, 0, 0, 0.3))
-        call, names = chance.choice(("open", chance.pick([*calls, "remove", "remove"]))), chance.sample(NAMES, 2)
+        if count % 50 == 0:  # they have been compared
+            for path in [*here.glob("*/*.*")]:
+                path.unlink()
+        call = chance.choice(("open", "save", *(chance.pick([*calls, "remove", "remove"]) for _ in range(2))))
+        names = chance.sample(NAMES, 2)
         root = there if chance.random() < share_there else here
         paths = [root / name for name in names]
         try:
@@ -114,6 +134,6 @@ def mirrored(here: Path, there: Path, local: Path, seed: int) -> Iterator[bool]:
         last.append(expected)
         assert found == expected, (seed, count, found, last)
         if is_round := count % 50 == 0:
-            found, expected = _tree(here if count % 400 else there), _tree(local)
+            found, expected = _tree(here if count % 200 else there), _tree(local)
             assert found == expected, (seed, count, found, expected, last)
         yield is_round

@@ -76,6 +76,13 @@ class MadeFile:
     is_flushed: bool = False
     is_synced: bool = False
 
+    def handed_over(self) -> tuple[Any, ...]:
+        """It has no hole, and was not opened again, read or moved."""
+        written_ns = max(self.made_ns, self.written_ns)
+        unset = (None, None, None, self.made_ns, written_ns, written_ns)
+        self.attributes = tuple(b if a is None else a for a, b in zip(self.attributes or unset, unset, strict=True))
+        return *vars(self).values(), 0, 0, False, False, False, 0, 0
+
 
 @dataclass
 class LoadedFile:
@@ -403,7 +410,7 @@ class CompiledPart:
     def on_made(self, take: Callable[[int, bool], None], /) -> None:
         self.take = take
 
-    def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, /) -> bool:
+    def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int, /) -> bool:
         if node in self.granted:
             return False
         self.attributes.pop(node, None)
@@ -433,8 +440,6 @@ class CompiledPart:
     def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
         meant = [made for made in self.made.values() if node in (0, made.node, made.parent)]
         closed = [made for made in self.made.values() if made.is_closed]
-        while closed and closed[-1] not in meant:
-            closed.pop()
         return self._hand_over(closed + [made for made in meant if not made.is_closed])
 
     def limit_made(self, bytes_max: int, /) -> int:
@@ -453,7 +458,7 @@ class CompiledPart:
     def _hand_over(self, some: list["MadeFile"]) -> list[tuple[Any, ...]]:
         for made in some:
             del self.made[made.node]
-        return [tuple(vars(made).values()) for made in sorted(some, key=lambda made: not made.is_closed)]
+        return [made.handed_over() for made in sorted(some, key=lambda made: not made.is_closed)]
 
     def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "MadeFile | None":
         """A new file; None: Python has to be asked."""

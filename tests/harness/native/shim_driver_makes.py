@@ -6,6 +6,7 @@ import os
 import random
 import struct
 import time
+from collections import Counter
 
 from shoalfs.fs.native.interface import Made, Part
 from shoalfs.process.system import memory_file
@@ -16,7 +17,7 @@ FSYNC, SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR, FLUSH = 20, 21, 22, 23, 24, 2
 OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, ACCESS, CREATE, BATCH_FORGET, RENAME2, TMPFILE, STATX = (
     *(27, 28, 29, 30, 34, 35, 42, 45, 51, 52),
 )
-COPY_FILE_RANGE, SYNCFS, COPY_FILE_RANGE_64 = 47, 50, 53
+FALLOCATE, COPY_FILE_RANGE, SYNCFS, COPY_FILE_RANGE_64 = 43, 47, 50, 53
 
 ATTR = struct.Struct("=QQQQQQIIIIIIIIII")
 ENTRY = struct.Struct("=QQQQII")
@@ -47,17 +48,17 @@ def set_body(
     atime: tuple[int, int] | None = None,
     mtime: tuple[int, int] | None = None,
     size: int | None = None,
-    now: bool = False,
+    handle: int = 5,
 ) -> bytes:
     """struct fuse_setattr_in"""
     given = {1: mode, 2: uid, 4: gid, 8: size, 16: atime, 32: mtime}
-    valid = sum(bit for bit, value in given.items() if value is not None) | 64 | (16 | 128 if now else 0)
+    valid = sum(bit for bit, value in given.items() if value is not None) | 64
     valid |= 0 if (uid, gid) == (None, None) else 1 << 11  # FATTR_KILL_SUIDGID, as Linux sends a chown
     (atime_s, atime_ns), (mtime_s, mtime_ns) = atime or (0, 0), mtime or (0, 0)
     fields = (
         valid,
         0,
-        5,
+        handle,
         size or 0,
         0,
         atime_s,
@@ -148,6 +149,7 @@ def check_makes(shim, session) -> None:
     shim.make_no_more(DIRECTORY)
     _check_history(maker)
     _check_copies(maker)
+    _check_any_calls(maker)
     shim.give_numbers(0, 0)
     shim.keep_names(0.0, 0.0)
 
@@ -188,7 +190,7 @@ def _check_copies(maker: Maker) -> None:
     os.close(wake)
     taken = shim.take_made(ALL)
     assert maker.create(b"late") is None, "their slots are still needed"
-    assert shim.keep_made(fd, 4096, 0) == [(4000, file) for file in taken]
+    assert shim.keep_made(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
     shim.made_recorded()
     assert shim.keep_made(fd, 4096, 0) == []
     for count in range(1, 40):  # a large file in one slot after the other
@@ -199,8 +201,50 @@ def _check_copies(maker: Maker) -> None:
         for at in range(0, 200_000, 10_000):
             assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * 10_000), node)
         taken = shim.take_made(ALL)
-    assert shim.keep_made(fd, 4096, 0) == [(4000, file) for file in taken]
+    assert shim.keep_made(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
     shim.make_no_more(DIRECTORY)
+    os.close(fd)
+
+
+def _check_any_calls(maker: Maker) -> None:
+    """Random calls on one file, until it is Python's. Python, and a successor, get what it has become."""
+    rng, shim, fd = random.Random(3), maker.shim, memory_file("copies")
+    shim.keep_made(fd, 0, 0)
+    shim.give_numbers(FIRST + 4 * COUNT, COUNT)
+    assert all(shim.make_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
+    answered = Counter()
+    for number in range(400):
+        shim.made_recorded()
+        maker.taken.clear()
+        parent, name, content = DIRECTORY, b"%d" % number, b""
+        node, handle, _ = maker.create(name)
+        for _ in range(rng.randrange(8)):
+            at, data, to = rng.randrange(90), rng.randbytes(rng.randrange(1, 90)), rng.choice((DIRECTORY, ELSEWHERE))
+            end = at + len(data)
+            calls = {
+                WRITE: (write_body(handle, at, data), content[:at].ljust(at, b"\0") + data + content[end:]),
+                SETATTR: (set_body(size=at, handle=handle), content[:at].ljust(at, b"\0")),
+                FALLOCATE: (struct.pack("=QQQII", handle, at, len(data), 0, 0), content.ljust(end, b"\0")),
+                READ: (write_body(handle, at, data)[: -len(data)], content),
+                RENAME: (struct.pack("=Q", to) + b"%s\0%s+\0" % (name, name), content),
+                OPEN: (struct.pack("=II", os.O_RDWR, 0), content),
+            }
+            if (opcode := rng.choice([WRITE, *calls])) == OPEN:
+                assert maker.ask(RELEASE, close_body(handle), node)
+            if (done := maker.ask(opcode, calls[opcode][0], parent if opcode == RENAME else node)) is None:
+                break
+            assert done == (0, content[at:end] if opcode == READ else done[1])
+            answered[opcode], content = answered[opcode] + 1, calls[opcode][1]
+            parent, name = (to, name + b"+") if opcode == RENAME else (parent, name)
+            handle = struct.unpack_from("=Q", done[1])[0] if opcode == OPEN else handle
+        (taken,), ((*_, copy),) = maker.taken or shim.take_made(ALL), shim.keep_made(fd, 0, 0)
+        for one in (Made(*taken), Made(*copy)):
+            found = (bytes(one.offset_bytes) + one.data).ljust(one.hole_end_bytes, b"\0")
+            assert (one.parent_node, one.name, one.handle, found) == (parent, name, handle, content)
+            assert one.origin_node == (0 if parent == DIRECTORY else DIRECTORY)
+    assert all(answered[opcode] > 100 for opcode in calls), answered
+    for node in (DIRECTORY, ELSEWHERE):
+        shim.make_no_more(node)
     os.close(fd)
 
 
@@ -233,7 +277,7 @@ def _check_one_file(maker: Maker) -> None:
     assert made == (
         *(DIRECTORY, b"one", node, handle, 0o664, 0o22, flags, OWNER, 100, True),
         *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns, True),
-        False,
+        *(False, 0, 0, False, False, False, 0, 0),
     )
     assert maker.shim.take_made(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"
@@ -242,7 +286,11 @@ def _check_one_file(maker: Maker) -> None:
     node, handle, _ = maker.create(b"two", flags=os.O_WRONLY | os.O_EXCL | os.O_TRUNC)
     assert maker.shim.take_closed(10, time.time_ns() - 10**9) == [], "not so old yet"
     (made,) = maker.shim.take_closed(0, time.time_ns() + 10**9)
-    assert (made[1], made[9], made[11:]) == (b"two", False, (0, b"", None, made[10], False, False))
+    assert (made[1], made[9], made[11:17]) == (
+        b"two",
+        False,
+        (0, b"", (None,) * 3 + (made[10],) * 3, made[10], False, False),
+    )
     assert maker.ask(WRITE, write_body(handle, 0, b"x"), node) is None
     assert maker.ask(RELEASE, close_body(handle), node) is None
     assert not maker.concerned
@@ -252,7 +300,6 @@ def _check_what_is_not_made(maker: Maker) -> None:
     """Whatever is not as plain as that is Python's; and the name is then one that may be there."""
     for number, how in enumerate(
         (
-            {"flags": os.O_WRONLY | os.O_APPEND},
             {"flags": os.O_WRONLY | os.O_DIRECT},
             {"flags": os.O_WRONLY | os.O_SYNC},
             {"flags": os.O_WRONLY | os.O_DSYNC},
@@ -284,14 +331,14 @@ def _check_what_is_not_made(maker: Maker) -> None:
     for number, (opcode, body) in enumerate(
         (
             (WRITE, lambda handle: write_body(handle, 3, b"a hole before it")),
-            (WRITE, lambda handle: write_body(handle, 0, b"over what is there")),
-            (WRITE, lambda handle: write_body(handle, 2, b"a page", flags=1)),
+            (WRITE, lambda handle: write_body(handle, 1 << 63, b"far away")),
+            (WRITE, lambda handle: write_body(handle, 0, b"p", flags=1)),
             (WRITE, lambda handle: write_body(handle, 2, b"RWF_DSYNC", of_call=os.O_DSYNC)),
-            (WRITE, lambda handle: write_body(handle, 2, b"after fcntl", of_call=os.O_APPEND)),
+            (WRITE, lambda handle: write_body(handle, 1, b"not at the end", of_call=os.O_APPEND)),
             (WRITE, lambda handle: write_body(handle + 1, 2, b"another handle")),
             (WRITE, lambda handle: write_body(handle, 2, b"cut")[:-1]),
             (WRITE, lambda handle: write_body(handle, 2, bytes((1 << 20) - 1))),
-            (READ, lambda handle: write_body(handle, 0, b"")),
+            (READ, lambda handle: write_body(handle + 1, 0, b"")),
             (OPEN, lambda handle: bytes(8)),
             (FSYNC, lambda handle: struct.pack("=QII", handle, 0, 0)),
             (GETXATTR, lambda handle: bytes(8) + b"user.x\0"),
@@ -304,7 +351,9 @@ def _check_what_is_not_made(maker: Maker) -> None:
             (SETATTR, lambda handle: set_body(mode=0o102644)),
             (SETATTR, lambda handle: set_body(uid=OWNER + 1)),
             (SETATTR, lambda handle: set_body(gid=101)),
-            (SETATTR, lambda handle: set_body(now=True)),
+            (SETATTR, lambda handle: set_body(size=(1 << 20) + 1, handle=handle)),
+            (FALLOCATE, lambda handle: struct.pack("=QQQII", handle, 0, 1, 3, 0)),  # punches a hole
+            (FALLOCATE, lambda handle: struct.pack("=QQQII", handle, (1 << 64) - 1, 2, 0, 0)),
             (SETATTR, lambda handle: set_body(mtime=(1 << 62, 0))),
             (SETATTR, lambda handle: set_body(mtime=((1 << 63) // 10**9, 0))),  # in nanoseconds more than 63 bits
             (SETATTR, lambda handle: set_body(atime=(-(1 << 31) - 1, 0))),
@@ -323,8 +372,9 @@ def _check_what_is_not_made(maker: Maker) -> None:
     node, handle, _ = maker.create(b"reader", flags=os.O_RDONLY)
     assert maker.asks_for(WRITE, write_body(handle, 0, b"x"), node) == [(node, False)]
     node, handle, _ = maker.create(b"closed")
+    maker.ask(WRITE, write_body(handle, 0, b"old"), node)
     maker.ask(RELEASE, close_body(handle), node)
-    assert maker.asks_for(GETATTR, bytes(16), node) == [(node, False)], "its times are those of the commit"
+    assert maker.asks_for(OPEN, struct.pack("=II", os.O_WRONLY | os.O_TRUNC, 0), node) == [(node, False)]
 
 
 def _check_attributes(maker: Maker) -> None:
@@ -379,6 +429,16 @@ def _check_order_of_closes(maker: Maker) -> None:
         (first[0], True),
         (third[0], False),
     ]
+    for opcode in (WRITE, RENAME):  # one that is opened again keeps its place
+        (node, handle, _), marker = maker.create(b"again %d" % opcode), maker.create(b"marker %d" % opcode)
+        maker.ask(RELEASE, close_body(handle), node)
+        (handle,) = struct.unpack_from("=Q", maker.ask(OPEN, struct.pack("=II", os.O_RDWR | os.O_TRUNC, 0), node)[1])
+        assert maker.ask(WRITE, write_body(handle, 0, b"a part"), node)
+        maker.ask(RELEASE, close_body(marker[1]), marker[0])
+        maker.taken.clear()
+        rename = struct.pack("=Q", DIRECTORY) + b"again %d\0free\0" % opcode, DIRECTORY
+        assert maker.ask(opcode, *(rename if opcode == RENAME else (write_body(handle, 6, b"more"), node))) is None
+        assert [(one[2], Made(*one).is_flushed_empty) for one in maker.taken] == [(node, True), (marker[0], False)]
     maker.taken.clear()
 
 
@@ -428,11 +488,10 @@ def _check_what_is_concerned(maker: Maker) -> None:
         (MKDIR, bytes(8) + b"%s\0"),
         (SYMLINK, b"%s\0there\0"),
     )
-    for number, (opcode, body) in enumerate(((LOOKUP, b"%s\0"), *of_a_file)):
+    for number, (opcode, body) in enumerate(of_a_file):
         name = b"named%d" % number
         node = fresh(name)
-        if opcode != LOOKUP:
-            assert maker.asks_for(opcode, body.replace(b"%s", b"other")) == [], opcode
+        assert maker.asks_for(opcode, body.replace(b"%s", b"other")) == [], opcode
         assert maker.asks_for(opcode, body.replace(b"%s", name)) == [(node, False)], opcode
         assert maker.asks_for(opcode, body.replace(b"%s", name)) == [], "it is Python's"
     node = fresh(b"created")
@@ -539,8 +598,8 @@ def _check_history(maker: Maker) -> None:
     files: dict[int, list] = {}  # parent, name, handle, is closed, data
 
     def check(taken: list[tuple]) -> None:
-        for parent, name, node, handle, *_, is_closed, _, _, data, _, _, _, _ in taken:
-            assert files.pop(node) == [parent, name, handle, is_closed, data]
+        for one in (Made(*one) for one in taken):
+            assert files.pop(one.ino) == [one.parent_node, one.name, one.handle, one.is_closed, one.data]
 
     for _ in range(30_000):
         what, parent = rng.random(), rng.choice((DIRECTORY, ELSEWHERE))
@@ -574,7 +633,9 @@ def _check_history(maker: Maker) -> None:
             done = maker.ask(LOOKUP, name + b"\0", parent)
             check(maker.taken)
             maker.taken.clear()
-            assert (done is not None) == (parent in granted and name not in granted[parent])
+            free = 0 if parent in granted and name not in granted[parent] else None
+            expected = next((node for node, one in files.items() if one[:2] == [parent, name]), free)
+            assert (done and ENTRY.unpack_from(done[1])[0]) == expected
         elif what < 0.6 and node and not files[node][3]:
             data = rng.randbytes(rng.randrange(1, 20_000))
             assert maker.ask(WRITE, write_body(files[node][2], len(files[node][4]), data), node) is not None

@@ -159,7 +159,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     assert asker.lookup(1, b"directory")[2] == asker.stat(50)[1] == attributes(50)
     assert asker.lookup(50, b"new")[2] == b""
     asker._ask(CREATE, create_body(b"new"), 50)
-    assert asker.lookup(50, b"new") is None, "there is one now"
+    assert asker.lookup(50, b"new")[2], "there is one now"
     (size,) = struct.unpack_from("=Q", asker.lookup(1, b"directory")[2], 8)
     assert size == struct.unpack_from("=Q", attributes(50), 8)[0] + 1
     shim.take_made(0)

@@ -19,7 +19,7 @@ from harness.native import compiled_part
 from shoalfs.base.errors import NotLeader, PeerUnreachable
 from shoalfs.fs.data import file_data as file_module
 from shoalfs.fs.meta import shared_view
-from shoalfs.fs.pending import local_create, local_names, native_creates
+from shoalfs.fs.pending import file_changes, local_create, local_names, native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import leader_finder as leader_module
 from shoalfs.mds.client import session as client_module
@@ -177,7 +177,15 @@ def run_history(seed: int, main: Callable[[], Any]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch_process(patch)
         patch.setattr(client_module, "boot_time", trio.current_time)
-        for module in (compiled_part, file_module, local_create, local_names, native_creates, shared_view):
+        for module in (
+            compiled_part,
+            file_module,
+            file_changes,
+            local_create,
+            local_names,
+            native_creates,
+            shared_view,
+        ):
             patch.setattr(module, "time", SimpleNamespace(time_ns=lambda: int(trio.current_time() * 1e9)))
         # trio shuffles the tasks that are ready; here the seed does (its own tests do the same).
         patch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)

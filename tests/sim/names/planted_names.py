@@ -5,15 +5,14 @@ from types import SimpleNamespace
 from typing import Any
 
 from harness.native.compiled_part import CompiledPart
-from shoalfs.fs.data.committer import WholeFile
-from shoalfs.fs.data.pending_writes import NOTHING
+from shoalfs.fs.data.pending_writes import NOTHING, ClosedBytes
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.local_create import LocalCreates
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.vfs import Vfs
@@ -109,12 +108,12 @@ def times_are_told_before_the_commit_that_sets_them(patch: Patch) -> None:
         return self.seen(await self._metadata.getattr(ino))
 
     patch.setattr(Attributes, "getattr", getattr_)
-    patch.setattr(LocalCreates, "keep_times", lambda self, inode: None)
+    patch.setattr(KeptTimes, "keep_times", lambda self, inode: None)
 
 
 @mistake
 def files_in_chunks_are_told_of_without_them(patch: Patch) -> None:
-    patch.setattr(WholeFile, "linked", lambda self: NOTHING)
+    patch.setattr(ClosedBytes, "held", lambda self: NOTHING._replace(data=self.data or b""))
 
 
 @mistake

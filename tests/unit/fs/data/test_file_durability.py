@@ -7,7 +7,6 @@ import trio
 import trio.testing
 
 from shoalfs.base.errors import PeerUnreachable, PosixError, TargetFull
-from shoalfs.fs.data.committer import Committer
 from shoalfs.mds import messages as m
 from unit.fs.world import CHUNK, World, durable_copies, new_file, noise
 
@@ -90,12 +89,11 @@ async def test_new_file_is_created_with_durable_receipts_of_streamed_chunks(is_c
     world = World()
     async with world.running() as mount:
         file = await streamed(world, mount, noise(CHUNK + 5))
-        file.begin_close(is_new=True)
-        whole = file.whole()
+        closed = file.begin_close(is_new=True)
         if is_cut:
             cut_power(world)
-        await Committer.store_wholes([whole], mount.writer.store_many)
-    held = whole.linked()
+        await mount.store_closed({file.ino: closed})
+    held = closed.held()
     assert len(held.extents) == 2
     assert sorted(one.chunk for one in held.receipts) == sorted(2 * [one.chunk for one in held.extents])
     assert all(one.chunk in world.servers.durable[one.target] for one in held.receipts)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from shoalfs.fs.handover.journal import DATED, JOURNAL_BYTES_MIN, Journal, journal_bytes_for
+from shoalfs.fs.handover.journal import DATED, JOURNAL_BYTES_MIN, Entry, Journal, journal_bytes_for
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Memory
 
@@ -92,7 +92,8 @@ def test_new_files_take_the_gaps_of_committed_ones_and_precede_their_later_write
     chance, model = random.Random(seed), {}
     for ino in range(1, 400):
         data, dated_ns = chance.randbytes(chance.randrange(1, 7_000)), chance.choice((None, 5))
-        process.journal.add_accepted(ino, data, 0, dated_ns)
+        later = [] if dated_ns is None else [Entry(ino, DATED, 0, dated_ns)]
+        process.journal.add_accepted(data, Entry(ino, 0, len(data), 0), *later)
         model[ino] = [(0, data)] if dated_ns is None else [(0, data), (DATED, b"")]
         if ino < 200:
             assert process.journal.has_room, "it is never empty, and needs no restart"

@@ -175,7 +175,7 @@ async def test_it_gets_its_name_by_link_and_unlink_without_a_request(cluster, mo
     assert msgspec.structs.replace(here, version=there.version) == there
 
 
-@pytest.mark.parametrize("why", ["a third name", "an older number", "quotas", "an older cluster", "open"])
+@pytest.mark.parametrize("why", ["a third name", "an older number", "quotas", "an older cluster"])
 async def test_other_links_go_to_the_leader(mount, why):
     one, top = mount
     ino = taken(one, top, b"f")
@@ -184,8 +184,8 @@ async def test_other_links_go_to_the_leader(mount, why):
     elif why == "an older number":
         one.session.take_inode_numbers(1 << 20)
         await one.commits.prepare()
-    elif why == "open":
-        await one.vfs.files.open(ROOT, ino, os.O_RDWR)
+    elif why == "quotas":
+        top = (await one.vfs.mkdir(ROOT, top, b"another account", 0o755)).ino
     await sync(one)
     one.cache.has_quotas = why == "quotas"
     one.session.takes_links = why != "an older cluster"

@@ -307,8 +307,8 @@ async def test_a_mode_requested_before_the_grant_ends_it(cluster):
 async def test_a_fault_in_taking_over_a_file_is_reported_and_no_later_close_passes(cluster, monkeypatch):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         handle = one.vfs.opendir(ROOT, directory)
-        real = ClosedFiles.add_plain
-        monkeypatch.setattr(ClosedFiles, "add_plain", lambda *all_: 1 / 0 if all_[-1] == b"faulty" else real(*all_))
+        real = ClosedFiles.add_released
+        monkeypatch.setattr(ClosedFiles, "add_released", lambda *all_: 1 / 0 if all_[-1] == b"faulty" else real(*all_))
         names = (b"earlier", b"faulty", b"_SUCCESS")
         for name in names:
             make(one, directory, name, name)

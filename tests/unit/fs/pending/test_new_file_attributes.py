@@ -130,9 +130,7 @@ async def test_times_that_went_with_the_bytes_are_set_once(cluster):
         await one.close(number)
 
 
-@pytest.mark.parametrize(
-    "request_", [{"mode": 0o4755}, {"mtime_ns": m.NOW}, {"size_bytes": 2}, {}], ids=["set-id", "now", "size", "nothing"]
-)
+@pytest.mark.parametrize("request_", [{"mode": 0o4755}, {"size_bytes": 2}, {}], ids=["set-id", "size", "nothing"])
 async def test_other_attributes_are_the_leaders_to_set(cluster, request_):
     async with alone(cluster) as (one, directory):
         sent = counted(one)

@@ -1,20 +1,22 @@
-"""NewFile: a **pending file**, one that a program has created locally and may still be writing; and the entries of the
-queue (`fs/pending/change_queue.py`). Pure.
+"""FileRecord: one file that this mount has created or closed, until the leader has it. Pure.
 
-The request that creates such a file takes in attributes, and another name in the same directory, for as long as no
-other call comes between. It gets the file's content last, when it is sent.
+Calls change the record, and its commit sends what the file has become. A new file has one from its creation, and is
+called **pending**. An older file gets one at a close that does not wait. The records are the entries of the queue
+(`fs/pending/change_queue.py`), between those for changes of names. docs/internals/steps.md follows a file through
+the states.
 """
 
+import enum
 import errno
 import stat
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from shoalfs.base.errors import BadMessage, NotAllowed, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.data.pending_writes import Held, fit_in_create
+from shoalfs.fs.data.pending_writes import ClosedBytes, Held, fit_in_create
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
 
@@ -23,41 +25,101 @@ _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN
 """The leader refuses a change for now. All other errors are final."""
 _BY_ANY_STEP: Final = ("nlink", "parent", "xattr_bytes")
 _BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
+_NO_REQUEST: Final = m.Create(m.ROOT_CREDENTIALS, InodeId(0), b"", 0, False)
+
+Result = m.Created | m.Committed | ShoalError
+
+
+class State(enum.IntEnum):
+    OPEN = enum.auto()  # it has no place in the queue, or an open log would hold up all other calls
+    REQUESTED = enum.auto()  # it is open, but has to be created now. No call relies on that yet
+    CLOSED = enum.auto()  # it has a place, and later changes follow it. The next close may replace its content
+    STORING = enum.auto()  # its chunks are being stored
+    READY = enum.auto()  # it has the step that commits it, which may be on its way
+    DONE = enum.auto()  # it is committed, lost, or replaced by a complete step
+
+
+OPEN, REQUESTED, CLOSED, STORING, READY, DONE = State
+
+TRANSITIONS: Final = {
+    (OPEN, CLOSED): "a close, or a change of its names that needs a step",
+    (OPEN, REQUESTED): "a sync, a recall, a request that concerns it, or a second without a close",
+    (OPEN, DONE): "it is lost",
+    (REQUESTED, OPEN): "the leader refuses it; the call that has asked gets the error",
+    (REQUESTED, DONE): "the leader has created it, or it is lost",
+    (CLOSED, OPEN): "only a duplicate of its descriptor was closed, and the next close takes a later place",
+    (CLOSED, STORING): "its batch is due",
+    (CLOSED, READY): "its batch is due, and it needs no chunk",
+    (CLOSED, DONE): "it fits into its inode and becomes a complete step, or it is lost",
+    (STORING, READY): "its chunks are on disk",
+    (STORING, DONE): "a command of its own has committed it, or it is lost",
+    (READY, STORING): "the leader refuses it for now, or has applied only a part",
+    (READY, DONE): "the leader has applied it, or it is lost",
+}
 
 
 class Entry(msgspec.Struct, eq=False, gc=False):
+    """A place in the queue. By itself it is a **complete step**, whose outcome the mount has shown to its programs."""
+
     ino: InodeId
-    step: m.Step | None = None  # None: it is waiting
+    step: m.Step | None = None
     inodes: tuple[InodeId, ...] = ()  # of a complete step: those whose attributes it has shown
-    number: int = 0
-    is_promised: bool = True
+    number: int = 0  # also in a holder's records
+    state: State = READY
     has_receipts: bool = False  # which the leader may refuse
-    has_more: bool = False
-    acl_bytes: int = 0  # of the file that it creates
+    has_more: bool = False  # another step follows in the same place
+    acl_bytes: int = 0  # of the file that it creates, at most
 
 
-@dataclass(slots=True, eq=False)
-class NewFile:
-    request: m.Create  # with its inode number, without content
-    due_s: float  # if it is still open then, it is created without content
-    number: int  # of its record, and of its entry
+class FileRecord(Entry, eq=False, gc=True):
+    state: State = OPEN
+    listener: Callable[["FileRecord", Result], None] | None = None  # gets each outcome, and the error of a loss
+
+    # While it is pending:
+    is_pending: bool = False
+    request: m.Create = _NO_REQUEST  # with its name and attributes as they are now, but without content
+    due_s: float = 0.0  # if it is still open then, it is created without content
+    directory_ns: int | None = None  # the time that its name has given the directory
     has_claim: bool = False  # it was created under one (`fs/pending/claimed_names.py`)
     is_recalled: bool = False  # that claim, or the lease of its directory
-    directory_ns: int | None = None  # the time that its name has given the directory
-    entry: Entry | None = None
     was_sent: bool = False
-    has_setattr: bool = False  # a step behind its entry sets attributes
-    acl_bytes: int = 0  # at most
+    has_setattr: bool = False  # a step behind it sets attributes
+
+    # From its close on:
+    content: ClosedBytes | None = None  # None again when the commit has ended
+    handles: int = 0  # released handles, which count as open until then
+    begun_s: float | None = None
+    faults: int = 0
+    refusals: int = 0  # by the leader, in a row
+    needs_command: bool = False  # the leader has refused it as a step
+
+    def move(self, state: State, step: m.Step | None = None) -> None:
+        """The only way in which its state and its step change."""
+        assert (self.state, state) in TRANSITIONS, (self.ino, self.state, state)
+        assert (step is not None) == (state is READY or state is REQUESTED), (self.ino, state)
+        if state is DONE:
+            assert not self.is_pending, self.ino
+        elif state is OPEN or state is REQUESTED:
+            assert self.is_pending, self.ino
+            assert self.content is None, self.ino
+        else:
+            assert self.content is not None or (self.is_pending and state is not STORING), (self.ino, state)
+        self.state, self.step = state, step
+
+    @property
+    def closed(self) -> ClosedBytes:
+        assert self.content is not None, self.ino
+        return self.content
 
     @property
     def is_promised(self) -> bool:
-        """Whether it is created before all later changes: it is closed, or a step removes it."""
-        return self.entry is not None and self.entry.is_promised
+        """Whether it is committed before all later changes."""
+        return CLOSED <= self.state <= READY
 
     @property
     def is_ready(self) -> bool:
         """Whether its request is complete, and may be on its way."""
-        return self.entry is not None and self.entry.step is not None
+        return self.step is not None
 
     @property
     def is_claimed(self) -> bool:
@@ -70,20 +132,18 @@ class NewFile:
         turns with a lock file (`mds/locks/turns.py`)."""
         return not (self.was_sent or self.has_claim)
 
-    def is_due(self, now_s: float) -> bool:
-        return self.entry is None and self.due_s <= now_s
-
     def sent_with(self, held: Held) -> m.Create:
         """The request, with this content."""
         self.was_sent, given = True, self.request.attributes
-        if self.directory_ns is not None:
-            given = msgspec.structs.replace(given or NO_ATTRIBUTES, directory_ns=self.directory_ns)
+        if self.directory_ns is not None or held.size_bytes:
+            given = given or NO_ATTRIBUTES
+            given = msgspec.structs.replace(given, directory_ns=self.directory_ns, size_bytes=held.size_bytes)
         return msgspec.structs.replace(
             self.request, attributes=given, data=held.data, extents=held.extents, receipts=held.receipts
         )
 
     def with_steps(self, inode: m.Inode, stepped: m.Inode) -> m.Inode:
-        """``inode`` with what the steps behind its entry have changed, which is never its content."""
+        """``inode`` with what the steps behind it have changed, which is never its content."""
         fields = _BY_ANY_STEP + _BY_SETATTR if self.has_setattr else _BY_ANY_STEP
         changed = {name: getattr(stepped, name) for name in fields}
         return msgspec.structs.replace(inode, ctime_ns=max(inode.ctime_ns, stepped.ctime_ns), **changed)
@@ -93,11 +153,10 @@ class NewFile:
         if self.is_ready or request.size_bytes is not None:
             return None
         maker = self.request.who
-        asked = m.NewAttributes(request.mode, request.uid, request.gid, request.atime_ns, request.mtime_ns)
+        atime_ns, mtime_ns = (now_ns if one == m.NOW else one for one in (request.atime_ns, request.mtime_ns))
+        asked = m.NewAttributes(request.mode, request.uid, request.gid, atime_ns, mtime_ns)
         if request.who.uid != maker.uid or asked == NO_ATTRIBUTES or not is_plain_mode(asked.mode):
             return None
-        if m.NOW in (request.atime_ns, request.mtime_ns):
-            return None  # the leader sets that time
         if not may_own(maker, asked):
             return None
         self.attach(asked, now_ns)

@@ -39,7 +39,7 @@ def several(one, top, count=3, prefix=b"f"):
 
 @pytest.fixture
 def inline(mount, monkeypatch, is_inline):
-    """When the queue has no room for their steps, files that fit into their inodes are plain, too."""
+    """When the queue has no room for their steps, files that fit into their inodes have none either."""
     if is_inline:
         monkeypatch.setattr("shoalfs.fs.pending.change_queue.ChangeQueue.has_room_for_files", False)
         monkeypatch.setitem(globals(), "LARGE", b"a few bytes ")
@@ -81,7 +81,7 @@ async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, mon
     store = AsyncMock(wraps=one.data_path.writer.store_many)
     monkeypatch.setattr(one.data_path.writer, "store_many", store)
     files, inos = several(one, top, 6)
-    assert one.data_path.find(inos[1]), "this one is no longer plain"
+    assert one.data_path.find(inos[1]), "this one has a FileData now"
     await one.commits.commit_queue()
     assert [len(call.args[0]) for call in store.call_args_list if call.args[0]] == [4, 2]
     await is_there(cluster, top, files)
@@ -141,7 +141,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     files, inos = several(one, top, 6)
     if moment == "stored ahead":
         taken(one, top, b"after", LARGE)
-        await wait_until(lambda: table.plain.dirty[inos[-1]].stored)
+        await wait_until(lambda: one.new_files[inos[-1]].is_ready)
     elif moment == "committed":
         await one.commits.commit_queue()
     elif moment != "waiting":
@@ -154,7 +154,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
             nursery.start_soon(change, ino, flags)
         nursery.start_soon(vfs.unlink, ROOT, top, b"f3")
         nursery.start_soon(vfs.rename, ROOT, top, b"f4", top, b"moved", 0)
-        await wait_until(lambda: table.plain.dirty.keys().isdisjoint(inos[:3]))
+        await wait_until(lambda: table.unopened.keys().isdisjoint(inos[:3]))
         gate.set()
     await one.commits.commit_queue()
     files |= {b"f0": b"new" + files[b"f0"][3:], b"f1": b"new", b"f2": files[b"f2"] + b"new", b"moved": files[b"f4"]}
@@ -196,12 +196,12 @@ async def test_files_are_committed_after_a_failure(cluster, mount, inline, monke
 async def test_chunks_are_on_disk_before_their_files_are_created(mount, monkeypatch):
     one, top = mount
     table = one.data_path
-    monkeypatch.setattr(table.plain, "_created_max", 2)
+    monkeypatch.setattr(table.written, "_files_max", 2)
     monkeypatch.setattr(table.writer._chunks, "sync", away)
     _, inos = several(one, top)
     await one.commits.commit_queue()
-    assert [*table.plain.created] == [*inos[-2:]]
-    assert all(stored.is_durable for _, stored in table.plain.created.values())
+    assert [*table.written.chunks] == [*inos[-2:]]
+    assert all(stored.is_durable for _, stored in table.written.chunks.values())
     number, _ = await one.vfs.files.open(ROOT, inos[-1], os.O_RDONLY)
     await one.vfs.files.fsync(number)  # it asks no chunkserver
     await one.close(number)

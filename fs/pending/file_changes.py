@@ -1,0 +1,257 @@
+"""FileChanges: what calls do to the record of a file (`fs/pending/file_record.py`): they add it, give it a place in the
+queue, and replace it by a complete step.
+
+A file that fits into its inode needs no chunk, so nothing can refuse its commit. The mount therefore makes a step of it
+at once, a CREATE or a COMMIT_INLINE, and treats the file as committed: further steps may overwrite it, remove it, or
+rename it over another. Any other file keeps its record until the leader has taken its chunks
+(`fs/pending/closed_files.py`).
+"""
+
+import mmap
+import os
+import stat
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import INLINE_BYTES_MAX
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.new_inodes import empty_file
+from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.native.interface import Made
+from shoalfs.fs.pending import step_effects as effects
+from shoalfs.fs.pending.change_queue import step_of
+from shoalfs.fs.pending.closed_files import ClosedFiles
+from shoalfs.fs.pending.entry_leases import EntryLeases
+from shoalfs.fs.pending.file_record import CLOSED, FileRecord
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.modes import Modes
+from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages.new_files import blank_file, new_file
+
+_CREATE: Final = int(m.Op.CREATE)
+
+
+class FileChanges:
+    """No method waits."""
+
+    def __init__(
+        self,
+        core: Core,
+        modes: Modes,
+        sender: QueueSender,
+        view: LeasedView,
+        closes: ClosedFiles,
+        entries: EntryLeases,
+    ) -> None:
+        self._core = core
+        self._session = core.session
+        self._cache = core.cache
+        self._handles = core.handles
+        self._modes = modes
+        self._sender = sender
+        self._queue = sender.queue
+        self._view = view
+        self._closes = closes
+        self._late = closes.late
+        self._entries = entries
+
+    # --- new files ---------------------------------------------------------------------------------------------------
+
+    def add(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
+        """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`ChangeQueue.add_file`."""
+        inode = empty_file(directory, request, made_ns)
+        self._sender.add_file(request, directory_ns, max(0, time.time_ns() - made_ns) / 1e9, len(inode.acl))
+        self._cache.own_name(request.parent, request.name, request.ino)
+        self._cache.born(inode)
+        return inode
+
+    def adopt(self, directory: m.Inode, made: Made) -> None:
+        """Go on as if the calls that the native extension has answered had come here. Most files are never used again,
+        so a closed one gets no FileData if it can do without."""
+        core, data, is_solid = self._core, made.data, not (made.offset_bytes or made.hole_end_bytes)
+        may_be_step = is_solid and (made.is_closed or made.is_synced) and len(data) <= directory.inline_bytes_max
+        if may_be_step and (inode := self._create_step(made.request(directory.ino, data))) is not None:
+            core.files.written.add(inode, data)
+            core.pages.valid_at(inode.ino, inode.data_version)
+        else:
+            inode = self.add(directory, made.request(directory.ino), made.made_ns, made.directory_ns)
+            if made.is_closed or made.keeps_place:
+                self._handles.hold(inode.ino)  # for the handle that is released
+            if made.is_closed and is_solid and 0 < len(data) <= directory.chunk_bytes:
+                core.pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
+                self._closes.add_released(inode, data)
+            else:
+                self._fill(core.files.file(inode), made)
+            core.records.made.filled(made, inode)
+        if not made.is_closed:
+            self._open(core.files.file(inode), made)
+
+    def _fill(self, file: FileData, made: Made) -> None:
+        file.refresh(file.committed_inode, b"")
+        if made.is_flushed_empty:
+            self._closes.add(file, has_returned=True)
+        if made.data:
+            file.fill(made.data, 0, made.offset_bytes)
+        if made.hole_end_bytes:
+            file.resize(made.hole_end_bytes, 0)
+        if made.is_flushed and not made.is_flushed_empty:
+            self._closes.add(file, has_returned=True)
+        if made.is_closed or made.keeps_place:
+            self._closes.take_over(file.ino)
+
+    def _open(self, file: FileData, made: Made) -> None:
+        handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
+        handle.is_direct, handle.was_closed = bool(made.flags & os.O_DIRECT), made.is_flushed
+        self._handles.hold(file.ino)
+        self._handles.adopt(made.handle, handle)
+        self._core.records.made.opened(made, file.committed_inode)
+        if made.was_read and handle.write:
+            self._handles.mappings.note_cached(file.ino)
+            self._core.changing.expect_writes(file.ino)
+            self._core.changing.reading(file.ino, 0, file.size_bytes + mmap.PAGESIZE)
+
+    def moved_out(self, directory: InodeId, made: Made) -> None:
+        """The file was created there, and renamed in the native extension. Only the directory's times show that, so it
+        gets them by a step, if programs may have seen them."""
+        if (cached := self._cache.inode(directory)) is None:
+            return
+        shown = self._queue.shown(cached)
+        if self._queue.files.dated(shown, shown.size_bytes).ctime_ns < made.origin_ns:
+            self._queue.add(made.dating_step(directory), (effects.with_entries(shown, made.origin_ns, 0),))
+
+    # --- a place in the queue ----------------------------------------------------------------------------------------
+
+    @property
+    def rewrites_later(self) -> bool:
+        """Whether the close of an older file need not wait. Not in a cluster whose commits would change the ctime."""
+        return self._modes.is_eager and self._session.takes_commit_times
+
+    def may_close(self, file: FileData) -> bool:
+        """Whether its close may return early. All that it has is reserved: other writes have waited for their
+        commits."""
+        new, writes, modes = self._queue.files.get(file.ino), self._cache.writes, self._modes
+        if file.ino not in writes or modes.committed_close or modes.durable_close:
+            return False
+        if file.is_lost or file.is_refused or self._closes.is_held_up:
+            return False
+        if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
+            return False
+        if new is not None:
+            return new.request.parent in writes or new.is_claimed
+        return file.may_commit_later and self.rewrites_later
+
+    def close(self, file: FileData) -> bool:
+        """Give what was written a place in the queue. False: the caller has to commit it, and wait."""
+        if not self.may_close(file):
+            return False
+        if file.ino not in self._queue.files:
+            if self.rewrite(file):
+                return True
+            file.shown()  # programs may get these times while the commit is on its way
+        return self._closes.add(file)
+
+    def place(self, ino: InodeId) -> bool:
+        """A step is to change this file. What was written to it enters the queue first, as if a duplicate of its
+        descriptor were closed. Returns whether it is pending, and the queue creates it with all of that."""
+        new, files = self._queue.files.get(ino), self._core.files
+        if not self._modes.takes_steps or self._view.to_change(ino) is None or (new is not None and new.has_claim):
+            return False
+        if (file := files.peek(ino)) is None:
+            return ino in files.unopened
+        if new is None:
+            if file.size_bytes and not self._late.files:  # a truncation waits for the new bytes
+                self.rewrite(file)
+            return False
+        is_whole = self._closes.has_all_of(file) or (
+            self._closes.room > 0 and not self._late.files and self.close(file)
+        )
+        return is_whole and not self._complete(new, file)
+
+    def release(self, file: FileData) -> bool:
+        """A handle is released. True: it counts as open until the close before it is committed."""
+        if not self._closes.take_over(file.ino):
+            return False
+        if (new := self._queue.files.get(file.ino)) is not None and self._handles.holders(file.ino) == new.handles:
+            self._complete(new, file)
+        return True
+
+    # --- complete steps ----------------------------------------------------------------------------------------------
+
+    def _complete(self, new: FileRecord, file: FileData) -> bool:
+        """Replace the record of a closed, pending file by a step, if it can be one and no change has followed it."""
+        content, queue = new.closed, self._queue
+        if not self._modes.is_eager or content.data is None or content.hole_end_bytes or new.was_sent or new.has_claim:
+            return False
+        if not (queue.may_amend(new) and new.state is CLOSED and new.ino in self._cache.writes):
+            return False
+        if not self._closes.has_all_of(file):
+            return False
+        new.settle_times(file.inode)
+        assert new.request.attributes is not None
+        attributes = replace(new.request.attributes, directory_ns=new.directory_ns)
+        if (inode := self._create_step(replace(new.request, data=content.data, attributes=attributes))) is None:
+            return False
+        self._closes.replaced(new, inode)
+        self._cache.born(inode)  # a release has ended the write lease, which the step has from the start
+        return True
+
+    def _create_step(self, request: m.Create) -> m.Inode | None:
+        """``request`` has the file's number, bytes and times. None: it has to be a pending file, whose commit may be
+        refused and repeated."""
+        cache, session, given = self._cache, self._session, request.attributes
+        if not (self._modes.takes_steps and session.takes_steps and self._entries.has_room):
+            return None
+        if (cache.has_quotas and not session.room.takes_promises) or not self._queue.has_room_for_files:
+            return None
+        parent = self._view.writable(request.parent)
+        if parent is None or given is None or len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
+            return None
+        at_ns = max(parent.ctime_ns, given.ctime_ns or 0, given.directory_ns or 0)
+        inode = new_file(blank_file(parent, parent.pool), parent, request, at_ns, at_ns)
+        parent = effects.with_file(parent, given.directory_ns or at_ns)
+        self._queue.add(step_of(_CREATE, request, request.ino, at_ns), (inode, parent))
+        cache.own_name(request.parent, request.name, request.ino)
+        cache.born(inode)
+        self._entries.born(request.ino)
+        return inode
+
+    def may_rewrite(self, file: FileData) -> bool:
+        """Whether :meth:`rewrite` would make a step now."""
+        return self._base_of(file) is not None and file.inline_changes() is not None
+
+    def rewrite(self, file: FileData) -> bool:
+        """Make a step of an older file's changes. False: they stay with the file."""
+        if (inode := self._base_of(file)) is None or (request := file.inline_changes()) is None:
+            return False
+        written = effects.written(inode, request, file.inode.ctime_ns)
+        # In this order: a holder must have the step when it drops its copy of the bytes.
+        self._queue.add(step_of(m.Op.COMMIT_INLINE, request, file.ino, written.ctime_ns), (written,))
+        self._handles.invalidator.invalidate((file.ino,))
+        file.stepped(request, written)
+        self._sender.times.written(file.ino)
+        return True
+
+    def _base_of(self, file: FileData) -> m.Inode | None:
+        """The inode to which a step would apply the file's changes. None: they need a command of their own."""
+        session, known = self._session, file.committed_inode
+        if not self._modes.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
+            return None
+        is_taken = session.takes_data_steps or (session.room.takes_promises and not session.room.is_store_full)
+        if not (file.kept and is_taken and self._queue.has_room_for_files) or file.ino in self._closes:
+            return None
+        if session.has_doubtful:  # such a command might land on the step's bytes
+            return None
+        if self._cache.has_quotas and not session.room.takes_promises:
+            return None
+        inode = self._view.to_change(file.ino)
+        if inode is None or inode.data_version != known.data_version or inode.version < known.version:
+            return None
+        if inode.mode & (stat.S_ISUID | stat.S_ISGID) or inode.is_sealed or not self._view.xattrs.has_all(inode):
+            return None  # the commit may take privileges away, or fail
+        # A commit names no user: a grant allows it if any user of this machine may write.
+        return inode if session.ids.may_open(m.Credentials(inode.uid, inode.gid), inode, False, True) else None

@@ -1,0 +1,83 @@
+"""KeptTimes: the times that programs have seen or set of a file with uncommitted bytes, which its commit must keep.
+
+`tar` takes a file whose ctime moves for one that has changed. A pending file has these times in its record.
+"""
+
+import msgspec
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.mds import messages as m
+
+
+class KeptTimes:
+    def __init__(self, core: Core, queue: ChangeQueue) -> None:
+        self._cache = core.cache
+        self._files = core.files
+        self._queue = queue
+        self._kept_times_ns: dict[InodeId, tuple[int, int | None]] = {}  # mtime and ctime; bounded by the open files
+
+    def settle_times(self, inode: m.Inode) -> bool:
+        """A program gets these times of a closed, pending file, so they are committed with it. False: the leader sets
+        them."""
+        if not self._sends_times(inode):
+            return False
+        self.relearn(inode)
+        return True
+
+    def keep_times(self, inode: m.Inode) -> None:
+        """Keep these times of a file that is empty or has uncommitted bytes: it still has them after its commit. The
+        leader sets the ctime if this machine's clock has not moved it."""
+        if self._sends_times(inode) or not inode.size_bytes:
+            return
+        committed, kept = self._cache.inode(inode.ino), self._kept_times_ns.get(inode.ino)
+        has_moved = committed is not None and inode.ctime_ns > committed.ctime_ns
+        self._kept_times_ns[inode.ino] = (
+            inode.mtime_ns if kept is None else kept[0],
+            inode.ctime_ns if has_moved else None,
+        )
+
+    def keep_date(self, ino: InodeId) -> None:
+        """The file keeps its times through its commit, as if a program had seen them. An unopened one always does."""
+        if (file := self._files.peek(ino)) is not None:
+            file.shown()
+
+    def _sends_times(self, inode: m.Inode) -> bool:
+        if (file := self._queue.files.get(inode.ino)) is None or not file.settle_times(inode):
+            return False
+        self._queue.record(file)
+        return True
+
+    def relearn(self, changed: m.Inode) -> None:
+        """A pending file has these attributes now."""
+        if self._cache.inode(changed.ino) is not None:
+            asking = self._cache.ask()
+            self._cache.learn_inode(asking, changed)
+            self._cache.answered(asking)
+
+    def written(self, ino: InodeId) -> None:
+        """A program writes to the file or changes its size: an mtime that was set before is no longer valid."""
+        if (file := self._queue.files.get(ino)) is not None:
+            file.written()
+            self._queue.record(file)
+        self._kept_times_ns.pop(ino, None)
+
+    def with_kept_time(self, request: m.CommitInline | m.CommitExtents) -> m.CommitInline | m.CommitExtents:
+        """Add the times that the file has to keep to its commit."""
+        if (kept := self._kept_times_ns.get(request.ino)) is None:
+            return request
+        return msgspec.structs.replace(request, written_ns=kept[0], changed_ns=kept[1])
+
+    def forget(self, ino: InodeId) -> None:
+        """The last handle is closed, and all bytes of the file are committed."""
+        self._kept_times_ns.pop(ino, None)
+
+    def created(self, request: m.Create) -> None:
+        """The leader has the file, perhaps without some of its bytes. Their commit keeps an mtime that was set."""
+        given = request.attributes
+        if given is not None and given.mtime_ns is not None and self._files.is_dirty(request.ino):
+            self._kept_times_ns[request.ino] = given.mtime_ns, given.ctime_ns
+
+    def session_lost(self) -> None:
+        self._kept_times_ns.clear()
