@@ -9,6 +9,7 @@ import logging
 import os
 import secrets
 import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +34,7 @@ from shoalfs.mds.leader.background_jobs import BackgroundJobs
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.change_service import ChangeService
 from shoalfs.mds.leader.comparers import Comparers
+from shoalfs.mds.leader.fair_shares import FairShares
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.history_service import HistoryService
 from shoalfs.mds.leader.service import MdsService
@@ -64,6 +66,7 @@ from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process import thread_time
 from shoalfs.process.config import Config, MdsTable
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.settings import Settings
@@ -98,6 +101,7 @@ class MdsOptions:
     settings: Settings | None = None
     machine: MachineFiles | None = None
     more_addresses: tuple[str, ...] = ()
+    busy_s: Callable[[], float] = thread_time.busy_s  # right only for a node that has its thread to itself
 
     def hello(self, cluster_id: bytes, node: NodeId) -> Hello:
         hosts = hosts_of(self.listen, self.more_addresses)
@@ -310,17 +314,17 @@ async def _serve(
         service.add(READ_SNAPSHOT, snapshots.handle_read)
         changes = ChangeService(store, state, batcher, metadata.leading, raft.term_as_leader, service)
         grants = GrantService(store, batcher, state, metadata, service)
+        shares = FairShares(service, state, batcher, options.busy_s)
         plan = _background_plan(store, state, raft, options.table)
-        jobs = BackgroundJobs(plan, raft, batcher, state)
+        jobs, beside = BackgroundJobs(plan, raft, batcher, state), (snapshots, dumps, backups, checkers, history)
         stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata, backups)))
         if options.settings is not None:
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
-            for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers, history):
+            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes):
                 nursery.start_soon(part.run)
-            nursery.start_soon(changes.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)

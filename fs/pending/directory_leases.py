@@ -224,7 +224,9 @@ class DirectoryLeases:
                 self._work.set()  # it was recalled, and has to be released before it can be requested again
             return  # :meth:`run` checks these regularly
         candidate = self._candidates.get(directory)
-        if candidate is None or now_s - candidate.since > _WITHIN_S:
+        # A saturated leader makes each program slow, and would get several times the requests without the lease.
+        is_own_tree = candidate is not None and candidate.is_new and self.changes_per_s()
+        if candidate is None or (now_s - candidate.since > _WITHIN_S and not is_own_tree):
             candidate = self._count_again(directory, 0.0 if candidate is None else candidate.not_before, is_new=is_new)
         candidate.made += count
         # Programs that begin together: once one has its lease, its batches delay each close of the others too much.

@@ -122,6 +122,10 @@ class GroupCommit:
         """How many commands wait for an entry."""
         return len(self._queue) + len(self._registrations)
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._in_flight or self._queue)
+
     async def submit(self, session: SessionId, commands: Sequence[Command]) -> tuple[int, list[Outcome]]:
         """Have the commands committed and applied, in order.
 

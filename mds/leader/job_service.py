@@ -1,5 +1,6 @@
 """The leader's part in load by job and in limits: it takes the clients' reports, and shows their sums."""
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
@@ -23,14 +24,20 @@ _COUNTERS: Final = {
 
 
 class JobService:
-    """``lead`` returns when this node may answer."""
+    """``lead`` returns when this node may answer. ``counters``: those of the metadata service."""
 
     def __init__(
-        self, store: Readable, state: LeaderState, lead: Callable[[], Awaitable[None]], now_ms: Callable[[], int]
+        self,
+        store: Readable,
+        state: LeaderState,
+        lead: Callable[[], Awaitable[None]],
+        now_ms: Callable[[], int],
+        counters: Counter[str],
     ) -> None:
         self._store = store
         self._state = state
         self._lead = lead
+        self._counters = counters
         self._now_s: Callable[[], float] = lambda: now_ms() / 1000
         self._table = JobTable()
 
@@ -45,6 +52,8 @@ class JobService:
     async def _report(self, call: Call, request: ReportLoad, payload: memoryview) -> Shares:
         """A report is no sign of life, and the client learns of the end of its session from other requests."""
         await self._lead()
+        self._counters["reads"] += 1
+        self._counters["periodic"] += 1
         sessions = self._state.sessions
         if sessions.accepts(request.session) and sessions.belongs(request.session, call.connection.proved):
             self._table.add(request, self._now_s())

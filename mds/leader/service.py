@@ -37,7 +37,6 @@ from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
-from shoalfs.mds.leader.turns import BULK_ITEMS, Turns
 from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
@@ -71,8 +70,6 @@ A = TypeVar("A", bound=msgspec.Struct)
 
 LATE_READS_PER_TURN: Final = 8
 
-_READS_PER_STEP: Final = 4  # entries or files that are read in the time in which one step is applied
-
 # Sets of classes, because isinstance() asks the metaclass of each message in a union, at every request.
 _OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree, m.Claim, LeaseDirectories}
 """Requests of a session that must be alive."""
@@ -80,8 +77,6 @@ _SETTLING = {m.GetAttr, m.Open, m.ReadDir}
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
 in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel requests them again before it shows
 them."""
-_SMALL = {m.Lookup, m.GetAttr, m.Open, m.Claim}
-"""Requests for which a program waits."""
 _PERIODIC = {m.Renew, m.Heartbeat, m.GetStatus}
 """Requests whose number depends on time, and not on what programs do."""
 _REMEMBERED = {m.Op.CREATE, m.Op.TMPFILE, m.Op.OPEN_SESSION, m.Op.REGISTER_TARGET, m.Op.SET_SCRATCH, m.Op.END_SESSION}
@@ -180,10 +175,9 @@ class MdsService:
         self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
-        self._turns = Turns()
         self._reservations = Reservations()
-        self.jobs = JobService(store, state, self.leading, now_ms)
         self.counters: Counter[str] = Counter()
+        self.jobs = JobService(store, state, self.leading, now_ms, self.counters)
 
     def install(self, service: Service) -> None:
         self._service = service
@@ -316,8 +310,6 @@ class MdsService:
     def _hear_asking(self, call: Call, request: Any) -> None:
         if type(request) in _OF_SESSION or (type(request) in _LEASING and request.session):
             self._hear(call, request.session)
-            if type(request) in _SMALL:
-                self._turns.served(request.session, 1, self._now_ms())
 
     def _hear(self, call: Call, session: SessionId) -> None:
         """A request of this session came. Raises SessionGone if it is not alive, NotAllowed if it belongs to another
@@ -406,13 +398,11 @@ class MdsService:
 
     def _readdir_many(self, txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
         self.counters["questions"] += 1
-        items_max = self._turns.items_max(request.session, self._now_ms())
-        return _readdir_many(self._coherence, txn, request, _READS_PER_STEP * items_max)
+        return _readdir_many(self._coherence, txn, request, self._state.batch_cost_max)
 
     def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1
-        items_max = self._turns.items_max(request.session, self._now_ms())
-        inos = request.inos[: min(_READS_PER_STEP * items_max or FETCH_BATCH_MAX, FETCH_BATCH_MAX)]
+        inos = request.inos[: min(self._state.batch_cost_max or FETCH_BATCH_MAX, FETCH_BATCH_MAX)]
         self._read_ahead.begin(txn, inos)
         files, payload = reads.fetch_files(txn, m.FetchFiles(request.session, inos))
         return self._coherence.fetched(request, files), payload
@@ -537,10 +527,6 @@ class MdsService:
         def applied(index: int, outcomes: list[m.Outcome]) -> None:
             leased, directories = admission.end(outcomes)
             reply = self._mutated(request, index, outcomes, leased, directories)
-            if admission.names >= BULK_ITEMS:
-                reply = msgspec.structs.replace(reply, steps_max=self._turns.items_max(request.session, self._now_ms()))
-            elif request.session and admission.is_visible:
-                self._turns.served(request.session, 1, self._now_ms())
             done(reply)
 
         def failed(error: ShoalError) -> None:

@@ -60,6 +60,8 @@ class LeaderState:
     absences: tuple[Absence, ...] = ()
     nearly_full: tuple[NearlyFull, ...] = ()
     trash_tally: Tally = field(default_factory=Tally)
+    # The entries or files in one reply to a bulk read, as FairShares sets it; 0: as many as fit.
+    batch_cost_max: int = 0
     # Settings; the same for all leaderships of this process.
     scrub_period_ms: int = SCRUB_PERIOD_MS_DEFAULT
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT

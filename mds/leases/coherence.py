@@ -117,8 +117,6 @@ class Admission:
         self._coherence = coherence
         self._change = change
         self._commands = commands
-        self.is_visible = change is not None  # it changes what clients may cache
-        self.names = 0 if change is None else len(change.touched.names)
 
     def is_valid(self) -> bool:
         """Whether the leadership that admitted the mutation still lasts. Checked just before it is proposed."""

@@ -119,6 +119,7 @@ class Recalls:
         self._links: dict[SessionId, Connection] = {}
         self._lines: dict[SessionId, _Line] = {}
         self._attempts: dict[_Asked[Any, Any], Callable[[], None]] = {}  # each with what gives it up
+        self._looking: list[SessionId] = []  # once for each query in flight
         self._missed: dict[SessionId, WriteSet] = {}  # whole directories instead of names, so the leases bound them
         self._replayed: Counter[SessionId] = Counter()  # recalls of what was missed, until they end; no zero entries
         self.sent = 0  # messages
@@ -148,6 +149,11 @@ class Recalls:
     def link(self, session: SessionId) -> Connection | None:
         """The connection over which the session's last request arrived."""
         return self._links.get(session)
+
+    def awaited(self) -> list[Connection]:
+        """Those of the sessions that owe an answer."""
+        sessions = [asked.session for asked in self._attempts] + self._looking
+        return [self._links[session] for session in dict.fromkeys(sessions) if session in self._links]
 
     def ended(self, session: SessionId) -> None:
         self._links.pop(session, None)
@@ -317,7 +323,11 @@ class Recalls:
 
         if link and link.begin_call(WRITE_BACK, WriteBack(session, directory, look), done, timeout_ms=_LOOK_MS):
             self.sent += 1
-            await answered.wait()
+            self._looking.append(session)
+            try:
+                await answered.wait()
+            finally:
+                self._looking.remove(session)
         return seen
 
     async def end_credits(self, session: SessionId) -> None:
