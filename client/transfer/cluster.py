@@ -18,6 +18,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import os_errors, try_each
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.metering import metered
 from shoalfs.client.transfer.entries import (
     LOOP,
     PAGE_ENTRIES,
@@ -56,6 +57,7 @@ class ClusterTree(Filesystem):
         self._top = os.fsencode(top)
         self._who = client.user
         self._vfs = client.shared.vfs
+        self._meter = client.shared.meter
         self._follows = follows
         self._avoided: tuple[InodeId, ...] = ()
 
@@ -85,6 +87,7 @@ class ClusterTree(Filesystem):
                 found += await self._list(left, lambda _: False, left.pop())
         return found
 
+    @metered()
     async def get_xattr(self, path: bytes, name: bytes) -> bytes:
         with os_errors(path):
             return await self._vfs.xattrs.get(self._who, (await self._find(path)).ino, name)
@@ -113,6 +116,7 @@ class ClusterTree(Filesystem):
                     raise OSError(page.errno, page.strerror, self._top)
                 yield [Entry(path, stat.S_IFDIR, problem=str(page.strerror))] if isinstance(page, OSError) else page
 
+    @metered()
     async def _list(self, left: list[_Listing], wanted: Wanted, place: _Listing) -> list[Entry]:
         """One page of a directory. Its next page and its subdirectories are added to ``left``."""
         path, inos, cookie, end_cookie = place
@@ -149,6 +153,7 @@ class ClusterTree(Filesystem):
                     left.append(_Listing(entry.path, (*inos, numbers[entry.path])))
         return page
 
+    @metered()
     async def _describe(self, entry: Entry, ino: InodeId) -> None:
         _take_inode(entry, await self._vfs.attributes.getattr(ino))
         if entry.is_symlink:
@@ -182,9 +187,10 @@ class ClusterTree(Filesystem):
         if (now.size_bytes, now.mtime_ns) != (entry.size_bytes, entry.mtime_ns):
             raise changed_meanwhile()
 
+    @metered()
     async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
         files = [entry for entry in entries if entry.is_file]
-        await self._client.shared.meter.use(changes=len(entries), written_bytes=sum(one.size_bytes for one in files))
+        await self._meter.use(changes=len(entries), written_bytes=sum(one.size_bytes for one in files))
         made: dict[bytes, tuple[bytes, m.Inode]] = {}
         with suppress(ShoalError):  # a file that fails together with others is tried alone, and gets its own error
             above = {parent: await self._find(parent) for parent in {entry.parent for entry in files}}
@@ -283,10 +289,12 @@ class ClusterTree(Filesystem):
                 await self._vfs.link(self._who, ino, parent, name)
         return there is None or there.ino != ino
 
+    @metered(changes=1)
     async def put_link(self, entry: Entry) -> bool:
         with os_errors():
             return await self._link((await self._find(entry.link)).ino, entry)
 
+    @metered(changes=1)
     async def make_directory(self, entry: Entry) -> None:
         with suppress(FileExistsError), os_errors():
             await self._vfs.mkdir(self._who, (await self._find(entry.parent)).ino, entry.name, stat.S_IMODE(entry.mode))
@@ -297,11 +305,13 @@ class ClusterTree(Filesystem):
             raise changed_meanwhile()
         return inode.ino
 
+    @metered(changes=1)
     async def chmod(self, entry: Entry) -> None:
         with os_errors():
             ino = await self._existing(entry)
             await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, mode=stat.S_IMODE(entry.mode)))
 
+    @metered(changes=1)
     async def set_attributes(self, entry: Entry) -> None:
         with os_errors():
             await self._set_attributes(await self._existing(entry), entry)
@@ -321,6 +331,7 @@ class ClusterTree(Filesystem):
         mode = None if entry.is_symlink else stat.S_IMODE(entry.mode)
         await attributes.setattr(m.SetAttr(self._who, ino, mode=mode, mtime_ns=entry.mtime_ns))
 
+    @metered(changes=1)
     async def remove(self, entry: Entry) -> None:
         with suppress(FileNotFoundError), os_errors():
             parent = (await self._find(entry.parent)).ino
