@@ -75,8 +75,10 @@ from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.mds.messages import CHUNKSERVER, SYNC_TARGET, Receipt, SyncTarget
 from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.rpc.threads import ON_BEHALF
 
 _ID_MAX: Final = (1 << 64) - 1
+_ACCESS_BYTES: Final = 64 << 10  # what an access to a disk costs besides its bytes
 
 
 class ChunkService:
@@ -109,15 +111,16 @@ class ChunkService:
                 return target
         raise TargetDown(f"target {number} is not on {self._node}")
 
-    def _read_target(self, call: Call, number: TargetId) -> Target:
+    def _read_target(self, call: Call, number: TargetId, size_bytes: int = 0) -> Target:
         """Other chunkservers read only to repair."""
         target = self._target(number)
         if call.peer.role != CHUNKSERVER:
             target.jobs.note()
-        self._wait_for_disk(call, number)
+        self._wait_for_disk(call, number, size_bytes)
         return target
 
-    def _wait_for_disk(self, call: Call, number: TargetId) -> None:
+    def _wait_for_disk(self, call: Call, number: TargetId, size_bytes: int = 0) -> None:
+        ON_BEHALF.set((call.peer.name, _ACCESS_BYTES + size_bytes))
         call.wait_while(partial(self._is_working, number))
 
     def _is_working(self, number: TargetId) -> bool:
@@ -126,7 +129,7 @@ class ChunkService:
         return any(target.id == number and not (target.is_stalled or target.failed) for target in targets)
 
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
-        self._wait_for_disk(call, request.target)
+        self._wait_for_disk(call, request.target, len(payload))
         return ChunkStored(await self._store(request.target, request, payload), PUT_LARGE_BYTES_MAX)
 
     async def _put_many(self, call: Call, request: PutChunks, payload: memoryview) -> ChunksStored:
@@ -135,7 +138,7 @@ class ChunkService:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are stored at a time, each with its size")
         if min(sizes_bytes) < 0 or sum(sizes_bytes) != len(payload):
             raise BadMessage(f"the sizes of the chunks are not the {len(payload)} bytes that came")
-        self._wait_for_disk(call, request.puts[0].target)
+        self._wait_for_disk(call, request.puts[0].target, len(payload))
         parts = [payload[end - size : end] for size, end in zip(sizes_bytes, accumulate(sizes_bytes), strict=True)]
         with suppress(ShoalError):  # then each chunk gets a result of its own below
             if receipts := await self._store_together(request.puts, parts):
@@ -172,6 +175,7 @@ class ChunkService:
         here, *others = request.targets
         links: dict[TargetId, ChainLink] = {}
 
+        ON_BEHALF.set((call.peer.name, _ACCESS_BYTES + len(payload)))
         # The calls to the other targets have their own timeouts.
         call.wait_while(lambda: len(links.keys() - {here}) < len(others) or self._is_working(here))
 
@@ -215,7 +219,7 @@ class ChunkService:
         wanted = request.chunk, request.offset_bytes, request.length_bytes
         if (cached := self._target(request.target).get_now(*wanted)) is not None:
             return _read_reply(cached)
-        target = self._read_target(call, request.target)
+        target = self._read_target(call, request.target, max(0, min(request.length_bytes, PUT_LARGE_BYTES_MAX)))
         came = await target.joined.get(*wanted) if request.may_be_unverified and target.joined is not None else None
         if came is None:
             return _read_reply(await target.get(*wanted))
@@ -227,7 +231,8 @@ class ChunkService:
         _check_ids(*request.chunks)
         if not 0 < len(request.chunks) <= GET_MANY_CHUNKS_MAX:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are read at a time")
-        found = await self._read_target(call, request.target).get_many(request.chunks)
+        target = self._read_target(call, request.target, len(request.chunks) * _ACCESS_BYTES)
+        found = await target.get_many(request.chunks)
         reply = [
             FoundChunk(code=wire_code(one))
             if isinstance(one, ShoalError)

@@ -2,6 +2,7 @@
 
 A visit costs more than storing a small chunk: two switches of threads, and contention for the interpreter lock. So all
 jobs that were queued during one visit are done in the next one. If no visit is under way, a job begins at once.
+If more wait than one visit takes, each client gets an equal share of it.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -10,6 +11,9 @@ from typing import Any, Final, Never, TypeVar
 
 import outcome
 import trio
+
+from shoalfs.base.fair_queue import FairQueue
+from shoalfs.transport.rpc.threads import ON_BEHALF
 
 _T = TypeVar("_T")
 _JOBS_PER_VISIT: Final = 64  # so that the first callers do not wait for many later jobs
@@ -26,7 +30,7 @@ class JobQueue:
     """Bounded by its callers: each waits for its own job."""
 
     def __init__(self) -> None:
-        self._jobs: dict[_Job, None] = {}  # not begun, in the order of their arrival
+        self._jobs = FairQueue[_Job]()  # not begun
         self._visit: list[_Job] = []  # those that the thread is doing
         self._refusal: Exception | None = None
         self._work_came = trio.Event()
@@ -36,12 +40,13 @@ class JobQueue:
         if self._refusal is not None:
             raise self._refusal
         job = _Job(work)
-        self._jobs[job] = None
+        self._jobs.add(job, *ON_BEHALF.get())
         self._work_came.set()
         try:
             await job.done.wait()
         finally:
-            self._jobs.pop(job, None)  # a cancelled job is removed: else they would pile up while a disk hangs
+            if job.result is None:  # or cancelled jobs would pile up while a disk hangs
+                self._jobs.discard(job)
         assert job.result is not None
         value: _T = job.result.unwrap()
         return value
@@ -49,8 +54,8 @@ class JobQueue:
     def refuse(self, error: Exception) -> None:
         """Raise ``error`` in all callers whose job has not begun, and in all later callers."""
         self._refusal = error
-        self._fail(list(self._jobs), error)
-        self._jobs.clear()
+        self._fail(self._jobs.items, error)
+        self._jobs = FairQueue()
 
     def abandon(self, error: Exception) -> None:
         """As :meth:`refuse`, and also for jobs that have begun: they will not be done in time, if at all."""
@@ -67,10 +72,8 @@ class JobQueue:
         """Do the jobs until cancelled. ``run`` runs a visit in a thread."""
         while True:
             await self._work_came.wait()
-            visit = self._visit = [job for job, _ in zip(self._jobs, range(_JOBS_PER_VISIT), strict=False)]
-            for job in visit:
-                del self._jobs[job]
-            if not self._jobs:
+            visit = self._visit = [self._jobs.pop() for _ in range(min(len(self._jobs.items), _JOBS_PER_VISIT))]
+            if not self._jobs.items:
                 self._work_came = trio.Event()
             results = await run(partial(_do_all, visit)) if visit else []
             if self._visit is visit:

@@ -1,18 +1,24 @@
 """Blocking calls for requests: the end of one begins a round, which resumes its caller (`transport/runner.py`)."""
 
-from collections import OrderedDict
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 import outcome
 import trio
 
+from shoalfs.base.fair_queue import FairQueue
+from shoalfs.base.limits import MIB
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.runner import Parked, is_cancelled, park, wake
 
 T = TypeVar("T")
+
+ON_BEHALF: Final = ContextVar("on_behalf", default=("", MIB))
+"""The client for which this task makes blocking calls, and the cost of each in bytes. The server's own work counts as
+that of one client."""
 
 
 class _Job(msgspec.Struct, eq=False):
@@ -22,11 +28,11 @@ class _Job(msgspec.Struct, eq=False):
 
 
 class Threads:
-    """Makes at most ``count`` calls at a time, in the order of their arrival."""
+    """Makes at most ``count`` calls at a time, and shares them equally among the clients that wait."""
 
     def __init__(self, count: float) -> None:
         self._count = count
-        self._queued: OrderedDict[_Job, None] = OrderedDict()
+        self._queued = FairQueue[_Job]()
         self._running: dict[_Job, None] = {}
 
     @property
@@ -42,21 +48,22 @@ class Threads:
         if len(self._running) < self._count:
             self._begin(job)
         else:
-            self._queued[job] = None
+            self._queued.add(job, *ON_BEHALF.get())
         try:
             while job.result is None:
                 await park(job.caller)
             result: T = job.result.unwrap()
             return result
         finally:
-            self._queued.pop(job, None)
+            if job.result is None:
+                self._queued.discard(job)
             del job  # an error refers to this frame
 
     def abandon(self, error: Exception) -> None:
         """Raise ``error`` in all callers. Calls that have begun go on."""
-        for job in (*self._running, *self._queued):
+        for job in (*self._running, *self._queued.items):
             _answer(job, outcome.Error(error))
-        self._queued.clear()
+        self._queued = FairQueue()
 
     def _begin(self, job: _Job) -> None:
         try:
@@ -69,8 +76,8 @@ class Threads:
     def _ended(self, job: _Job, result: "outcome.Outcome[Any]") -> None:
         del self._running[job]
         _answer(job, result)
-        while self._queued and len(self._running) < self._count:
-            job, _ = self._queued.popitem(last=False)
+        while self._queued.items and len(self._running) < self._count:
+            job = self._queued.pop()
             if job.caller:
                 self._begin(job)
 

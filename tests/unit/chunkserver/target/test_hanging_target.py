@@ -311,9 +311,9 @@ async def test_who_gives_up_waiting_leaves_nothing_queued(open_it, disk):
             for _ in range(100):
                 nursery.start_soon(put, target, 5, SMALL)
             await trio.testing.wait_all_tasks_blocked()
-            assert len(target._small_puts._jobs) == 100
+            assert len(target._small_puts._jobs.items) == 100
             nursery.cancel_scope.cancel()
-        assert len(target._small_puts._jobs) == 0
+        assert len(target._small_puts._jobs.items) == 0
 
 
 async def test_few_bytes_are_held_for_a_disk_that_has_hung_for_long(open_it, disk, monkeypatch):
