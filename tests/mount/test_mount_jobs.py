@@ -13,11 +13,13 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.daemons.scraping import own_host, value
 from harness.faults.held import needs_resend
 from harness.machine import cgroup
 from shoalfs.base.limits import MIB
 
 PAGE = Path(__file__).parents[2] / "docs/operations/teams.md"
+LEADER_METRICS = f"{own_host()}:19840"
 POD = "0a1b2c3d-1111-4222-8333-444455556666"
 CREATES = "for n in range(10**5): open(f'{top}/{os.getpid()}-{n}', 'x').close(); time.sleep(0.002)"
 WRITES = """with open(top, 'wb', 0) as file:
@@ -31,7 +33,7 @@ print(n + 1)"""
 @pytest.fixture(scope="module")
 def teams():
     require_fuse()
-    with Cluster() as cluster:
+    with Cluster("--metrics", LEADER_METRICS) as cluster:
         cluster.up()
         cluster.mount("other")
         yield cluster
@@ -90,6 +92,21 @@ def test_counts_equal_the_load_of_mounts_and_a_python_client(teams, tops):
     assert {key: row[key] for key in expected} == expected
     assert row["calls"] >= 600
     assert row["waited_ms"] > 0
+    names = {key: key for key in ("calls", "changes", "read_bytes", "written_bytes")} | {"waited_ms": "wait_seconds"}
+    scraped = {key: value(LEADER_METRICS, f"shoal_job_{name}_total", name=row["job"]) for key, name in names.items()}
+    later = row_of(teams, row["job"])
+    assert row["waited_ms"] - 1 <= 1000 * scraped.pop("waited_ms") <= later["waited_ms"] + 1
+    assert all(row[key] <= count <= later[key] for key, count in scraped.items()), (row, scraped)
+
+
+def test_sync_counts_directories_and_their_attributes(teams, tops, tmp_path):
+    for number in range(20):
+        (tmp_path / str(number)).mkdir()
+    words = ["sync", str(tmp_path), f"shoal:///{tops[0].name}", "--state", str(teams.state)]
+    patient = "from shoalfs.fs.vfs import meters; meters._LAST_REPORT_S = 30\n"
+    with job("slurm/uid_0/job_7") as start:
+        assert start(f"{patient}from shoalfs.__main__ import main; exit(main({words}))", "").wait(90) == 0
+    assert 2 * 20 <= row_of(teams, "slurm:7")["changes"] <= 3 * 21
 
 
 def test_page_of_the_manual_is_true(teams, tops):
@@ -117,6 +134,7 @@ def test_capped_creates_hold_up_no_other_program_in_their_directory(teams, tops)
     with job("slurm/uid_0/job_2") as start:
         flood = start(CREATES, tops[0])
         wait_held(teams, "slurm:2")
+        wait_until(lambda: value(LEADER_METRICS, "shoal_limit_holding", name="slurm:2") == 1, "the metric says so")
         began_s, before = time.monotonic(), len(os.listdir(tops[1]))
         for number in range(200):
             (tops[number // 190] / f"free{number}").touch()
@@ -127,6 +145,26 @@ def test_capped_creates_hold_up_no_other_program_in_their_directory(teams, tops)
         output, _ = start(code, tops[0], sys.executable, "-m", "shoalfs", "profile", "--").communicate()
         assert b"slurm:2 was held back" in output
         assert flood.poll() is None
+
+
+@pytest.mark.parametrize("number", [5, 6], ids=["threads", "processes"])
+def test_capped_changes_of_names_wait_without_the_lock_of_their_directory(teams, tops, number):
+    in_threads = """def work(a, b):
+    while True: os.mkdir(a); os.rename(a, b); os.rmdir(b); os.symlink('x', a); os.unlink(a); time.sleep(0.01)
+import threading
+for n in range(8): threading.Thread(target=work, args=(f'{top}/a{n}', f'{top}/b{n}')).start()"""
+    in_processes = "while True: os.system(f'mkdir {top}/a; mv {top}/a {top}/b; rmdir {top}/b')"
+    operate(teams, "limit", "set", name := f"slurm:{number}", "--changes", 3)
+    with job(f"slurm/uid_0/job_{number}") as start:
+        flood = start(in_threads if number == 5 else in_processes, tops[0])
+        wait_held(teams, name)
+        began_s = time.monotonic()
+        for free in range(200):
+            (tops[0] / f"free{free}").mkdir()
+            time.sleep(0.002)
+        assert time.monotonic() - began_s < 30, "taking turns at three a second needs twice as long"
+        assert flood.poll() is None
+        operate(teams, "limit", "remove", name)
 
 
 def test_capped_reader_sees_what_another_machine_writes(teams, tops):

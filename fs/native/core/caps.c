@@ -11,6 +11,7 @@
 #define AT_ONCE_S 1e-9
 #define CREDIT_S 1.0
 #define DEBT_S 10.0 /* what passes beyond this is not paid for later */
+#define EXPECTED_S 0.05
 #define UNKNOWN_S 0.02 /* for how long a new thread waits for its cgroup to be read */
 #define HELD_S_MAX 20.0 /* Linux may be set to end the mount, or to panic, when a request takes minutes */
 #define HELD_BYTES_MAX (128u << 20)
@@ -57,14 +58,17 @@ static bool is_spared(const struct load *load, uint64_t node)
     return load->spared_beyond > 0;
 }
 
-static bool has_room(struct bucket *bucket, double credit_s, double now_s)
+static bool has_room(struct bucket *bucket, const struct charge *charge, double now_s)
 {
+    if (now_s > bucket->expected_s)
+        bucket->expected = 0;
     if (now_s > bucket->filled_s) {
         bucket->balance += (now_s - bucket->filled_s) * bucket->rate;
         bucket->balance = Py_MIN(bucket->balance, bucket->rate * BURST_MS / 1000);
         bucket->filled_s = now_s;
     }
-    if (bucket->rate <= 0 || bucket->balance >= -credit_s * bucket->rate)
+    if (bucket->rate <= 0 ||
+        bucket->balance >= (charge->cost.amount ? -charge->credit_s * bucket->rate : bucket->expected))
         return true;
     /* It holds this request until the next look. */
     bucket->held_s += Py_MAX(0, now_s + TICK_S - Py_MAX(now_s, bucket->noted_s));
@@ -72,8 +76,14 @@ static bool has_room(struct bucket *bucket, double credit_s, double now_s)
     return false;
 }
 
-static void pay(struct bucket *bucket, uint32_t amount)
+/* Threads that wait between changes go on one by one. Together they would use up the credit. */
+static void pay(struct bucket *bucket, uint32_t amount, double now_s)
 {
+    if (now_s > bucket->expected_s) {
+        bucket->expected = 0;
+        bucket->expected_s = now_s + EXPECTED_S;
+    }
+    bucket->expected = amount ? Py_MAX(0, bucket->expected - 1) : bucket->expected + 1;
     if (bucket->rate > 0 && bucket->balance > -DEBT_S * bucket->rate)
         bucket->balance -= amount;
 }
@@ -85,13 +95,13 @@ static bool passes(struct load *load, const struct charge *charge, uint64_t node
     struct bucket *of_mount = &load->caps[0][charge->cost.resource];
     struct bucket *of_job = group && group->cap ? &load->caps[group->cap][charge->cost.resource] : NULL;
     bool is_unknown = !group && load->cap_count > 1 && now_s - charge->caller->asked_s < UNKNOWN_S;
-    bool fits = (!of_job || has_room(of_job, charge->credit_s, now_s)) && has_room(of_mount, charge->credit_s, now_s);
+    bool fits = (!of_job || has_room(of_job, charge, now_s)) && has_room(of_mount, charge, now_s);
 
     if ((is_unknown || !fits) && !charge->must_pass && !is_spared(load, node))
         return false;
-    pay(of_mount, charge->cost.amount);
+    pay(of_mount, charge->cost.amount, now_s);
     if (of_job)
-        pay(of_job, charge->cost.amount);
+        pay(of_job, charge->cost.amount, now_s);
     return true;
 }
 
@@ -107,16 +117,51 @@ static bool must_pass(const struct load *load, const struct request *request)
     return request->header.opcode == FUSE_READ && load->held_reads >= HELD_READS_MAX;
 }
 
+static bool changes_name(uint32_t opcode)
+{
+    return opcode == FUSE_MKDIR || opcode == FUSE_MKNOD || opcode == FUSE_SYMLINK || opcode == FUSE_LINK ||
+           opcode == FUSE_UNLINK || opcode == FUSE_RMDIR || opcode == FUSE_RENAME || opcode == FUSE_RENAME2;
+}
+
+/* Whether the thread waits here for its job's changes (caps.h). It may have locked a directory that it asks about for
+ * the second time. Call it once for each request. */
+static bool is_between_changes(struct load *load, struct caller *caller, const struct fuse_in_header *header)
+{
+    uint64_t *changed = &load->changed[header->nodeid % CHANGED_MAX];
+    bool walks_changed = *changed == header->nodeid && caller->node != header->nodeid;
+    bool is_between = header->opcode == FUSE_GETATTR ? caller->has_changed_name || walks_changed
+                                                     : header->opcode == FUSE_FLUSH && caller->has_created;
+
+    if (header->opcode == FUSE_CREATE || header->opcode == FUSE_FLUSH)
+        caller->has_created = header->opcode == FUSE_CREATE;
+    caller->has_changed_name = changes_name(header->opcode);
+    caller->node = header->nodeid;
+    if (caller->has_changed_name && ((caller->group && caller->group->cap) || load->caps[0][OF_CHANGES].rate > 0))
+        *changed = header->nodeid;
+    return is_between;
+}
+
+/* Another job uses the inode, so the requests that have its locks get all the credit that can be repaid. */
+static void make_way(struct load *load, const struct group *other, uint64_t node)
+{
+    struct held *held;
+
+    TAILQ_FOREACH (held, &load->held, link)
+        if (held->header.nodeid == node && held->charge.caller->group && held->charge.caller->group->cap != other->cap)
+            held->charge.credit_s = DEBT_S;
+}
+
 /* False: it goes on, also if there is no memory to keep it. */
 static bool hold(struct load *load, const struct request *request, struct caller *caller, struct cost cost)
 {
     uint32_t opcode = request->header.opcode;
-    struct charge charge = {caller, cost, opcode == FUSE_CREATE ? CREDIT_S : 0, must_pass(load, request)};
-    bool is_owing = opcode == FUSE_FLUSH && caller->has_created;
+    bool locks_directory = opcode == FUSE_CREATE || changes_name(opcode);
+    struct charge charge = {caller, cost, locks_directory ? CREDIT_S : 0, must_pass(load, request)};
+    bool is_owing = is_between_changes(load, caller, &request->header);
     struct held *held;
 
-    if (opcode == FUSE_CREATE || opcode == FUSE_FLUSH)
-        caller->has_created = opcode == FUSE_CREATE;
+    if (caller->group && caller->thread)
+        make_way(load, caller->group, request->header.nodeid);
     if ((!cost.amount && !is_owing) || passes(load, &charge, request->header.nodeid, request->now_s))
         return false;
     held = malloc(sizeof *held + request->size);

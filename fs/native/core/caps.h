@@ -4,8 +4,11 @@
  * A request waits here before any handler has seen it, as if the kernel had sent it later. So it has no worker, no
  * lease and no place in the queue of changes. It may have locks of the kernel, though:
  *
- * - A CREATE has that of its directory. So it passes on credit, and the thread waits at its close instead.
+ * - A change of a name has that of its directory. So it passes on credit, and the thread waits where it has none: after
+ *   a CREATE at its close, and otherwise in its next path walk. That sends a GETATTR before it locks the directory,
+ *   because the change has made the kernel drop the directory's attributes (fuse_dir_changed, fuse_permission).
  * - A READ or WRITE has those of its pages. It passes while the mount drops pages of that file, as for a recall.
+ * - Any request passes on credit once another job uses its inode.
  */
 #pragma once
 

@@ -13,6 +13,7 @@
 #define LOAD_GROUPS 1024
 #define UNREAD_MAX 1024
 #define SPARED_MAX 64
+#define CHANGED_MAX 251
 
 struct counts { /* as Load in mds/messages/jobs.py */
     unsigned long long calls, changes, read_bytes, written_bytes;
@@ -34,6 +35,8 @@ struct caller {
     struct group *group; /* NULL: its cgroup has not been read yet */
     double used_s, asked_s; /* of its last request, 0 in a free record; when its cgroup was last asked for */
     bool has_created; /* since its last FLUSH */
+    bool has_changed_name; /* by its last request */
+    uint64_t node; /* of that request */
     struct counts counts; /* while it has no group */
 };
 
@@ -53,6 +56,7 @@ enum resource {
 struct bucket { /* as Bucket in fs/vfs/meters.py */
     double rate, balance, filled_s; /* a rate of 0 is no limit */
     double held_s, noted_s; /* for how long it has held requests, up to when */
+    double expected, expected_s; /* changes of threads that it has just let go on; until when it keeps room for them */
 };
 
 struct load {
@@ -71,6 +75,7 @@ struct load {
     size_t held_bytes, held_reads;
     _Atomic double due_s; /* of the next look at ``held``; 0: it is empty */
     int timer; /* readable from then on */
+    uint64_t changed[CHANGED_MAX]; /* directories in which capped jobs have changed names */
     uint64_t spared[SPARED_MAX];
     unsigned spared_beyond; /* that found no room: then all files are spared */
 };

@@ -23,7 +23,7 @@ def scrape(address: str) -> list:
     return list(text_string_to_metric_families(get(address, "/metrics", "application/openmetrics-text")))
 
 
-def value(address: str, name: str, **labels: str) -> float | None:
+def value(address: str, name: str, /, **labels: str) -> float | None:
     """The sum of the series with these labels; None if there is none."""
     samples = [sample for family in scrape(address) for sample in family.samples]
     found = [sample.value for sample in samples if sample.name == name and labels.items() <= sample.labels.items()]
