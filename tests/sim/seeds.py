@@ -17,10 +17,14 @@ def seed_range(count: int) -> range:
     return range(first, int(os.environ.get("SHOAL_SIM_SEEDS", first + count)))
 
 
-def seeds(count: int, *, quick: int) -> list:
-    """The same as parameters of a test. `./check` runs the first ``quick`` of them, `./check all` the others, too."""
-    chosen = seed_range(count)
-    return [*chosen[:quick], *(pytest.param(seed, marks=pytest.mark.long) for seed in chosen[quick:])]
+def seeds(count: int, *, quick: int, in_ci: int = 1) -> list:
+    """The same as parameters of a test. `./check` runs the first ``quick`` of them, `./check all` the first ``in_ci``,
+    and `./check sim` and `./check release` all. Where a seed chooses a variant, ``in_ci`` must reach each variant."""
+    assert quick <= in_ci
+    return [
+        pytest.param(seed, marks=[pytest.mark.long] * (at >= quick) + [pytest.mark.release] * (at >= in_ci))
+        for at, seed in enumerate(seed_range(count))
+    ]
 
 
 def simulated_disk() -> Path:

@@ -9,7 +9,8 @@ from sim.data.data_run import POOLS
 from sim.seeds import seed_range
 
 
-@pytest.mark.parametrize("pool", [pytest.param(pool, marks=[pytest.mark.long] * (pool != "copies")) for pool in POOLS])
+@pytest.mark.long
+@pytest.mark.parametrize("pool", POOLS)
 def test_moves_among_writers_and_faults_keep_all_promises(pool: str) -> None:
     met = sum((history(seed, pool).met for seed in seed_range(2)), Counter())
     print(dict(met))

@@ -302,8 +302,8 @@ def test_a_wrong_fragment_of_the_right_chunk_is_replaced():
     world.until(lambda: world.settled() and not world.lacking(), "it has its own again")
 
 
-@pytest.mark.parametrize("pool", [pytest.param(pool, marks=[pytest.mark.long] * (pool != "three")) for pool in POOLS])
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_no_order_of_events_breaks_a_promise(seed: int, pool: str):
     history(seed, pool)
 

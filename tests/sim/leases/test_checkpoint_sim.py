@@ -26,7 +26,7 @@ PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 20
 
 
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_a_load_finds_a_whole_checkpoint_whatever_breaks(seed: int):
     counts = simulate_checkpoints(seed, SECONDS, CHECKPOINT_CAUSES).counts
     assert counts["save done"] > 10, counts

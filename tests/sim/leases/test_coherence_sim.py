@@ -27,7 +27,7 @@ FOUND_BY = {
 }
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=2))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_no_mount_is_told_what_is_no_longer_true(seed: int):
     world = simulate(seed, SECONDS, EVERYTHING)
     assert world.counts["questions"] > 300, world.counts

@@ -23,7 +23,7 @@ FOUND_BY = {
 }
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_bytes_are_registers_whatever_breaks(seed: int):
     world = simulate_files(seed, SECONDS, CAUSES)
     counts = world.counts

@@ -20,7 +20,7 @@ PLANTED_SEEDS = 60
 FOUND_BY = {"the_compiled_part_is_not_told_of_names_that_are_there": 4}
 
 
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
     counts = simulate_names(seed, SECONDS, CAUSES).counts
     assert counts["checked"] > 30, counts
@@ -50,7 +50,7 @@ def test_without_faults_nothing_fails_and_many_creates_are_local():
     assert counts["made by the native extension"] > 3, counts
 
 
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=1, in_ci=2))
 def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
     world = simulate_names(seed, SECONDS, ("reset",) if seed % 2 else (), kind=OrderedNameWorld)
     assert world.counts["checked"] > 30, world.counts

@@ -13,7 +13,7 @@ from sim.seeds import seeds
 CALLS = 150
 
 
-@pytest.mark.parametrize("seed", seeds(8, quick=2))
+@pytest.mark.parametrize("seed", seeds(8, quick=1, in_ci=4))
 def test_the_store_has_a_prefix_of_the_calls_and_nothing_accepted_is_refused(seed: int):
     counts = simulate_order(seed, CALLS, TROUBLES, kills=seed % 4 == 1).counts
     assert counts["calls"] > 3, counts

@@ -24,7 +24,7 @@ def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_sender, "_PAUSE_S", PAUSE_S)
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=2))
+@pytest.mark.parametrize("seed", seeds(3, quick=0, in_ci=2))
 def test_trees_are_those_of_their_calls_whatever_breaks(seed: int):
     counts = simulate_steps(seed, SECONDS, CAUSES, calm_s=2.0, kind=EagerStepWorld if seed % 2 else StepWorld).counts
     assert counts["calls"] > 10, counts

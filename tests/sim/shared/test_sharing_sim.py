@@ -9,7 +9,7 @@ from sim.shared.planted_sharing import MISTAKES
 from sim.shared.shared_worlds import SharedFileWorld, SharedNameWorld, simulate
 
 
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_a_shared_directory_is_one_directory_whatever_breaks(seed):
     counts = simulate(SharedNameWorld, seed, 6.0, CAUSES, calm_s=2.0).counts
     assert counts["checked"] > 30, counts
@@ -23,7 +23,7 @@ def test_without_faults_its_size_is_exact_and_most_files_are_claimed(seed):
     assert not [what for what in counts if what.startswith("excused") or what.endswith("Error")], counts
 
 
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_bytes_of_a_shared_file_are_registers_whatever_breaks(seed):
     counts = simulate(SharedFileWorld, seed, 8.0, CAUSES).counts
     assert counts["under a range"], counts

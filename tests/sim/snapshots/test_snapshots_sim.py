@@ -8,7 +8,7 @@ from sim.seeds import seeds
 from sim.snapshots import snapshot_world
 
 
-@pytest.mark.parametrize("seed", seeds(6, quick=2))
+@pytest.mark.parametrize("seed", seeds(6, quick=1, in_ci=3))
 def test_snapshots_equal_full_copies(seed, monkeypatch):
     monkeypatch.setattr(view, "_GAP_KEYS_MIN", seed % 3)
     monkeypatch.setattr(coverage, "_CACHED_MAX", (5, 100_000)[seed % 2])
