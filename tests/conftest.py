@@ -4,6 +4,7 @@ A run says whether this commit is good, so it must not depend on luck, and a fai
 SHOAL_TEST_RANDOM=1 each run tries other examples. How long an example takes is no finding anywhere.
 """
 
+import fcntl
 import gc
 import os
 import random
@@ -26,6 +27,16 @@ settings.register_profile(
 )
 settings.load_profile("untimed")
 gc.set_threshold(10_000)  # most objects of a test live for a moment
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """All workers collect all modules. One rewrites a module's assertions, and the others then find it in the cache."""
+    if "PYTEST_XDIST_WORKER" not in os.environ or not isinstance(collector, pytest.Module):
+        return (yield)
+    with open(collector.path, "rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_finish():

@@ -222,10 +222,21 @@ def start_server(
 
 
 # --- the process that forks ------------------------------------------------------------------------------------------
-def serve(asked: socket.socket) -> None:
+_for_checks: list[
+    socket.socket
+] = []  # on which a node asks for the worker of a check, unless it is in other namespaces
+
+
+def serve(asked: socket.socket, *, forks_checks: bool = False) -> None:
     """Fork for each request until nobody asks any more."""
+    checks, of_nodes = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    _for_checks.extend([of_nodes] if forks_checks else [])
+    sockets = selectors.PollSelector()
+    for one in (asked, checks):
+        sockets.register(one, selectors.EVENT_READ)
     while True:
-        message, ancillary, _, _ = asked.recvmsg(REQUEST_BYTES_MAX, socket.CMSG_SPACE(3 * array.array("i").itemsize))
+        ready = sockets.select()[0][0].fileobj
+        message, ancillary, _, _ = ready.recvmsg(REQUEST_BYTES_MAX, socket.CMSG_SPACE(3 * array.array("i").itemsize))
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass  # who watched over a command has ended
@@ -235,6 +246,7 @@ def serve(asked: socket.socket) -> None:
         out, err, outcome = descriptors = array.array("i", data)
         if os.fork() == 0:
             asked.close()
+            checks.close()
             _watch(json.loads(message), out, err, outcome)
         for descriptor in descriptors:
             os.close(descriptor)
@@ -243,11 +255,13 @@ def serve(asked: socket.socket) -> None:
 def _watch(request: dict, out: int, err: int, outcome: int) -> None:
     """Report the process id of the command and how it ended."""
     try:
+        if any(not one.startswith("/run/netns/") for one in request["namespaces"]):
+            _for_checks.clear()
         if request["namespaces"] and request["namespaces"][0].endswith("/pid"):  # it applies to children only
             _enter(request["namespaces"].pop(0))
         pid = os.fork()
         if pid == 0:
-            _become(request, out, err, outcome)
+            (_become_check if "check" in request else _become)(request, out, err, outcome)
         os.close(out)
         os.close(err)
         if "is_server" not in request:
@@ -256,6 +270,27 @@ def _watch(request: dict, out: int, err: int, outcome: int) -> None:
         os.write(outcome, b"%d" % code)
     finally:
         os._exit(0)
+
+
+def _become_check(request: dict, stdin: int, stdout: int, outcome: int) -> None:
+    from shoalfs.mds.check import worker
+
+    try:
+        with open(stdin) as sys.stdin, open(stdout, "w") as sys.stdout:
+            sys.argv[1:] = request["check"]
+            worker.main()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(0)
+
+
+def _fork_checks(arguments: Sequence[str]) -> set[int]:
+    """Returns the descriptors that a server with these arguments needs for that."""
+    if arguments[0] != "mds" or not _for_checks:
+        return set()
+    importlib.import_module("forked_checks").use(_for_checks[0])  # this folder is on the path of this program
+    return {_for_checks[0].fileno()}
 
 
 def _become(request: dict, out: int, err: int, outcome: int) -> None:
@@ -274,6 +309,7 @@ def _become(request: dict, out: int, err: int, outcome: int) -> None:
             _enter(namespace)
         if "is_server" in request:
             os.setsid()
+            _fork_checks(request["arguments"])
             _forget_the_command()
             os.write(outcome, b"%d\n" % os.getpid())
         os.close(outcome)
@@ -307,7 +343,8 @@ class _Forked(subprocess.Popen):
         try:
             for own, given in enumerate((stdin, stdout, stderr)):
                 os.dup2(given, own)
-            _close_all_but({0, 1, 2, *pass_fds})
+            _close_all_but({0, 1, 2, *pass_fds, *_fork_checks(arguments[4:])})
+            _for_checks.clear()
             os.chdir(cwd)
             os.environ.clear()
             os.environ.update(env)
@@ -378,4 +415,4 @@ def _import_everything() -> None:
 
 if __name__ == "__main__":
     _import_everything()
-    serve(socket.socket(fileno=int(sys.argv[1])))
+    serve(socket.socket(fileno=int(sys.argv[1])), forks_checks=True)
