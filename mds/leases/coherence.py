@@ -65,6 +65,7 @@ from shoalfs.transport.waiting import Signal
 log = logging.getLogger("shoal.mds.coherence")
 
 THROUGH_MS: Final = 1_000  # a mount that is refused the write lease of a contended file asks again after this, at most
+_READS_BEFORE_CHANGE_MAX: Final = 8  # a session that makes more is polling, and is not about to create the name
 
 
 class _Made(Message, frozen=True):
@@ -192,7 +193,8 @@ class Coherence:
             return m.LookedUp(inode, inode is not None and self.lease(session, inode), is_shared=True)
         is_claimable = (
             inode is None
-            and self.conflicts.expects_change(parent, session)
+            and self.conflicts.is_contended(parent)
+            and self.conflicts.reads(parent, session) <= _READS_BEFORE_CHANGE_MAX
             and not self.table.has_names(session, parent)
         )
         # In a grace period, a session may have created files there that it has not reported yet.
@@ -471,6 +473,7 @@ class Coherence:
             self.write_backs.end(ino)
 
         self.conflicts.recalled_write(ino, writer)
+        self.looks.recalled(ino)
         self.contention.recalled(ino)
         return done
 

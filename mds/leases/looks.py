@@ -8,7 +8,7 @@ A look for a claimed name makes its holder commit that file, and keep its other 
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -16,6 +16,10 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases
 from shoalfs.transport.waiting import Signal
+
+_FREE: Final = 4  # looks; each further one needs an entry that the holder has made or removed
+_SAVED_MAX: Final = 256
+_DIRECTORIES_MAX: Final = 4_096
 
 
 def _rights(inode: m.Inode) -> tuple[object, ...]:
@@ -26,6 +30,10 @@ class Looks:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._for_claims: dict[tuple[InodeId, bytes], Signal] = {}  # in progress
+        self._left: dict[InodeId, tuple[int, int]] = {}  # looks, and the entries of the directory at the last one
+
+    def recalled(self, directory: InodeId) -> None:
+        self._left.pop(directory, None)
 
     async def for_claim(self, session: SessionId, holder: SessionId, directory: InodeId, name: bytes) -> None:
         """One attempt, which all readers of the name share. The claim may outlast it."""
@@ -70,13 +78,16 @@ class Looks:
         if holder is None or holder == session:
             return None
         conflicts = self._leases.conflicts
-        if not conflicts.may_look(directory):
+        if conflicts.is_contended(directory) or self._left.get(directory, (_FREE, 0))[0] <= 0:
             return None
         with self._leases.holdups.waiting(session, holder, "write", directory):
             seen = await self._leases.recalls.look(holder, directory, m.Look(name))
         if seen is None or seen.directory is None or not seen.done:
             return None
-        conflicts.looked(directory, holder, seen.directory.size_bytes)
+        (left, before), entries = self._left.pop(directory, (_FREE, 0)), seen.directory.size_bytes
+        self._left[directory] = min(left + abs(entries - before), _SAVED_MAX) - 1, entries
+        if len(self._left) > _DIRECTORIES_MAX:
+            del self._left[next(iter(self._left))]
         if seen.released:  # it has committed a file for this reader
             conflicts.add(directory, holder)
         return seen

@@ -32,12 +32,13 @@ from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
-from shoalfs.mds.leases.conflicts import CONFLICTS_MIN, Conflicts
+from shoalfs.mds.leases.conflicts import Conflicts
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.running_times import RunningTimes
+from shoalfs.mds.leases.subdirectories import Subdirectories
 from shoalfs.mds.leases.write_backs import WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
@@ -142,6 +143,7 @@ class Sharing:
         self.inodes: dict[InodeId, Shared] = {}
         self.ahead: dict[InodeId, SessionId] = {}
         self.now_ns, self._date = dating
+        self._subdirectories = Subdirectories()
         self._nursery = nursery
         self._leases = leases
         self._now_ms = now_ms
@@ -153,7 +155,7 @@ class Sharing:
         """Begin to share the inode, unless it is shared. None: too many are, and it is not ``is_needed``."""
         if ino in self.inodes or (len(self.inodes) >= SHARED_MAX and not is_needed):
             return self.inodes.get(ino)
-        self._leases.conflicts.add(ino, changer, CONFLICTS_MIN)
+        self._leases.conflicts.assume(ino, changer)
         shared = self.inodes[ino] = Shared(ino, kind(), PartialLeases(ino), self._now_ms())
         for change, admitted in self._admitted.items():
             if ino in change.touched.inodes:
@@ -175,6 +177,7 @@ class Sharing:
 
     def calm(self, ino: InodeId) -> None:
         """It is not contended any more."""
+        self._subdirectories.forget(ino)
         if ino in self.inodes:
             self.inodes[ino].calm.set()
 
@@ -287,7 +290,7 @@ class Sharing:
         if shared is None or shared.is_closing or not shared.ready.is_set() or name == SNAPSHOTS_NAME:
             return False
         if found.is_dir:
-            self._leases.conflicts.entered(directory, session, found.ino)
+            self._subdirectories.entered(directory, session, found.ino)
         is_changing = shared.altering or name in shared.removing
         return not is_changing and shared.leases.lease_name(session, name, is_dir=found.is_dir)
 
@@ -458,9 +461,9 @@ class Sharing:
         Ranks that each fill directories of their own do not."""
         with suppress(msgspec.DecodeError):
             made, session = _entry(outcome.body).inode, change.session
-            if (parent := self.inodes.get(made.parent)) is None:
+            if (parent := self.inodes.get(made.parent)) is None or not self._leases.conflicts.is_contended(made.parent):
                 return
-            is_alone = self._leases.conflicts.made_subdirectory(made.parent, session, made.ino)
+            is_alone = self._subdirectories.made(made.parent, session, made.ino)
             if is_alone or (parent.is_inherited and self._leases.conflicts.turns(made.parent, session) < 2):
                 return
             is_new = made.is_dir and _stored(self._admitted[change].txn, made.ino) == made  # or this is a repetition

@@ -41,23 +41,30 @@ def test_one_writer_ends_it_unless_another_session_needs_its_changes(contended, 
     assert contended.is_contended(INO) == stays
 
 
+def test_a_writer_that_renames_each_file_for_a_reader_stays_contended(contended):
+    for _ in range(4 * CHANGES_MAX):
+        contended.changed(INO, A, 2)
+        contended.read(INO, B)
+        assert contended.is_contended(INO)
+
+
 def test_recalls_from_an_idle_session_count_little_but_do_not_go_on_for_ever():
     conflicts, states = Conflicts(), []
-    for _ in range(17):
+    for _ in range(CHANGES_MAX):
         conflicts.recalled_caches(INO, A)
         conflicts.changed(INO, A)
         states.append(conflicts.is_contended(INO))
-    assert states == [False] * 16 + [True]
+    assert states == [False] * (CHANGES_MAX - 1) + [True]
 
 
 def test_a_few_new_files_do_not_take_a_large_directory_from_its_readers():
     conflicts, states = Conflicts(), []
-    for _ in range(128):
+    for _ in range(READS_MAX):
         conflicts.read(INO, B, is_poll=True)
         conflicts.recalled_caches(INO, A, entries=100_000)
         conflicts.changed(INO, A)
         states.append(conflicts.is_contended(INO))
-    assert states == [False] * 127 + [True]
+    assert states == [False] * (READS_MAX - 1) + [True]
 
 
 def test_the_oldest_inode_is_forgotten_at_the_bound(monkeypatch):
