@@ -22,7 +22,7 @@ from shoalfs.mds.redundancy import deletion_guard, used_chunks
 from shoalfs.mds.redundancy.inventory_pace import Pace, hurried_us_per_s, usual_count
 from shoalfs.mds.redundancy.map_planner import is_whole
 from shoalfs.mds.redundancy.re_replication import Comparison
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 COPIES_PER_REPLY_MAX: Final = 256  # for all targets of one server, so that its orders fit one message
 STRAYS_MAX: Final = 100_000  # that wait to be added to the garbage; the next sweep finds more
@@ -56,7 +56,7 @@ class Heartbeats:
         self._pace = Pace()
         self._comparing: set[TargetId] = set()  # with a part that is being compared beside this thread
 
-    def heartbeat(self, txn: ReadTxn, request: m.Heartbeat) -> m.HeartbeatReply:
+    def heartbeat(self, txn: BulkTxn, request: m.Heartbeat) -> m.HeartbeatReply:
         """Raises BadMessage and DamagedRecord."""
         state, now_ms = self._state, self._now_ms()
         index, upkeep = state.map_index(txn), state.setting(txn, map_store.load_upkeep)
@@ -114,7 +114,7 @@ class Heartbeats:
 
     # --- inventories -------------------------------------------------------------------------------------------------
 
-    def _compare(self, txn: ReadTxn, asked: list[Comparison], beside: Beside | None) -> None:
+    def _compare(self, txn: BulkTxn, asked: list[Comparison], beside: Beside | None) -> None:
         """A part that is not compared is asked for again."""
 
         def compared(later: ReadTxn, at: int, found: used_chunks.Difference | None) -> None:

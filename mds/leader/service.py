@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Payload
-from shoalfs.base.errors import NotLeader, Overloaded, PosixError, SessionGone, ShoalError
+from shoalfs.base.errors import NotLeader, Overloaded, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
@@ -62,7 +62,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.runner import Parked, park, wake
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
@@ -146,6 +146,15 @@ async def _date(batcher: GroupCommit, is_current: Callable[[], bool], ino: Inode
     command = m.command_of(m.Op.DATE_DIRECTORY, m.DateDirectory(ino))
     batcher.begin(SessionId(0), [command], applied, lambda _: ended.set(), is_current)
     await ended.wait()
+
+
+class _Result(msgspec.Struct):
+    parked: Parked
+    value: StoredMutated | ShoalError | None = None
+
+    def set(self, value: StoredMutated | ShoalError) -> None:
+        self.value = value
+        wake(self.parked)
 
 
 class MdsService:
@@ -301,7 +310,8 @@ class MdsService:
         self.counters["reads"] += 1
         if type(request) in _PERIODIC:
             self.counters["periodic"] += 1
-        self._state.sessions.hear(self._now_ms())
+        if type(request) in _PERIODIC or not getattr(request, "session", 0):  # a session is heard by its renewals
+            self._state.sessions.hear(self._now_ms())
         self._hear_asking(call, request)
         if isinstance(request, m.Heartbeat):
             check_reports(self._state.map_index(txn), request, call.connection.proved)
@@ -357,9 +367,10 @@ class MdsService:
         is_shared = found is not None and (reply.is_shared or found.ino in sharing.inodes)
         if found is not None and is_shared and self._writes.leases_partly(txn, session):
             single = sharing.lease_name(session, request.parent, request.name, found)
-            rights = sharing.lease_for_stat(session, found)
-            shown = sharing.shown(txn, found)
-            reply = msgspec.structs.replace(reply, inode=shown, single_leased=single, rights_leased=rights)
+            reply = msgspec.structs.replace(reply, single_leased=single)
+            if found.ino in sharing.inodes:
+                rights = sharing.lease_for_stat(session, found)
+                reply = msgspec.structs.replace(reply, inode=sharing.shown(txn, found), rights_leased=rights)
         if found is None or not (request.with_content and reply.leased):
             return reply
         return msgspec.structs.replace(reply, content=reads.content_of(txn, found))
@@ -487,23 +498,18 @@ class MdsService:
     async def _mutate(self, call: Call, request: m.Mutate, payload: memoryview) -> Any:
         request = authorised(request, call.peer.role, call.connection.proved)
         await self.leading()
-        self._state.sessions.hear(self._now_ms())
         self._check_owner(call, request)
-        _count_written(call, request)
+        if REGISTRY.is_timing:  # for `shoal top`: small files travel in commands, and the transport counts payloads
+            call.connection.served.received_bytes += sum(len(command.body) for command in request.commands)
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:
         admission = await self._coherence.admit(request, self._txn)
-        answered = Signal()
-        answer: StoredMutated | ShoalError = SessionGone()
-
-        def done(found: StoredMutated | ShoalError) -> None:
-            nonlocal answer
-            answer = found
-            answered.set()
-
-        self._submit(request, admission, done)
-        await answered.wait()
+        result = _Result({})
+        self._submit(request, admission, result.set)
+        await park(result.parked)
+        answer = result.value
+        assert answer is not None
         if isinstance(answer, ShoalError):
             raise answer
         if not request.session:
@@ -643,9 +649,3 @@ class MdsService:
             held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),
         )
-
-
-def _count_written(call: Call, request: m.Mutate) -> None:
-    """For `shoal top`: small files travel in commands, and the transport counts only payloads."""
-    if REGISTRY.is_timing:
-        call.connection.served.received_bytes += sum(len(command.body) for command in request.commands)

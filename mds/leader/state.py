@@ -76,7 +76,7 @@ class LeaderState:
 
     def shown(self, txn: BulkTxn) -> BulkTxn:
         """The view that clients have: with the files in snapshots."""
-        return with_snapshots(self.history(), txn)
+        return with_snapshots(history, txn) if (history := self.history()).shown else txn
 
     def map_index(self, txn: ReadTxn) -> MapIndex:
         """The store's cluster map, indexed; kept as long as its epoch stays."""

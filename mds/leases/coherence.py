@@ -137,7 +137,8 @@ class Admission:
         if outcomes is not None and change.session:
             stepped: set[InodeId] = set()
             leased = self._coherence.lease_outcomes(change, self._commands, outcomes, stepped)
-            directories = self._coherence.lease_directories(change, stepped)
+            if stepped or change.touched.names:
+                directories = self._coherence.lease_directories(change, stepped)
             self._coherence.turns.applied(change, self._commands, outcomes)
         self._coherence.end(change)
         return leased, directories
@@ -314,8 +315,6 @@ class Coherence:
     def lease_directories(self, change: Change, stepped: set[InodeId]) -> tuple[InodeId, ...]:
         """Grant the session of ``change`` leases on the directories in which it changed names: after a create, the
         kernel next requests the directory's times. Also on the inodes of ``stepped``."""
-        if not stepped and not change.touched.names:
-            return ()
         changed = stepped.union(map(itemgetter(0), change.touched.names))
         return tuple([ino for ino in changed if self.table.lease_inode(change.session, ino, change)])
 

@@ -36,8 +36,7 @@ more take no place (:meth:`LeaseTable.removed`).
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence, Set
-from itertools import repeat
+from collections.abc import Container, Iterable, Sequence, Set
 from operator import itemgetter
 from typing import Final, TypeVar
 
@@ -100,8 +99,7 @@ class LeaseTable:
         # What is marked. Invariants: the sum over all changes that have not ended; no zero entries.
         self._changing_names: set[Name] = set()
         self._names_changing_in: dict[InodeId, int] = {}
-        self._changing_inodes: dict[InodeId, int] = {}
-        self._changing_by: dict[tuple[InodeId, SessionId], int] = {}  # the same, by the session of the change
+        self._changing_inodes: dict[InodeId, list[SessionId]] = {}  # the session of each change
         self._changing_directories: dict[InodeId, int] = {}
         self.directories = DirectoryLeases(tree or NoTree(), self._compact.add, (self._changing_inodes, self._writers))
 
@@ -111,7 +109,7 @@ class LeaseTable:
         """Grant a lease on ``ino``. False: the session may not cache the inode. ``own``: a change of this session that
         was applied and has not ended yet."""
         mine = own is not None and ino in own.touched.inodes
-        if self._changing_inodes.get(ino, 0) > mine or self._writers.get(ino, session) != session or is_list(ino):
+        if len(self._changing_inodes.get(ino, ())) > mine or self._writers.get(ino, session) != session or is_list(ino):
             return False
         held = self._held[session]
         if ino in held.inodes:
@@ -213,7 +211,8 @@ class LeaseTable:
 
     def others_change(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the inode is marked for a change that is not the session's."""
-        return ino in self._changing_inodes and self._changing_inodes[ino] > self._changing_by.get((ino, session), 0)
+        changers = self._changing_inodes.get(ino, ())
+        return changers.count(session) < len(changers)
 
     def holders(self, ino: InodeId, *, names: bool = False) -> Set[SessionId]:
         """The sessions that may cache the inode; ``names``: or names in it."""
@@ -412,9 +411,14 @@ class LeaseTable:
         """Set its marks or, once it has ended, remove them."""
         touched, count = change.touched, _take if change.ended else _put
         self._changing_names ^= touched.names  # no name is marked twice
-        count(self._changing_inodes, touched.inodes)
+        for ino in touched.inodes:
+            if not change.ended:
+                self._changing_inodes.setdefault(ino, []).append(change.session)
+            elif len(self._changing_inodes[ino]) > 1:
+                self._changing_inodes[ino].remove(change.session)
+            else:
+                del self._changing_inodes[ino]
         self.directories.note_busy(touched.inodes)
-        count(self._changing_by, zip(touched.inodes, repeat(change.session)))
         if touched.names:
             count(self._names_changing_in, map(itemgetter(0), touched.names))
         if touched.directories:
@@ -439,7 +443,7 @@ def _take(marks: dict[T, int], marked: Iterable[T]) -> None:
             marks[each] = left
 
 
-def _oldest(held: Iterable[InodeId], count: int, marked: dict[InodeId, int]) -> list[InodeId]:
+def _oldest(held: Iterable[InodeId], count: int, marked: Container[InodeId]) -> list[InodeId]:
     found: list[InodeId] = []
     for ino in held:
         if len(found) == count:

@@ -299,7 +299,7 @@ class Sharing:
         shared = self.inodes.get(inode.ino)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return inode
-        if claims.version_seen != inode.version:
+        if claims.committing and claims.version_seen != inode.version:
             claims.note_stored(partial(child_of, txn, inode.ino))
             claims.version_seen = inode.version
         return shared.times.shown(claims.shown(inode), self.now_ns())
@@ -387,7 +387,7 @@ class Sharing:
 
     def count_recalls(self, change: Change) -> None:
         """An admitted mutation waits for other sessions to drop their caches."""
-        inos = {parent for parent, _ in change.touched.names}
+        inos = set(map(itemgetter(0), change.touched.names))
         for ino in change.touched.inodes if self._admitted[change].only_commits else inos:
             recalls = change.recalls.values()
             if any(ino in one.inodes or any(parent == ino for parent, _ in one.names) for one in recalls):

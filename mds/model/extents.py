@@ -130,7 +130,7 @@ def visible(txn: ReadTxn, inode: Inode, first_bytes: int, end_bytes: int) -> Ite
     if inode.cut_off_bytes != NOT_CUT_OFF:
         end_bytes = min(end_bytes, inode.cut_off_bytes)
     if first_bytes < end_bytes:
-        before = _before(txn, inode.ino, first_bytes)
+        before = _before(txn, inode.ino, first_bytes) if first_bytes else None
         yield from _overlapping(txn, inode.ino, before, first_bytes, end_bytes)
 
 

@@ -129,7 +129,7 @@ class Journal:
         self._sync_file = sync_file
         self.entries: list[Entry] = []  # the first is the base: applied, without its command; never empty
         self.base_index = self.last_index = 0  # of the first and the last of them
-        self._bytes = 0  # of the commands in entries
+        self.bytes_in_memory = 0  # of the commands in entries
         self._appended_bytes = 0
         self.log_id = b""  # random; created with the log, and never changed
         self._term = 0
@@ -159,10 +159,6 @@ class Journal:
     @property
     def last_term(self) -> int:
         return self.entries[-1][2]
-
-    @property
-    def bytes_in_memory(self) -> int:
-        return self._bytes
 
     @property
     def appended_bytes(self) -> int:
@@ -212,7 +208,7 @@ class Journal:
         assert term >= self.last_term, (term, self.last_term)
         self.entries.append((command, index, term))
         self.last_index = index
-        self._bytes += len(command)
+        self.bytes_in_memory += len(command)
         self._appended_bytes += len(command)
         self._add(Record(Kind.ENTRY, index, term, command))
 
@@ -286,7 +282,7 @@ class Journal:
         del self._segments[:count]
         base_offset = self._segments[0].end_index - self.base_index
         if paths and base_offset > 0:
-            self._bytes -= sum(len(entry[0]) for entry in self.entries[: base_offset + 1])
+            self.bytes_in_memory -= sum(len(entry[0]) for entry in self.entries[: base_offset + 1])
             _, self.base_index, base_term = self.entries[base_offset]
             self.entries[: base_offset + 1] = [(b"", self.base_index, base_term)]
         return paths
@@ -370,12 +366,12 @@ class Journal:
         if keep <= 0:
             self._replace_base(index, term)
             return
-        self._bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
+        self.bytes_in_memory -= sum(len(entry[0]) for entry in self.entries[keep:])
         del self.entries[keep:]
         self.last_index = self.entries[-1][1]
 
     def _replace_base(self, index: int, term: int) -> None:
-        self._bytes = 0
+        self.bytes_in_memory = 0
         self.entries = [(b"", index, term)]
         self.base_index = self.last_index = index
 
@@ -460,7 +456,7 @@ class Journal:
                 raise JournalRefused(f"{path}: entry {index} of term {term} does not follow {self.last_index}")
             self.entries.append((record.payload, index, term))
             self.last_index = index
-            self._bytes += len(record.payload)
+            self.bytes_in_memory += len(record.payload)
             segment.index_max = max(segment.index_max, index)
         elif record.kind is Kind.HARD_STATE:
             self._term, self._voted_for = term, index

@@ -73,7 +73,8 @@ class LogWriter:
         self.syncs.add(self._clock() - self._began)
         self._journal.batch_written(self._batch)
         self._batch = None
-        self.wake()  # first, so that the disk works while entries are applied
+        if self._journal.position > self._journal.durable_position:
+            self.wake()  # first, so that the disk works while entries are applied
         self._synced()
 
     def _deliver(self, result: outcome.Outcome[None]) -> None:

@@ -614,6 +614,7 @@ class RaftMember:
     def _follow_members(self) -> None:
         voters, me = self.members.voters, self.members.get(self.node)
         self._is_voter = self.node in voters
+        self.has_peers = self.members.nodes != (self.node,)
         self.other_voters = voters - {self.node}
         self._address = me.peer_address if me else ""
         self._core.set_voters(self.other_voters)

@@ -438,17 +438,17 @@ class RaftNode:
         if self._round_at == math.inf:
             self._round_at = now
             guard.ask_round(now)
-        if self._has_unsent:
-            self._has_unsent = False
+        has_unsent, self._has_unsent = self._has_unsent and guard.has_peers, False
+        if has_unsent:
             guard.flush(now)
         if self._must_settle:
             self._settle()
-        else:
+        elif has_unsent:
             self._send()
 
     def _synced(self) -> None:
-        self._guard.synced(self._clock())
-        self._settle()
+        self._guard.synced(now := self._clock())
+        self._settle(keeps_lease=self._guard.is_leader and now < self._serves_reads_until and not self._must_settle)
 
     def _send(self) -> None:
         for message, payload in self._guard.take_outgoing():
@@ -456,10 +456,11 @@ class RaftNode:
                 timed = msgspec.structs.replace(message, clock_ns=self._wall_ns())
                 self._network.notify_now(address, PEER, timed, payload)
 
-    def _settle(self) -> None:
-        """Pass on what a step of the member has left."""
+    def _settle(self, *, keeps_lease: bool = False) -> None:
+        """Pass on what a step of the member has left. ``keeps_lease``: the step has not changed that for reads."""
         guard = self._guard
-        self._serves_reads_until = guard.serves_reads_until(self._clock())
+        if not keeps_lease:
+            self._serves_reads_until = guard.serves_reads_until(self._clock())
         self._must_settle = False
         self._send()
         for applied in guard.take_applied():

@@ -22,7 +22,7 @@ from shoalfs.mds.messages import ChunkClass
 from shoalfs.mds.messages.heartbeat import decoded_ids, id_count
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 HASH_BYTES: Final = 16
 OTHERS_MAX: Final = 4_000  # in one difference; the next sweep finds the rest
@@ -90,7 +90,7 @@ def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> 
     return tuple([(group.id, index.pools[group.pool].data, group.targets.index(target)) for group in groups])
 
 
-def compare(txn: ReadTxn, part: InventoryPart) -> Difference:
+def compare(txn: BulkTxn, part: InventoryPart) -> Difference:
     """Raises DamagedRecord, and BadMessage if the part lists what is no chunk."""
     inventory, through = _Inventory(part), part.through
     missing: list[Missing] = []
@@ -149,15 +149,19 @@ class _Inventory:
         return [*self._unused, *rest]
 
 
-def _runs(txn: ReadTxn, part: InventoryPart) -> Iterator[_Run]:
+def _runs(txn: BulkTxn, part: InventoryPart) -> Iterator[_Run]:
     """Those within the range of the part, in rising order."""
     for group, data, place in part.groups:
         first = max(group << CHUNK_SEQUENCE_BITS, part.after + 1)
         last = min((group + 1 << CHUNK_SEQUENCE_BITS) - 1, part.through)
-        rows = txn.range(keys.chunk_use(ChunkId(first)), keys.chunk_use(ChunkId(last)) + b"\0")
-        while some := list(islice(rows, _RUN_CHUNKS_MAX)):
-            chunks = struct.unpack(">" + "xQ" * len(some), b"".join([key for key, _ in some]))
-            uses = records.CHUNK_USE.decode_all([key for key, _ in some], [value for _, value in some])
+        start, end, count = keys.chunk_use(ChunkId(first)), keys.chunk_use(ChunkId(last)) + b"\0", _RUN_CHUNKS_MAX
+        while count == _RUN_CHUNKS_MAX:
+            found, values = txn.page(start, end, _RUN_CHUNKS_MAX)
+            if not found:
+                break
+            start, count = found[-1] + b"\0", len(found)
+            chunks = struct.unpack(">" + "xQ" * count, b"".join(found))
+            uses = records.CHUNK_USE.decode_all(found, values)
             if data == 1:
                 yield _Run(group, chunks, [use.chunk_bytes for use in uses], [use.chunk_hash for use in uses])
             else:

@@ -99,14 +99,16 @@ class LmdbTxn:
                             if cursor.next() and cursor.key() < end:
                                 self._verify(key, stored)
                             return
-                        yield key, unseal(key, long_values.whole(txn, key, stored))
+                        is_long = len(stored) == PIECE_BYTES
+                        yield key, unseal(key, long_values.whole(txn, key, stored) if is_long else stored)
                 elif cursor.prev() if cursor.set_range(end) else cursor.last():
                     for key, stored in cursor.iterprev():
                         if key < first:
                             if cursor.prev() and cursor.key() >= first:
                                 self._verify(key, stored)
                             return
-                        yield key, unseal(key, long_values.whole(txn, key, stored))
+                        is_long = len(stored) == PIECE_BYTES
+                        yield key, unseal(key, long_values.whole(txn, key, stored) if is_long else stored)
         except lmdb.Error as error:
             raise _failed("read from", error) from error
 

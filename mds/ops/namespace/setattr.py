@@ -26,7 +26,8 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     inode = inodes.load(txn, request.ino)
     _check_owners(request, inode)
     _check_mode(request, inode)
-    _check_times(request, inode)
+    if has_times := request.atime_ns is not None or request.mtime_ns is not None:
+        _check_times(request, inode)
     _check_size(request, inode)
     owners = {name: number for name, number in (("uid", request.uid), ("gid", request.gid)) if number is not None}
     if owners:
@@ -37,14 +38,12 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
         fields |= killpriv.without_capability(txn, inode)
     if request.mode is not None and inode.acl:
         fields["acl"] = acl_after_chmod(inode.acl, request.mode)
-    if request.size_bytes is None:
-        fields |= _times_after(request, context.now_ns)
-        inode = inodes.changed(inode, context.now_ns, **fields)
-    else:
+    if request.size_bytes is not None:
         fields |= _resize(txn, inode, request.size_bytes, context)
         fields |= {"data_version": inode.data_version + 1, "mtime_ns": context.now_ns}
+    if has_times:
         fields |= _times_after(request, context.now_ns)
-        inode = inodes.changed(inode, context.now_ns, **fields)
+    inode = inodes.changed(inode, context.now_ns, **fields)
     inodes.store(txn, inode)
     return Entry(inode)
 
