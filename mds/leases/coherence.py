@@ -121,7 +121,7 @@ class Admission:
 
     def is_valid(self) -> bool:
         """Whether the leadership that admitted the mutation still lasts. Checked just before it is proposed."""
-        return not self._coherence.is_over
+        return self._coherence.is_current()
 
     def end(self, outcomes: Sequence[m.Outcome] | None) -> tuple[tuple[bool, ...], tuple[InodeId, ...]]:
         """The mutation was applied with these outcomes. None: it never will be, or this is unknown, and then another
@@ -175,13 +175,13 @@ class Coherence:
         self.looks = Looks(self)
         self.turns = LayoutTurns(nursery, self, sessions)
         self._sessions = sessions
-        self._is_current = is_current
+        self.is_current = is_current
         self._ended = Signal()  # is set and replaced when a change ends
         self._grace = Grace(sessions, is_current)
 
     @property
     def is_over(self) -> bool:
-        return not self._is_current()
+        return not self.is_current()
 
     # --- replies under leases ----------------------------------------------------------------------------------------
 
@@ -279,7 +279,7 @@ class Coherence:
             if command.op == m.Op.STEPS and not outcome.code:
                 reply = _stepped.decode(outcome.body)
                 stepped.update(reply.changed)
-                leased.append(self._lease_made(change.session, reply))
+                leased.append(not (reply.made or reply.removed) or self._lease_made(change.session, reply))
                 continue
             inodes = () if outcome.code else inodes_in_reply(command.op, outcome.body)
             each = []
@@ -316,7 +316,7 @@ class Coherence:
         """Grant the session of ``change`` leases on the directories in which it changed names: after a create, the
         kernel next requests the directory's times. Also on the inodes of ``stepped``."""
         changed = stepped.union(map(itemgetter(0), change.touched.names))
-        return tuple([ino for ino in changed if self.table.lease_inode(change.session, ino, change)])
+        return tuple(filter(partial(self.table.lease_inode, change.session, own=change), changed))
 
     def keep_within(self, total_max: int, sessions_max: int) -> bool:
         """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``.
@@ -569,7 +569,7 @@ class Coherence:
             self.recalls.push(session, what, acknowledged, marks=change)
 
     def _check_current(self) -> None:
-        if self.is_over:
+        if not self.is_current():
             raise NotLeader
 
     # --- sessions ----------------------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ class CompactLeases:
         self._blocks_max = blocks_max
         self._masks: dict[SessionId, dict[int, int]] = {}  # by block, the oldest first
         self._sessions: dict[int, set[SessionId]] = {}  # by block
+        self.sessions = self._masks.keys()  # all that may have any
 
     def grant(self, session: SessionId, inos: Iterable[InodeId]) -> list[InodeId]:
         """Returns those for which the session has no room."""

@@ -50,7 +50,7 @@ class DirectoryLeases:
         ] = {}  # the oldest first, with the cookie up to which it is split
         self._split: dict[InodeId, int] = {}  # from all grants up to this one
         # Invariant, unless it is None: each busy inode is unplaced, or is in `_busy_in` under all its directories.
-        self._unplaced: set[InodeId] | None = None
+        self.unplaced: set[InodeId] | None = None
         self._busy_in: dict[InodeId, set[InodeId]] = {}
         self._noted = 0
 
@@ -72,24 +72,24 @@ class DirectoryLeases:
 
     def place_busy(self) -> bool:
         """Find the directories of the busy inodes. False: that takes further calls."""
-        if self._unplaced is None:
-            self._unplaced = {*self._marked, *self._written}
+        if self.unplaced is None:
+            self.unplaced = {*self._marked, *self._written}
         some: list[InodeId] = []
-        while self._unplaced and len(some) < PLACED_AT_ONCE:
-            if self._is_busy(ino := self._unplaced.pop()):
+        while self.unplaced and len(some) < PLACED_AT_ONCE:
+            if self._is_busy(ino := self.unplaced.pop()):
                 some.append(ino)
         for ino, directories in zip(some, self._tree.directories_of(some) if some else (), strict=True):
             for directory in directories:
                 self._busy_in.setdefault(directory, set()).add(ino)
-        return not self._unplaced
+        return not self.unplaced
 
     def note_busy(self, inos: Collection[InodeId]) -> None:
         """These have become busy, or may have got other names."""
-        if self._unplaced is not None:
-            self._unplaced.update(inos)
+        if self.unplaced is not None:
+            self.unplaced.update(inos)
             self._noted += len(inos)
             if self._noted > SPLIT_MAX + 8 * (len(self._marked) + len(self._written)):  # most are at rest again
-                self._unplaced, self._busy_in, self._noted = None, {}, 0
+                self.unplaced, self._busy_in, self._noted = None, {}, 0
 
     def grant(self, session: SessionId, directory: InodeId) -> None:
         self._grants += 1

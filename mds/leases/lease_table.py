@@ -96,6 +96,7 @@ class LeaseTable:
         # Invariant: the session whose ``_Held.writes`` has the inode; and then neither ``_inode_holders`` nor
         # ``_names_holders`` has another.
         self._writers: dict[InodeId, SessionId] = {}
+        self.writer = self._writers.get
         # What is marked. Invariants: the sum over all changes that have not ended; no zero entries.
         self._changing_names: set[Name] = set()
         self._names_changing_in: dict[InodeId, int] = {}
@@ -218,16 +219,16 @@ class LeaseTable:
         """The sessions that may cache the inode; ``names``: or names in it."""
         if self.directories.holders:
             self.directories.split_off((ino,))
-        holders, compact = self._inode_holders.get(ino, _UNHELD), self._compact.holders(ino)
+        holders, compact = (
+            self._inode_holders.get(ino, _UNHELD),
+            self._compact.holders(ino) if self._compact.sessions else (),
+        )
         if names:
             return holders.union(compact, self._names_holders.get(ino, ()))
         return holders.union(compact) if compact else holders
 
     def has_names(self, session: SessionId, directory: InodeId) -> bool:
         return session in self._names_holders.get(directory, _UNHELD)
-
-    def writer(self, ino: InodeId) -> SessionId | None:
-        return self._writers.get(ino)
 
     def sessions(self) -> list[SessionId]:
         return list(self._held)
@@ -311,12 +312,13 @@ class LeaseTable:
         if held is None or held.surplus is not None:
             return None
         some = max(1, self._share // 16)
-        if max(len(held.inodes), len(held.names), self._compact.blocks(session)) <= self._share - some:
+        blocks = self._compact.blocks(session) if session in self._compact.sessions else 0
+        if max(len(held.inodes), len(held.names), blocks) <= self._share - some:
             return None
         found = WriteSet()
         if len(held.inodes) > self._share - some:
             found.inodes.update(_oldest(held.inodes, some, self._changing_inodes))
-        if self._compact.blocks(session) > self._share - some:
+        if blocks > self._share - some:
             found.inodes.update(self._compact.oldest(session, some, self._changing_inodes))
         if len(held.names) > self._share - some:
             found.directories.update(_oldest(held.names, some, self._changing_directories))
@@ -418,7 +420,8 @@ class LeaseTable:
                 self._changing_inodes[ino].remove(change.session)
             else:
                 del self._changing_inodes[ino]
-        self.directories.note_busy(touched.inodes)
+        if self.directories.unplaced is not None:
+            self.directories.note_busy(touched.inodes)
         if touched.names:
             count(self._names_changing_in, map(itemgetter(0), touched.names))
         if touched.directories:

@@ -313,7 +313,7 @@ class Recalls:
         Returns None if it is not connected or the request fails: the caller must then recall the lease."""
         link, answered, seen = self._links.get(session), Signal(), None
 
-        def done(reply: Reply[WrittenBack] | ShoalError) -> None:
+        def done(reply: "Reply[WrittenBack] | ShoalError") -> None:
             nonlocal seen
             if isinstance(reply, ShoalError):
                 log.debug("session %d did not report on directory %d: %s", session, directory, reply)
@@ -353,7 +353,7 @@ class Recalls:
             if self._attempts.pop(asked, None) is not None:
                 self._start(repeat)
 
-        def answered(reply: Reply[A] | ShoalError) -> None:
+        def answered(reply: "Reply[A] | ShoalError") -> None:
             if isinstance(reply, ShoalError):
                 log.debug("session %d did not acknowledge: %s", session, reply)
                 give_up()

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from operator import attrgetter, itemgetter
+from operator import attrgetter, itemgetter, ne
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -310,7 +310,7 @@ class Sharing:
         """The sessions that have to commit before this one reads the name (None: all names), or ATTRIBUTES."""
         shared = self.inodes.get(ino)
         holders = () if shared is None else shared.parts.holders(name)
-        return [holder for holder in holders if holder != session] if holders else []
+        return list(filter(partial(ne, session), holders))
 
     def claimed(self, session: SessionId, touched: WriteSet) -> tuple[InodeId, bytes] | None:
         """A name in ``touched`` that another session has claimed."""

@@ -83,6 +83,7 @@ class Machine:
             self._applied = load_applied(txn)
             self._members = records.MEMBERS.load(txn, keys.MEMBERS)
             self._format = records.FORMAT.require(txn, keys.FORMAT)
+            self.cluster_version = self._format.cluster_version
             self.history = History(all_snapshots(txn))  # as of the last applied entry
             self._logs_changes = load_state(txn).phase is not Phase.OFF
         self._places = dict[InodeId, Place]()
@@ -94,10 +95,6 @@ class Machine:
     @property
     def members(self) -> Members | None:
         return self._members
-
-    @property
-    def cluster_version(self) -> int:
-        return self._format.cluster_version
 
     def durable_index(self) -> int:
         return self._store.durable_applied()
@@ -165,7 +162,7 @@ class Machine:
                 records.MEMBERS.store(batch, keys.MEMBERS, members)
             batch.save()
         self._applied, self._format, self.history = applied, made, recorder.history_of(batch)
-        self._members = members or self._members
+        self._members, self.cluster_version = members or self._members, made.cluster_version
         self._logs_changes, self._places = logs_changes, places
         return outcomes
 

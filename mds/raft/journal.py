@@ -31,6 +31,7 @@ synced and replaces it.
 Known limit: damage in the very last batch looks like a torn tail, and is cut off. The other members have those entries.
 """
 
+import itertools
 import logging
 import os
 import secrets
@@ -137,7 +138,7 @@ class Journal:
         self.position = 0  # number of the last record appended
         self._hard_state_position = 0  # number of the last record with a hard state. Invariant: <= position
         self.durable_position = 0  # number of the last record that is on disk. Invariant: <= position
-        self._durable_index = 0  # Invariant: <= last_index
+        self.durable_index = 0  # the last entry that the log would have after a power loss now; <= last_index
         self._lowest_cut: int | None = None  # the lowest END since the batch in flight was taken
         self._pending: list[Record] = []
         self._under_way: Batch | None = None
@@ -179,11 +180,6 @@ class Journal:
         """The position at which term and vote last changed."""
         return self._hard_state_position
 
-    @property
-    def durable_index(self) -> int:
-        """The last entry that the log would have after a power loss now."""
-        return self._durable_index
-
     def term_at(self, index: int) -> int | None:
         """The term of an entry, or None if the log does not have it."""
         offset = index - self.base_index
@@ -217,7 +213,7 @@ class Journal:
         term = self.term_at(index)
         assert term is not None, (index, self.base_index, self.last_index)
         self._cut(index, term)
-        self._durable_index = min(self._durable_index, index)
+        self.durable_index = min(self.durable_index, index)
         self._lowest_cut = index if self._lowest_cut is None else min(self._lowest_cut, index)
         self._add(Record(Kind.END, index, term))
 
@@ -229,7 +225,7 @@ class Journal:
         assert index > 0, index
         assert self.term_at(index) != term, (index, term)
         self._replace_base(index, term)
-        self._durable_index = min(self._durable_index, index)
+        self.durable_index = min(self.durable_index, index)
         self._lowest_cut = index if self._lowest_cut is None else min(self._lowest_cut, index)
         self._add(Record(Kind.RESET, index, term))
 
@@ -265,7 +261,7 @@ class Journal:
         self.durable_position = batch.first_number + len(batch.records) - 1
         # What was cut and appended again since the batch was taken is in the next one.
         lowest = batch.last_index if self._lowest_cut is None else self._lowest_cut
-        self._durable_index = min(batch.last_index, lowest)
+        self.durable_index = min(batch.last_index, lowest)
 
     def drop_through(self, index: int) -> tuple[Path, ...]:
         """Drop entries up to ``index`` at most, as far as whole segments hold them. Returns the files to `remove`.
@@ -402,7 +398,7 @@ class Journal:
             self._tail = make_segment(paths[-1], data[: self._tail_offset])
         except OSError as error:
             raise self.failure(error) from error
-        self._durable_index = self.last_index
+        self.durable_index = self.last_index
         self.durable_position = self.position
 
     def _read_segment(self, path: Path, *, is_last: bool) -> bytes:
@@ -497,8 +493,8 @@ def create_journal(directory: Path, cluster_id: bytes, node: NodeId, log_id: byt
 
 
 def encode_batch(batch: Batch) -> bytes:
-    numbered = enumerate(batch.records, batch.first_number)
-    return b"".join([encode_record(record, number, batch.synced, batch.salt) for number, record in numbered])
+    encode = partial(encode_record, synced=batch.synced, salt=batch.salt)
+    return b"".join(map(encode, batch.records, itertools.count(batch.first_number)))
 
 
 def _lock_directory(directory: Path) -> int:

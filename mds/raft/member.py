@@ -694,10 +694,9 @@ class RaftMember:
             self._follow_members()
 
     # --- applying -------------------------------------------------------------------------------------------
-    def apply_committed(self) -> int:
+    def apply_committed(self, applied_index: int, commit_index: int) -> int:
         """Called by the core: apply what is committed and durable here. Returns the new applied index."""
-        first = self._core.applied_index + 1
-        end = min(self._core.commit_index, self._journal.durable_index)
+        first, end = applied_index + 1, min(commit_index, self._journal.durable_index)
         while first <= end:
             entries = self._journal.slice(first, min(end - first + 1, APPEND_ENTRIES_MAX))
             payloads = [(index, term, payload_of(command)) for command, index, term in entries]

@@ -11,6 +11,7 @@ this module uses, are asserted when a node is created.
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Protocol
 
 import pysyncobj.syncobj as library
@@ -62,7 +63,7 @@ class Guard(Protocol):
     def term_changed(self) -> None: ...
     def leadership_begins(self) -> None: ...
     def send_heartbeats(self) -> None: ...
-    def apply_committed(self) -> int: ...
+    def apply_committed(self, applied_index: int, commit_index: int) -> int: ...
     def core_sends(self, peer: NodeId, message: dict[str, Any]) -> None: ...
 
 
@@ -71,16 +72,13 @@ class _StepClock(threading.local):
 
     now: float = 0.0
 
-    def __call__(self) -> float:
-        return self.now
-
 
 class _NoPoller:
     def poll(self, _timeout: float) -> None: ...
 
 
 step_clock: Final = _StepClock()
-library.monotonicTime = step_clock
+library.monotonicTime = partial(getattr, step_clock, "now")
 library.createJournal = lambda port: port
 library.createPoller = lambda _kind: _NoPoller()
 
@@ -277,7 +275,9 @@ class Core(library.SyncObj):  # type: ignore[misc]
         self._guard.send_heartbeats()
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        self._SyncObj__raftLastApplied = self._guard.apply_committed()
+        self._SyncObj__raftLastApplied = self._guard.apply_committed(
+            self._SyncObj__raftLastApplied, self._SyncObj__raftCommitIndex
+        )
         return False
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802

@@ -49,7 +49,7 @@ from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, s
 from shoalfs.mds.store.long_values import PIECE_BYTES
 from shoalfs.mds.store.read_around import read_around
 from shoalfs.mds.store.recent_rows import PresentRows, RecentView, Rows
-from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
+from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, seal_all, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import BulkTxn, LayeredTxn, Txn
 from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
@@ -169,7 +169,7 @@ class LmdbTxn:
             raise _failed("write to", error) from error
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
-        txn = self._txn
+        txn, short = self._txn, {}
         try:
             with txn.cursor() as cursor:
                 sizes = list(map(len, map(cursor.get, rows, repeat(b""))))
@@ -182,7 +182,9 @@ class LmdbTxn:
                 ):
                     self.put(key, value)
                 else:
-                    txn.put(key, seal(key, value))
+                    short[key] = value
+            for key, sealed in seal_all(short):
+                txn.put(key, sealed)
         except lmdb.Error as error:
             raise _failed("write to", error) from error
 

@@ -164,11 +164,15 @@ class Codec(Generic[T]):
     """
 
     def __init__(self, record: type[T], *, optional_from: str = "") -> None:
-        fields, encode = msgspec.structs.fields(record), msgspec.msgpack.Encoder().encode
+        fields, self._encode = msgspec.structs.fields(record), msgspec.msgpack.Encoder().encode
         self._required = record.__struct_fields__.index(optional_from) if optional_from else len(fields)
         self._unset = tuple(field.default for field in fields[self._required :])
-        self.encode: Callable[[Any], bytes] = (lambda one: encode(self.values(one))) if optional_from else encode
+        self.encode: Callable[[Any], bytes] = self._encode_shortest if optional_from else self._encode
         self._decode = msgspec.msgpack.Decoder(record).decode
+
+    def _encode_shortest(self, record: T) -> bytes:
+        values = msgspec.structs.astuple(record)
+        return self._encode(values[: self._required] if values[self._required :] == self._unset else values)
 
     def values(self, record: T) -> tuple[object, ...]:
         """The fields that are stored."""

@@ -6,7 +6,7 @@ noticed; the key's length is the seed, so bytes cannot move between key and valu
 It detects damage (a bad disk, a bad page, a stray write), not deliberate changes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from operator import add, itemgetter
 from typing import Final
 
@@ -22,6 +22,12 @@ def seal(key: bytes, value: bytes) -> bytes:
     """``value`` with its checksum, as it is stored under ``key``."""
     digest: bytes = xxh3_64_digest(key + value, len(key))
     return digest + value
+
+
+def seal_all(rows: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """As :func:`seal`, with the keys, and without bytecode for each row."""
+    digests = map(xxh3_64_digest, map(add, rows, rows.values()), map(len, rows))
+    return zip(rows, map(add, digests, rows.values()), strict=True)
 
 
 def unseal(key: bytes, stored: bytes) -> bytes:

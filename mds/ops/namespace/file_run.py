@@ -10,6 +10,7 @@ that would fail, that crosses a limit of a quota, or that involves a file's set-
 import stat
 from collections import defaultdict
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -56,7 +57,7 @@ class FileRun:
         self._directories: dict[InodeId, _Directory] = {}
         self._reserved = range(0)  # inode numbers of the session; no step changes them
         self._margins: Margins | None = None  # None: there are no quotas
-        self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict(lambda: [0, 0])  # bytes and files
+        self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict([0, 0].copy)  # bytes and files
         self._inline_files = self._inline_bytes = self._orphans = 0
 
     def _directory(self, request: m.Create | m.Unlink) -> _Directory | None:
@@ -173,7 +174,7 @@ class FileRun:
         before = inodes.load_counters(txn)
         counters = replace(
             before,
-            inodes=before.inodes + sum([directory.created for directory in directories]),
+            inodes=before.inodes + sum(map(attrgetter("created"), directories)),
             inline_files=before.inline_files + self._inline_files,
             inline_bytes=before.inline_bytes + self._inline_bytes,
             orphans=before.orphans + self._orphans,

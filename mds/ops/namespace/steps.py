@@ -11,7 +11,8 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 """
 
 import errno
-from typing import TYPE_CHECKING, Any, Final, cast
+from itertools import compress, filterfalse
+from typing import Any, Final
 
 import msgspec
 
@@ -38,9 +39,7 @@ from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
-
-if TYPE_CHECKING:
-    from shoalfs.mds.store.write_batch import WriteBatch
+from shoalfs.mds.store.write_batch import WriteBatch
 
 EARLIER_NS_MAX: Final = 86_400_000_000_000  # a step keeps its time through an outage this long; clocks may be wrong
 
@@ -81,15 +80,15 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     run.save()
     return m.Stepped(
         tuple(outcomes),
-        changed=tuple(ino for ino, named in has_name.items() if named),
-        removed=tuple(ino for ino, named in has_name.items() if not named),
-        made=tuple((ino, is_dir) for ino, is_dir in made.items() if has_name[ino]),
+        changed=tuple(filter(has_name.get, has_name)),
+        removed=tuple(filterfalse(has_name.get, has_name)),
+        made=tuple(compress(made.items(), map(has_name.get, made))),
     )
 
 
 def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[InodeId, bool]) -> m.Outcome:
-    batch = cast("WriteBatch", txn)  # the state machine applies all commands in one
-    writes, at_ns, late_ns = batch.writes, context.now_ns, 0
+    assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
+    writes, at_ns, late_ns = txn.writes, context.now_ns, 0
     if step.at_ns is not None and step.at_ns < at_ns:
         if CHANGE_TIMES.is_in(context.cluster_version):
             at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
@@ -109,25 +108,26 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
                 context.changes.applied(request, (file,))
             return _DONE
         run.save()
-        writes = batch.writes
+        writes = txn.writes
         if type(request) is m.CommitExtents and request.ino == step.ino:
             committed = commit_extents(txn, context, request)
             has_name[step.ino] = bool(committed.inode.nlink)
             if context.changes is not None:
                 context.changes.applied(request, (committed.inode,))
             return m.Outcome(0, "", msgspec.Raw(_encode(committed)))
-        newer = _newer_directories(txn, context, request, at_ns)
+        names = m.names_of(request)
+        newer = _newer_directories(txn, context, request, at_ns) if names else ()
         inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns, late_ns=late_ns), step, request)
     except DamagedRecord:
         raise
     except ShoalError as error:
-        assert batch.writes == writes, f"a step of operation {step.op} wrote before it was refused"
+        assert txn.writes == writes, f"a step of operation {step.op} wrote before it was refused"
         return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
     for one in newer:
         store(txn, msgspec.structs.replace(load(txn, one.ino), mtime_ns=one.mtime_ns, ctime_ns=one.ctime_ns))
     if context.changes is not None:
         context.changes.applied(request, inodes)
-    for directory, _ in m.names_of(request):
+    for directory, _ in names:
         has_name[directory] = True
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)

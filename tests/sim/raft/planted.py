@@ -86,7 +86,7 @@ def everything_appended_counts_as_durable(stack: ExitStack) -> None:
 def applied_before_it_is_on_this_disk(stack: ExitStack) -> None:
     """Entries that a majority of others has are applied here at once; a power loss leaves a store ahead of its log."""
 
-    def apply_committed(self: Any) -> int:
+    def apply_committed(self: Any, *_: int) -> int:
         first, end = self.applied_index + 1, self._core.commit_index
         while first <= end:
             entries = self._journal.slice(first, min(end - first + 1, 8))
