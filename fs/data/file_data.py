@@ -144,7 +144,7 @@ class FileData(FileView):
         if not self.kept or self.kept.pauses or self._refused is not None or self._hole.cost_bytes:
             return False
         if self._committer.truncation:
-            return 0 < self.size_bytes <= inode.inline_bytes_max
+            return self._contents.is_inline and 0 < self.size_bytes <= inode.inline_bytes_max
         if self._appends:
             return not (self._dirty or self.backlog) and len(self._appends) <= CLOSED_BYTES_MAX
         return self.size_bytes <= CLOSED_BYTES_MAX and (inode.size_bytes > 0 or inode.data_version == 1)
@@ -510,7 +510,7 @@ class FileData(FileView):
         attribute but the size changes, written bytes are committed, because a commit sets the times and clears set-id
         bits. ``may_wait``: it is the truncation at an open, under the write lease, which may be committed like
         a write."""
-        if may_wait and self._contents.is_inline and self._lock.value and not (self.is_dirty or self._lost):
+        if may_wait and self._lock.value and not (self.is_dirty or self._lost):
             self._truncate_later(time.time_ns())
             return self.inode
         session = self._services.metadata.session
@@ -539,6 +539,15 @@ class FileData(FileView):
     def _truncate_later(self, at_ns: int) -> None:
         self._committer.truncation = SetAttr(ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True)
         self._wrote(at_ns)
+
+    def drop_needless_truncation(self) -> None:
+        """Forget the truncation of a file with chunks, if new bytes cover all old ones. Without it, one command
+        replaces the content. The caller holds the write lease."""
+        if not self._committer.truncation or self._contents.is_inline or not (self._lock.value and self._dirty):
+            return
+        if not self.in_memory(0, self._contents.inode.size_bytes)[1]:
+            self._committer.truncation = None
+            self.recharge()
 
     def _cut(self, size_bytes: int) -> None:
         try:

@@ -102,6 +102,7 @@ class PendingChanges:
         self._core = core
         self._records = core.records
         self._modes = modes
+        self.is_eager = modes.is_eager
         self._sender = sender = QueueSender(core)
         self._times = sender.times
         self._queue = queue = self._sender.queue

@@ -36,6 +36,8 @@ class Closing:
             return  # no client will ever open it
         if not file.size_bytes and self._files.may_rewrite(file):
             return  # a shell closes a duplicate before it writes, so the truncation waits for the release
+        if file.ino in self._core.cache.writes and not self._core.session.has_doubtful:
+            file.drop_needless_truncation()
         try:
             if self._late.files:
                 await self._late.wait(besides=file)

@@ -21,6 +21,7 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.changing_files import with_writes
@@ -165,11 +166,14 @@ class OpenFiles:
         return keep
 
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
-        """For O_TRUNC. A small file is then replaced by one command, when its new bytes are committed."""
+        """For O_TRUNC. A small file is then truncated when its new bytes are committed, if at all."""
         ino, inode, session = file.ino, file.committed_inode, self._session
         if flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_DSYNC) and self._pending.sizes.resize(file, 0):
             return  # no committed byte is cut off
-        may_wait = session.takes_shared_writes and session.takes_steps and inode.storage is m.Storage.INLINE
+        is_small = inode.storage is m.Storage.INLINE or (
+            self._pending.is_eager and inode.size_bytes <= CLOSED_BYTES_MAX
+        )
+        may_wait = session.takes_shared_writes and session.takes_steps and is_small
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
         may_wait = may_wait and not session.room.is_store_full  # it refuses to change what a snapshot has
         if may_wait:

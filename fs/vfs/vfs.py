@@ -163,6 +163,7 @@ class Vfs:
         if isinstance(renamed, int):
             self.changed(renamed)
             return renamed
+        is_step = renamed is not None
         if renamed is None:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
@@ -171,7 +172,7 @@ class Vfs:
         is_unleased = has_timeout and not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino)
         if is_unleased and not self.moved.add(request, renamed.moved):
             self.kernel.forget_names()
-        await self._replaced(renamed)
+        await self._replaced(renamed, is_step=is_step)
         self.changed(*(inode.ino for inode in (renamed.moved, renamed.other) if inode is not None))
         return renamed.moved.ino
 
@@ -184,10 +185,11 @@ class Vfs:
         await self._replaced(reply)
         return reply.moved
 
-    async def _replaced(self, renamed: m.Renamed) -> None:
+    async def _replaced(self, renamed: m.Renamed, *, is_step: bool = False) -> None:
         self.attributes.seen(renamed.moved)
         if renamed.other is not None:
-            await self.files.report_open(renamed.other.ino)
+            if not is_step:
+                await self.files.report_open(renamed.other.ino)
             self.attributes.seen(renamed.other)
             self.files.removed(renamed.other)
 

@@ -3,6 +3,8 @@
 import errno
 import os
 from contextlib import asynccontextmanager
+from itertools import accumulate
+from pathlib import Path
 
 import pytest
 import trio
@@ -12,11 +14,14 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import CREATE_SIZES
 from shoalfs.fs.pending import closed_files, directory_leases, queue_sender
+from shoalfs.fs.pending.file_record import TRANSITIONS
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import bulk_recalls
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.mds.model import store_format
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_write_leases import counted
 
@@ -310,3 +315,56 @@ async def test_mounts_that_take_turns_in_a_directory_commit_each_file_with_its_b
         assert {*changes(sent[0]), *changes(sent[1])} == {m.Op.STEPS}
         await two.pending.commit_closed()  # or the size may lack its last file
         assert (await one.vfs.attributes.getattr(ROOT_INODE)).size_bytes == 24
+
+
+@pytest.mark.parametrize(
+    ("offset", "size", "waits"), [(0, 50_000, 0), (0, 60_000, 0), (0, 49_999, 2), (0, 9, 2), (1, 50_000, 2)]
+)
+async def test_a_truncation_is_sent_only_if_old_chunks_would_be_left(mounts, offset, size, waits):
+    async with mounts() as (one, two):
+        await one.write_file(b"f", LARGE)
+        await one.commits.commit_queue()
+        sent = counted(one)
+        number, _ = await one.open(b"f", OVERWRITE)
+        await one.vfs.files.write(number, offset, b"n" * size)
+        await one.close(number)
+        assert len(changes(sent)) == waits
+        assert await one.read_file(b"f") == await two.read_file(b"f") == bytes(offset) + b"n" * size
+
+
+@pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=len)
+@pytest.mark.parametrize("takes_sizes", [False, True])
+async def test_a_new_file_that_ends_with_a_hole_is_created_whole(mounts, monkeypatch, data, takes_sizes):
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", CREATE_SIZES.version - (not takes_sizes))
+    async with mounts() as (one, two):
+        ino, number = await one.make(b"f")
+        sent = counted(one)
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=90_000, by_handle=True), number)
+        await one.vfs.files.write(number, 0, data)
+        await one.close(number)
+        assert (changes(sent) == []) == takes_sizes
+        assert await two.read_file(b"f") == await one.read_file(b"f") == data.ljust(90_000, b"\0")
+        assert (changes(sent) == [m.Op.STEPS]) == takes_sizes
+        assert (await two.vfs.attributes.getattr(ino)).used_bytes == len(data)
+
+
+async def test_a_pending_file_is_replaced_by_a_step_unless_it_is_open(mounts):
+    async with mounts() as (one, two):
+        sent = counted(one)
+        for version in b"abcd":
+            if version == ord("d"):
+                assert not changes(sent)
+                number, _ = await one.open(b"f", os.O_RDONLY)
+            await one.write_file(b"f.tmp", bytes([version]) * len(LARGE))
+            await one.vfs.rename(ROOT, ROOT_INODE, b"f.tmp", ROOT_INODE, b"f", 0)
+        assert changes(sent), "the leader has to know that it is open"
+        assert bytes(await one.vfs.files.read(number, 0, 1)) + (await two.read_file(b"f"))[:1] == b"cd"
+        assert {(await each.vfs.attributes.getattr(ROOT_INODE)).size_bytes for each in (one, two)} == {1}
+
+
+def test_the_manual_has_the_transitions_of_a_record():
+    page = (Path(__file__).parents[4] / "docs/internals/steps.md").read_text()
+    rows = [line.split("|") for line in page.split("| State |")[1].split("\n\n")[0].splitlines()[2:]]
+    states = accumulate((row[1].strip() for row in rows), lambda above, state: state or above)
+    listed = {(state, row[3].strip()) for state, row in zip(states, rows, strict=True)}
+    assert listed | {("open", "done")} == {(old.name.lower(), new.name.lower()) for old, new in TRANSITIONS}
