@@ -379,7 +379,7 @@ def _forget_the_command() -> None:
     from shoalfs.transport.rpc import activity
 
     for number in signal.valid_signals():
-        if callable(signal.getsignal(number)):
+        if callable(signal.getsignal(number)) and number != signal.SIGRTMIN:  # that is of a sitecustomize module
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     logging.getLogger().handlers.clear()
     umask._users.clear()

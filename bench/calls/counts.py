@@ -1,0 +1,84 @@
+"""A cluster with one copy and two mounts, whose processes count their Python calls in files that they map."""
+
+import json
+import os
+import signal
+import struct
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from itertools import islice, pairwise
+from pathlib import Path
+from statistics import fmean, quantiles
+from typing import NamedTuple
+
+from bench.calls.rows import Row, fresh
+
+from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.commands import run_command
+
+KINDS = ("mount", "mds", "chunkserver")
+COLUMNS = (*KINDS, "requests")  # the last: to the leader
+_COUNTER = str(Path(__file__).with_name("counter"))  # becomes the PYTHONPATH of all processes
+_BEFORE = 30  # operations that are not counted: they get the leases, or make the inode contended
+
+
+class Counts(NamedTuple):
+    """For one operation. ``usual`` is the lower quartile, which has neither periodic work nor later batches, and so
+    does not depend on the machine's pace."""
+
+    mean: dict[str, float]
+    usual: dict[str, float]
+    functions: dict[str, Counter[str]]
+
+
+class Counted:
+    def __init__(self, cluster: Cluster, points: list[Path]) -> None:
+        self._root, self._points = cluster.root, points
+        self._kinds = {record.process.pid: record.kind for record in cluster.records() if record.kind in KINDS}
+        self._kinds |= {cluster.process_at(point).pid: "mount" for point in points}
+
+    def measure(self, row: Row, operations: int) -> Counts:
+        (here := fresh(self._points[0])).mkdir()
+        with closing(row(here, self._points[1] / here.name)) as running:
+            list(islice(running, _BEFORE))
+            self._functions(operations)
+            totals = [self._totals() for _ in islice(running, 0, operations + 1, 2)]  # each mount has had a turn
+            functions = self._functions(operations + 1)
+        each = {name: [(after[name] - before[name]) / 2 for before, after in pairwise(totals)] for name in COLUMNS}
+        usual = {name: quantiles(counts)[0] for name, counts in each.items()}
+        return Counts({name: fmean(counts) for name, counts in each.items()}, usual, functions)
+
+    def _totals(self) -> Counter[str]:
+        totals = Counter[str]()
+        for pid, kind in self._kinds.items():
+            calls, requests = struct.unpack("QQ", (self._root / str(pid)).read_bytes())
+            totals.update({kind: calls, "requests": requests * (kind == "mds")})
+        return totals
+
+    def _functions(self, operations: int) -> dict[str, Counter[str]]:
+        """Since the previous call."""
+        functions = {kind: Counter[str]() for kind in KINDS}
+        for pid in self._kinds:
+            os.kill(pid, signal.SIGRTMIN)
+        for pid, kind in self._kinds.items():
+            report = self._root / f"{pid}.json"
+            wait_until(report.exists, f"the counts of {kind} {pid}")
+            for (file, function), calls in json.loads(report.read_text()):
+                functions[kind][f"{'/'.join(Path(file).parts[-2:])}: {function}"] += calls / operations
+            report.unlink()
+        return functions
+
+
+@contextmanager
+def counted() -> Iterator[Counted]:
+    with Cluster() as cluster:
+        env = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
+        env["CALLS_DIRECTORY"] = str(cluster.root)
+        points = [cluster.point, cluster.root / "other"]
+        for words in ("up", points[0], "--replicas", "1"), ("mount", points[1]):
+            command = [*words, "--state", cluster.state, "--mkdir", "-d"]
+            done = run_command(command, env=env, release=_COUNTER, timeout_s=COMMAND_S)
+            assert done.returncode == 0, done.stderr
+        yield Counted(cluster, points)
+        cluster.run("umount", points[1])
