@@ -1,6 +1,6 @@
 """How many Python calls and requests one operation costs. Time follows these counts, and noise hardly changes them.
 
-Needs root. Each cell has the mean, and in brackets the lower quartile, which tests/mount/test_mount_path_length.py
+Needs root. Each cell has the mean, and in brackets the lower quartile, on which a mount test has
 bounds. Each resumption of a coroutine counts as a call.
 """
 

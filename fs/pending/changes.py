@@ -55,14 +55,14 @@ from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.local_sizes import LocalSizes
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.native_creates import Lent, NativeCreates
 from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "LateCloses", "LocalSizes", "Modes", "PendingChanges"]
+__all__ = ["Counts", "LateCloses", "Lent", "LocalSizes", "Modes", "PendingChanges"]
 
 
 class Counts(NamedTuple):
@@ -171,10 +171,11 @@ class PendingChanges:
 
     # --- names and attributes ----------------------------------------------------------------------------------------
 
-    async def create(self, request: m.Create) -> m.Inode | None:
+    async def create(self, request: m.Create, flags: int | None = None) -> m.Inode | Lent | None:
+        """``flags``: see :meth:`ClaimedNames.create`."""
         if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
-        return await self._creates.make(request) or await self.claims.create(request)
+        return await self._creates.make(request) or await self.claims.create(request, flags)
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has got or lost the name."""

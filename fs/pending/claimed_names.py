@@ -24,7 +24,7 @@ from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.file_record import can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
-from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.native_creates import Lent, NativeCreates
 from shoalfs.mds import messages as m
 
 
@@ -51,8 +51,8 @@ class ClaimedNames:
         self._creates = creates
         self._asked: set[Name] = set()  # in the claims that have no reply yet
 
-    async def create(self, request: m.Create) -> m.Inode | None:
-        """None: the leader has to create the file."""
+    async def create(self, request: m.Create, flags: int | None) -> m.Inode | Lent | None:
+        """None: the leader has to create the file. ``flags``: of its handle, if it may be lent."""
         if not self.is_shared(request.parent) or len(self._queue.files) >= NEW_FILES_MAX:
             return None
         if not await self._commits.prepare():
@@ -60,8 +60,10 @@ class ClaimedNames:
         wanted = m.ClaimedName(request.parent, request.name, self._commits.number())
         if (early := self._early.take(request.who, request.parent, request.name)) is not None:
             is_valid = self._is_valid(early.asking, (request.parent, request.name), is_early=True)
-            made = self._make(request, wanted.ino, early.directory, early.directory.ctime_ns) if is_valid else None
-            self._early.spend(early, None if made is None else made.ino)
+            made = (
+                self._make(request, wanted.ino, early.directory, early.directory.ctime_ns, flags) if is_valid else None
+            )
+            self._early.spend(early, None if made is None else wanted.ino)
             if made is not None:
                 self._metadata.shared.grown(early.asking, early.directory, early.sent_s)
                 return made
@@ -69,7 +71,7 @@ class ClaimedNames:
         reply, is_valid = await self._claim(claim)
         if reply.directory is None:
             return None
-        if is_valid and (made := self._make(request, wanted.ino, reply.directory, reply.claimed_ns)) is not None:
+        if is_valid and (made := self._make(request, wanted.ino, reply.directory, reply.claimed_ns, flags)) is not None:
             return made
         await self._metadata.read_in_session(m.CLAIM, replace(claim, unused=wanted.ino))
         # Cached attributes of the directory count the claim, as may those in replies that are still to be processed.
@@ -77,14 +79,20 @@ class ClaimedNames:
         self._cache.shared.resized(request.parent, -1, -math.inf)
         return None
 
-    def _make(self, request: m.Create, ino: InodeId, directory: m.Inode, claimed_ns: int | None) -> m.Inode | None:
+    def _make(
+        self, request: m.Create, ino: InodeId, directory: m.Inode, claimed_ns: int | None, flags: int | None
+    ) -> m.Inode | Lent | None:
         has_room = self._commits.is_usable(ino) and len(self._queue.files) < NEW_FILES_MAX
         allowed = self._view.allowed_in(directory, request) if has_room else None
         if allowed is None or not can_be_made(directory, request.mode, self._session.map):
             return None
-        self._native.may_exist(request.parent, request.name)
         dated = replace(allowed.attributes or m.NewAttributes(), claimed_ns=claimed_ns)
-        made = self._creates.add_asked(directory, replace(allowed, ino=ino, attributes=dated), time.time_ns(), None)
+        numbered = replace(allowed, ino=ino, attributes=dated)
+        if flags is not None and (lent := self._native.lend(directory, numbered, flags)) is not None:
+            self._cache.own_name(request.parent, request.name, ino)
+            return lent
+        self._native.may_exist(request.parent, request.name)
+        made = self._creates.add_asked(directory, numbered, time.time_ns(), None)
         self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
         return made
 
@@ -129,7 +137,7 @@ class ClaimedNames:
     async def _claim(self, request: m.Claim) -> tuple[m.Claimed, bool]:
         """The leader's reply, and whether it :meth:`_is_valid`."""
         name = parent, _ = request.claimed.parent, request.claimed.name
-        if name in self._queue.files.named or name in self._asked:
+        if self._is_taken(name):
             return m.Claimed(None), False  # the leader would take the name from a claim that a file relies on
         if self._cache.is_stuck():
             return m.Claimed(None), False
@@ -149,20 +157,26 @@ class ClaimedNames:
             self._metadata.shared.learn(asking, reply.directory, sent_s)
         return reply, reply.directory is not None and self._is_valid(asking, name)
 
+    def _is_taken(self, name: Name) -> bool:
+        self._native.take_back(name)
+        return name in self._queue.files.named or name in self._asked
+
     def _is_valid(self, asking: Asking, name: Name, *, is_early: bool = False) -> bool:
         """Whether a claimed name is this mount's in this step. It is not if, since the request was sent, the claim was
         recalled, the leader or the session has changed, or a call here has used the name."""
-        if is_early and (name in self._queue.files.named or name in self._asked or self._cache.is_stuck()):
+        if is_early and (self._is_taken(name) or self._cache.is_stuck()):
             return False
         is_free = asking.may_learn_name(*name) and not self._view.is_changing(name)
         return is_free and asking.may_learn_write(name[0]) and self._metadata.left_s() > 0
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
         """The claimed file of that name, while no other client can have changed the name."""
+        self._native.take_back((directory, name))
         ino = self._queue.files.named.get((directory, name)) if directory in self._queue.files.claimed else None
         return ino if ino is not None and self._queue.files[ino].is_claimed and self._metadata.left_s() else UNKNOWN
 
     def reported(self) -> list[m.ClaimedName]:
         """For a new leader."""
+        self._native.revoke(None)
         requests = (file.request for file in self._queue.files.values() if file.has_claim)
         return [m.ClaimedName(request.parent, request.name, request.ino) for request in requests]

@@ -75,11 +75,17 @@ class FileChanges:
         so a closed one gets no FileData if it can do without."""
         core, data, is_solid = self._core, made.data, not (made.offset_bytes or made.hole_end_bytes)
         may_be_step = is_solid and (made.is_closed or made.is_synced) and len(data) <= directory.inline_bytes_max
-        if may_be_step and (inode := self._create_step(made.request(directory.ino, data))) is not None:
+        if (
+            may_be_step
+            and not made.claimed
+            and (inode := self._create_step(made.request(directory.ino, data))) is not None
+        ):
             core.files.written.add(inode, data)
             core.pages.valid_at(inode.ino, inode.data_version)
         else:
-            inode = self.add(directory, made.request(directory.ino), made.made_ns, made.directory_ns)
+            inode = self.add(
+                directory, made.request(directory.ino), made.made_ns, None if made.claimed else made.directory_ns
+            )
             if made.is_closed or made.keeps_place:
                 self._handles.hold(inode.ino)  # for the handle that is released
             if made.is_closed and is_solid and 0 < len(data) <= directory.chunk_bytes:

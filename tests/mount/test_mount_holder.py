@@ -252,6 +252,19 @@ def test_claimed_files_survive(held: Held, mnt: Path):
     assert {path.name: path.read_text() for path in mnt.iterdir()} == {name: name for name in names}
 
 
+def test_lent_files_survive_open_and_closed(held: Held, mnt: Path, opened):
+    for number in range(40):
+        ((held.point, mnt)[number % 2] / str(number)).write_bytes(b"shared")
+    fd = opened(held.point / "open")
+    os.write(fd, b"before, ")
+    (held.point / "closed").write_bytes(data := os.urandom(200_000))
+    held.kill()
+    os.write(fd, b"after")
+    assert (mnt / "closed").read_bytes() == data
+    assert (mnt / "open").read_bytes() == b"before, after"
+    assert len(os.listdir(mnt)) == 42
+
+
 def test_committed_bytes_are_not_written_again_over_those_of_another_mount(held: Held, mnt: Path, opened):
     fd = opened(held.point / "f")
     os.write(fd, b"first")

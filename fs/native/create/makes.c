@@ -76,40 +76,50 @@ static void begin_file(struct made_file *file, const struct fuse_in_header *head
     file->directory_ns = file->made_ns = present_ns();
 }
 
+/* NULL: Python has to keep the file. Its name may then stay without a file, and Python answers for it. */
+static struct made_file *add_file(struct session *session, struct grant *grant, const struct fuse_in_header *header,
+                                  const struct fuse_create_in *asked, const char *bytes, uint64_t node)
+{
+    struct makes *makes = &session->makes;
+    struct made_file *file;
+    struct made_name *name;
+
+    if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
+        return NULL;
+    if (!is_plain(asked) || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
+        return NULL;
+    name = granted_note(session, grant, bytes, strlen(bytes));
+    file = name && !name->file ? made_files_add(&makes->files, node, bytes, name->length) : NULL;
+    if (!file)
+        return NULL;
+    begin_file(file, header, asked, grant);
+    give_handle(session, file, asked->flags);
+    if (!keep_new_file(&makes->kept, file)) {
+        made_files_remove(&makes->files, file);
+        return NULL;
+    }
+    name->file = file;
+    file->entry = name;
+    return file;
+}
+
 bool make_here(struct session *session, struct request *request)
 {
-    const struct fuse_in_header *header = &request->header;
     struct grant *grant = granted_now(session, request, request->header.nodeid);
     struct makes *makes = &session->makes;
     struct fuse_create_in asked;
     struct made_file *file;
-    struct made_name *name;
     const char *bytes;
     size_t length;
-    uint64_t node;
 
-    if (!grant || !admits(grant, header) || !request_argument(request, &asked, sizeof asked) || !is_plain(&asked))
-        return false;
-    if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
+    if (!grant || !admits(grant, &request->header) || !request_argument(request, &asked, sizeof asked))
         return false;
     bytes = request->body + sizeof asked;
     if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
         return false;
-    node = makes->next;
-    if (node >= makes->end || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
-        return false;
-    name = granted_note(session, grant, bytes, length);
-    file = name ? made_files_add(&makes->files, node, bytes, length) : NULL;
+    file = makes->next < makes->end ? add_file(session, grant, &request->header, &asked, bytes, makes->next) : NULL;
     if (!file)
-        return false; /* the name stays without a file, and Python answers for it */
-    begin_file(file, header, &asked, grant);
-    give_handle(session, file, asked.flags);
-    if (!keep_new_file(&makes->kept, file)) {
-        made_files_remove(&makes->files, file);
         return false;
-    }
-    name->file = file;
-    file->entry = name;
     makes->made++;
     makes->next++;
     show_in_directory(session, file, 1);
@@ -185,6 +195,50 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
+static PyObject *lend_file(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    unsigned long long parent, node, unique;
+    struct fuse_in_header header = {0};
+    struct fuse_create_in asked = {0};
+    struct made_file *file;
+    struct grant *grant;
+    const char *name;
+    long long gid;
+    int permitted;
+
+    if (!PyArg_ParseTuple(args, "KyK(IIK)(III)(Li)", &parent, &name, &node, &header.uid, &header.gid, &unique,
+                          &asked.mode, &asked.umask, &asked.flags, &gid, &permitted))
+        return NULL;
+    grant = granted_find(&session->makes.grants, parent);
+    if (!grant || !grant->over || strlen(name) > NAME_BYTES_MAX)
+        Py_RETURN_NONE;
+    header.nodeid = parent;
+    header.unique = unique;
+    grant->gid = gid;
+    grant->permitted = permitted;
+    grant->small_files = 0; /* Python's reply lets the writes use the page cache */
+    file = add_file(session, grant, &header, &asked, name, node);
+    if (!file)
+        Py_RETURN_NONE;
+    return Py_BuildValue("KL", (unsigned long long)file->handle, (long long)file->made_ns);
+}
+
+/* Such a grant is over from the start: it only says which requests concern the files. */
+static PyObject *lend_in(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    unsigned long long node;
+    struct grant *grant;
+
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    grant = session->makes.taker ? granted_add(session, node) : NULL;
+    if (grant)
+        grant->over = true;
+    return PyBool_FromLong(grant != NULL);
+}
+
 static PyObject *may_exist(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -196,7 +250,7 @@ static PyObject *may_exist(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
     grant = granted_find(&session->makes.grants, node);
-    if (grant)
+    if (grant && !grant->over)
         granted_note(session, grant, bytes, (size_t)length); /* a full table ends the grant */
     Py_RETURN_NONE;
 }
@@ -303,6 +357,8 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 
 PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
+    {"lend_in", lend_in, METH_VARARGS, NULL},
+    {"lend_file", lend_file, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"make_only_for", make_only_for, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},

@@ -417,6 +417,19 @@ class CompiledPart:
         self.granted[node] = Grant(set(names))
         return True
 
+    def lend_in(self, node: int, /) -> bool:
+        self.attributes.pop(node, None)
+        self.granted[node] = Grant(set(), is_over=True)
+        return True
+
+    def lend_file(self, parent, name, node, creator, asked, inherited, /) -> tuple[int, int] | None:
+        if len(self.made) >= MADE_FILES_MAX or self._made_bytes() >= self.limit_bytes:
+            return None
+        self.number += 1
+        handle, now_ns = self.number - OPENED_NATIVELY | MADE_NATIVELY, time.time_ns()
+        self.made[node] = MadeFile(parent, name, node, handle, *asked, *creator[:2], False, now_ns, 0, b"")
+        return handle, now_ns
+
     def may_exist(self, node: int, name: bytes, /) -> None:
         if node in self.granted:
             self.granted[node].names.add(name)
@@ -425,7 +438,7 @@ class CompiledPart:
         self.granted.pop(node, None)
 
     def describe(self, node: int, attributes: bytes, /) -> None:
-        if node in self.granted:
+        if node in self.granted and not self.granted[node].is_over:
             self.granted[node].attributes = attributes
 
     def give_numbers(self, first: int, count: int, /) -> None:
@@ -516,7 +529,7 @@ class CompiledPart:
         if grant is not None and changes:
             grant.is_over = True
         if self.take is not None and (self.made or grant is not None):
-            self.take(node, changes and grant is not None)
+            self.take(node, grant is not None and grant.is_over)
 
     def give_name(self, parent: int, name: bytes, *, appears: bool = False) -> None:
         """The same, of a name."""
@@ -545,7 +558,11 @@ class Programs:
         if made is not None:
             self._nodes[made.handle] = InodeId(made.node)
             return InodeId(made.node), made.handle
-        inode, number, _ = await self._vfs.create(ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT)
+        inode, number, _ = await self._vfs.create(
+            ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT, may_lend=True
+        )
+        if inode.ino in self._compiled.made:
+            self._nodes[number] = inode.ino
         return inode.ino, number
 
     async def write(self, number: int, data: bytes) -> None:

@@ -6,6 +6,7 @@ import trio
 
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.pending.claimed_names import ClaimedNames
+from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
@@ -41,7 +42,7 @@ async def _claimed(world, *, is_early=False):
     for _ in range(200):
         for program in (one, two):
             await program.make(f"fresh{next(world.numbers)}")
-        if one.mount.queue.files.claimed and two.mount.queue.files.claimed:
+        if one.has_claims and two.has_claims:
             break
     if is_early:
         await _until_lookups_claim(one)
@@ -123,6 +124,20 @@ async def _create_between_lookup_and_create(world):
     await two.make("b", may_close=False)
     with mock.patch.object(one.mount.programs._vfs, "lookup_or_none", mock.AsyncMock(return_value=None)):
         await one.make("b", may_close=False)
+
+
+async def _list_a_lent_file(world):
+    one, two = await _claimed(world)
+    await one.make("b", may_close=False)
+    assert one.mount.pending._native.lent
+    await trio.sleep(0.001)
+    await two.count(by_listing=True)
+
+
+@mistake(SharedNameWorld, _list_a_lent_file)
+def a_recall_leaves_lent_files_in_the_extension(patch):
+    real = NativeCreates.revoke
+    patch.setattr(NativeCreates, "revoke", lambda self, directory: self.lent or real(self, directory))
 
 
 @mistake(SharedNameWorld, _look_at_an_early_claim)

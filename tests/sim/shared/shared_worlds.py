@@ -63,6 +63,10 @@ class SharedNameWorld(NameWorld):
 class SharingProgram(NameProgram):
     world: SharedNameWorld
 
+    @property
+    def has_claims(self) -> bool:
+        return bool(self.mount.queue.files.claimed or self.mount.pending._native.lent)
+
     async def _step(self) -> None:
         for _ in range(3):
             draw, contested = self.chance.random(), f"n{int(trio.current_time() / _NAME_S)}"
@@ -77,7 +81,7 @@ class SharingProgram(NameProgram):
                 await self.see(self.world.untold.popitem()[0] if self.world.untold else contested)
             elif self.world.is_exact:
                 await self.count(by_listing=draw > 0.98)
-        self.world.counts["claimed"] += bool(self.mount.queue.files.claimed)
+        self.world.counts["claimed"] += self.has_claims
 
     async def _answered(self, call, kind) -> None:
         await super()._answered(call, kind)
