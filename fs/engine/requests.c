@@ -200,7 +200,7 @@ bool engine_fill(struct engine *engine, const struct range *range, struct sink *
     return is_taken;
 }
 
-/* For a small read, waking a worker takes longer than sending the request. */
+/* For a small read or file, waking a worker takes longer than sending the request. */
 static void request_now(struct engine *engine)
 {
     struct server *server = workers_can_fetch(engine) ? server_with_work(engine) : NULL;
@@ -228,7 +228,7 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
             request_answer(engine, request);
         else if (!request->pending)
             STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
-        else if (request->bytes <= EXACT_BYTES_MAX)
+        else if (request->bytes <= GET_MANY_CHUNK_BYTES_MAX)
             request_now(engine);
     }
     engine_unlock(engine);
