@@ -67,6 +67,7 @@ nav:
       - Timeouts: reference/timeouts.md
       - POSIX: reference/posix.md
       - Performance: reference/performance.md
+      - Inference and MLPerf: reference/programs.md
       - Scale: reference/scale.md
       - Formats: reference/formats.md
       - Changelog: changelog.md

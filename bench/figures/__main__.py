@@ -1,13 +1,16 @@
 """Measures all that docs/reference/performance.md shows, in at most an hour, and writes it there.
 
-It needs root, MooseFS, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
+It needs root, MooseFS, bindfs, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
 .shoal/figures. The pages and the picture are written from all results there, so a part can be repeated by its name.
 The ceilings of scale.md follow from the page. A row that fails, hangs, or finds no time left is shown as failed,
 and the exit status is then 1.
+
+The parts of docs/reference/programs.md run outside programs, and only if they are named. They need --python.
 """
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import time
@@ -18,15 +21,22 @@ from bench.peers.report import machine
 from harness.programs import ROOT
 
 PAGE = ROOT / "docs/reference/performance.md"
+OUTSIDE_PAGE = ROOT / "docs/reference/programs.md"
 SCALE = ROOT / "docs/reference/scale.md"
 RESULTS = ROOT / ".shoal/figures"
 PARTS = {
     "everyday": "--only programs,calls --systems shoalfs,moosefs,holder,three,kubernetes,squash,local --seconds 0.75",
-    "node": "--only node --systems shoalfs,moosefs,kubernetes,local",
-    "cluster": "--only mounts,shared,ranks,links --systems shoalfs,moosefs",
+    "node": "--only node --systems shoalfs,moosefs,kubernetes,bindfs,local",
+    "cluster": "--only mounts,shared,ranks,links,cache --systems shoalfs,moosefs",
     "options": "--only options --systems shoalfs",
     "million": "--only million --systems shoalfs --timeout 1200",
 }
+OUTSIDE_PARTS = {
+    "tiers": "--only tiers --systems shoalfs,moosefs",
+    "models": "--only models,model_links --systems shoalfs,moosefs",
+    "mlperf": "--only mlperf --systems shoalfs,moosefs",
+}
+ALL_PARTS = PARTS | OUTSIDE_PARTS
 ROW_TIMEOUT_S = 180
 ENDING_S = 20  # to remove the last cluster and to write the pages
 
@@ -35,37 +45,41 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "python -m bench figures",
         description=__doc__,
-        epilog="\n".join(["each part is `peers` with:", *(f"  {part}: {PARTS[part]}" for part in PARTS)]),
+        epilog="\n".join(["each part is `peers` with:", *(f"  {part}: {ALL_PARTS[part]}" for part in ALL_PARTS)]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"default: {', '.join(PARTS)}")
+    parser.add_argument("--python", type=os.path.abspath, metavar="PATH", help="as for `peers`")
     parser.add_argument("--minutes", type=float, default=60, help="for the whole run; default: 60")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each system; default: 3")
     parser.add_argument("--write-only", action="store_true", help="measure nothing; write the results that are kept")
     arguments = parser.parse_args()
-    if unknown := set(arguments.parts) - PARTS.keys():
-        parser.error(f"{min(unknown)}: no such part: choose from {', '.join(PARTS)}")
+    if unknown := set(arguments.parts) - ALL_PARTS.keys():
+        parser.error(f"{min(unknown)}: no such part: choose from {', '.join(ALL_PARTS)}")
+    if OUTSIDE_PARTS.keys() & arguments.parts and not os.path.isfile(arguments.python or ""):
+        parser.error("these parts run outside programs: install bench/peers/outside.txt, and use --python")
     if not (1 <= arguments.minutes < 1e6 and 1 <= arguments.rounds < 1e6):
         parser.error("--minutes and --rounds must be from 1 to a million")
-    if missing := tables.missing_from(PAGE.read_text()):
+    if missing := tables.missing_from(PAGE.read_text() + OUTSIDE_PAGE.read_text()):
         sys.exit(f"{PAGE}: no place for the figures `{missing[0]}`: add {tables.marked(missing[0], '')!r}")
     return arguments
 
 
-def measure(part: str, rounds: int, left_s: float) -> bool:
+def measure(part: str, rounds: int, left_s: float, python: str | None) -> bool:
     """Returns whether all its rows have a result."""
     began_s, path = time.monotonic(), RESULTS / f"{part}.json"
     more = f"--rounds {rounds} --timeout {ROW_TIMEOUT_S} --stop-after {left_s:.0f}"
-    command = [sys.executable, "-m", "bench", "peers", *more.split(), *PARTS[part].split(), "--json", path]
+    command = [sys.executable, "-m", "bench", "peers", *more.split(), *ALL_PARTS[part].split(), "--json", path]
+    command += ["--python", python] if python else []
     path.unlink(missing_ok=True)
     code = subprocess.run(command, cwd=ROOT).returncode
     print(f"{part}: {time.monotonic() - began_s:.0f} s{', with failures' * bool(code)}", flush=True)
     return not code
 
 
-def kept_runs() -> list[dict]:
+def kept_runs(parts: dict[str, str]) -> list[dict]:
     """Those of this release on this machine."""
-    runs = [json.loads(path.read_text()) for part in PARTS if (path := RESULTS / f"{part}.json").exists()]
+    runs = [json.loads(path.read_text()) for part in parts if (path := RESULTS / f"{part}.json").exists()]
     return [run for run in runs if run["machine"] == machine()]
 
 
@@ -74,8 +88,10 @@ def main() -> int:
     end_s = time.monotonic() + 60 * arguments.minutes - ENDING_S
     RESULTS.mkdir(parents=True, exist_ok=True)
     parts = [] if arguments.write_only else arguments.parts or PARTS
-    failed = [part for part in parts if not measure(part, arguments.rounds, end_s - time.monotonic())]
-    if runs := kept_runs():
+    failed = [part for part in parts if not measure(part, arguments.rounds, end_s - time.monotonic(), arguments.python)]
+    if outside_runs := kept_runs(OUTSIDE_PARTS):
+        OUTSIDE_PAGE.write_text(tables.updated(OUTSIDE_PAGE.read_text(), outside_runs))
+    if runs := kept_runs(PARTS):
         PAGE.write_text(tables.updated(PAGE.read_text(), runs))
         subprocess.run([sys.executable, ROOT / "docs/pictures.py"], check=True)
         for cause, slower in tables.slowdowns(tables.lines_of(runs)).items():
@@ -83,9 +99,9 @@ def main() -> int:
                 f"with {cause}:", "; ".join(f"{title}: {times:.1f} times" for times, title in slower) or "no slowdown"
             )
     SCALE.write_text(ceilings.updated(SCALE.read_text(), PAGE.read_text()))
-    if failed or not runs:
+    if is_incomplete := bool(failed or not runs + outside_runs):
         print(f"incomplete: repeat with `python -m bench figures {' '.join(failed)}`", file=sys.stderr)
-    return int(bool(failed or not runs))
+    return int(is_incomplete)
 
 
 if __name__ == "__main__":

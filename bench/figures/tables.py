@@ -15,6 +15,7 @@ SYSTEMS = {
     "holder": "Holder",
     "three": "Three nodes",
     "squash": "Squash",
+    "bindfs": "Pass-through",
     "local": "Local disk",
 }
 CAUSES = {
@@ -191,6 +192,11 @@ TABLES: dict[str, tuple[Callable[[list[Line]], Table], str | None]] = {
     "ranks": (_speeds, "ranks"),
     "million": (_million, "million"),
     "links": (_links, "links"),
+    "cache": (_speeds, "cache"),
+    "tiers": (_speeds, "tiers"),
+    "models": (_speeds, "models"),
+    "model_links": (_links, "model_links"),
+    "mlperf": (_speeds, "mlperf"),
     "options": (_options, "options"),
     "slowdowns": (_slowdowns, None),
 }

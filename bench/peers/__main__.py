@@ -29,7 +29,17 @@ from bench.peers import programs, report
 from bench.peers.hosts import Failed
 from bench.peers.measuring import USER, Hung, measure
 from bench.peers.rows import TABLES, Row, Rows, rows
-from bench.peers.systems import CONFIGURATIONS, Configuration, Local, MooseFS, Roles, Shoalfs, System, running
+from bench.peers.systems import (
+    CONFIGURATIONS,
+    Configuration,
+    Local,
+    MooseFS,
+    PassThrough,
+    Roles,
+    Shoalfs,
+    System,
+    running,
+)
 
 PROGRAM = "python -m bench peers"
 CHANGES = ("servers", "copies", "mounts", "mbit", "delay_ms")
@@ -54,9 +64,10 @@ def parse() -> argparse.Namespace:
         type=names,
         default="shoalfs,moosefs,local",
         metavar="NAME,...",
-        help=f"default: %(default)s; shoalfs in its configurations: {', '.join(CONFIGURATIONS)}",
+        help=f"default: %(default)s; also bindfs, and shoalfs in its configurations: {', '.join(CONFIGURATIONS)}",
     )
     add("--shoal", action="append", default=[], metavar="NAME=PATH", help="a further column: VENV/bin/shoal")
+    add("--python", type=os.path.abspath, metavar="PATH", help="VENV/bin/python, with bench/peers/outside.txt")
     add("--scale", type=float, default=1.0, help="times the files, and the size of large ones")
     add("--seconds", type=float, default=1.0, help="for a row without a fixed amount of work; default: 1")
     add("--rounds", type=int, default=1, help="turns of each system; default: 1")
@@ -83,11 +94,13 @@ def parse() -> argparse.Namespace:
 def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
     shoal = Path(sys.executable).with_name("shoal")
     known = {name: partial(Shoalfs, shoal, one, arguments.options) for name, one in CONFIGURATIONS.items()}
-    known |= {"moosefs": MooseFS, "local": Local}
+    known |= {"moosefs": MooseFS, "bindfs": PassThrough, "local": Local}
     if unknown := set(arguments.systems) - known.keys():
         raise Failed(f"--systems: {min(unknown)}: choose from {', '.join(known)}")
     if "moosefs" in arguments.systems and not all(map(shutil.which, MooseFS.TOOLS)):
         raise Failed(f"MooseFS is missing: apt install {MooseFS.PACKAGES}, or use --systems shoalfs,local")
+    if "bindfs" in arguments.systems and not shutil.which("bindfs"):
+        raise Failed("bindfs is missing: apt install bindfs, or leave it out of --systems")
     systems = {name: known[name] for name in arguments.systems}
     for name, _, path in (one.partition("=") for one in arguments.shoal):
         if name in known | systems or not os.path.isfile(path):
@@ -107,6 +120,8 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
     for key, row in reversed(known.items()):
         if key in wanted:
             wanted.update(row.needs)
+            if row.is_outside and not os.path.isfile(arguments.python or ""):
+                raise Failed(f"{key}: it runs an outside program: install bench/peers/outside.txt, and use --python")
             if row.setup.width > row.setup.servers or row.mounts > row.setup.mounts:
                 raise Failed(f"{key}: too few servers for the copies, or too few mounts: raise --servers or --mounts")
     return {key: row for key, row in known.items() if key in wanted}
@@ -114,8 +129,10 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
 
 def can_run(name: str, row: Row) -> bool:
     if name == "moosefs":
-        return not row.setup.is_coded and row.table not in ("options", "million")
-    return name != "local" or row.table in ("programs", "node")
+        return not row.setup.is_coded and row.table not in ("options", "million", "eviction")
+    if name == "bindfs":
+        return row.table == "node"
+    return name != "local" or row.table in ("programs", "node", "models", "mlperf")
 
 
 class Run:
@@ -215,6 +232,7 @@ def main() -> int:
         raise Failed("network namespaces and a cold page cache need root: use sudo")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.umask(0o022)
+    System.outside_python = arguments.python
     with TemporaryDirectory(prefix="peers-", dir=arguments.directory.resolve()) as directory:
         os.chmod(directory, 0o711)  # the programs' user reads its inputs there
         run = Run(arguments, Path(directory))

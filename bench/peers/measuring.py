@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from bench.peers import rank
@@ -17,6 +18,17 @@ from bench.peers.rows import Row
 from bench.peers.systems import System, make_directory
 
 USER = 60_076  # an ordinary one
+# For outside programs. Their usage reports are off, and stdout is for the answers of a rank.
+OUTSIDE = (
+    f"PYTHONPATH={Path(__file__).parents[2] / 'src'}",
+    "DO_NOT_TRACK=1",
+    "HF_HUB_DISABLE_TELEMETRY=1",
+    "LMCACHE_TRACK_USAGE=false",
+    "LMCACHE_LOG_LEVEL=ERROR",
+    "VLLM_NO_USAGE_STATS=1",
+    "VLLM_CONFIGURE_LOGGING=0",
+    "USER=bench",
+)
 Process = subprocess.Popen[bytes]
 
 
@@ -60,7 +72,7 @@ def _measure(system: System, key: str, row: Row, seconds: float, directory: str)
     with _started(system, row, clients, seconds, directory) as ranks:
         _hear(ranks)
         # In the other tables links or the leader are the limit, whatever the servers have in memory.
-        if row.is_cold and row.table == "node":
+        if row.is_cold and row.table in ("node", "models", "mlperf"):
             drop_kernel_caches()
         before = read_clocks(system.hosts)
         _say(ranks, "go")
@@ -68,7 +80,7 @@ def _measure(system: System, key: str, row: Row, seconds: float, directory: str)
         after = read_clocks(system.hosts)
         _say(ranks, amounts)
         _hear(ranks)
-    return Result(sum(amounts), max(ends) - min(starts), _us(before, after, sum(amounts)))
+    return Result(sum(amounts), max(ends) - min(starts), _us(before, after, 1 if row.is_reported else sum(amounts)))
 
 
 def _warm_up(path: Path) -> None:
@@ -93,12 +105,16 @@ def _started(system: System, row: Row, clients: list[Host], seconds: float, dire
     other = system.point_on(system.clients_for(row.setup)[-1]) / directory
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with ExitStack() as stack:
+        python = [system.python]
+        if row.is_outside:
+            os.chown(home := stack.enter_context(TemporaryDirectory()), USER, USER)
+            python = [*OUTSIDE, f"HOME={home}", system.outside_python]
         ranks, ring = [], [os.pipe() for _ in range(row.ranks)]  # for their barriers
         for number in range(row.ranks):
             host = clients[number % len(clients)]
             ends = ring[number - 1][0], ring[number][1]
             variables = [f"OTHER={other}", f"RING={ends[0]} {ends[1]}"]
-            command = [*host.prefix, *variables, system.python, "-P", rank.__file__, str(USER)]
+            command = [*host.prefix, *variables, *python, "-P", rank.__file__, str(USER)]
             process = subprocess.Popen(command, cwd=system.point_on(host) / directory, pass_fds=ends, **pipes)
             ranks.append(stack.enter_context(process))
             for end in ends:

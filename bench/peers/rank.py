@@ -5,15 +5,17 @@ The python of another release may run it, so the programs use nothing of shoalfs
 
 import os
 import sys
+from collections import ChainMap
 from pathlib import Path
 
 from shoalfs.cli.bench import rank, workloads
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[2]))
-    from bench.peers import calls, programs, together
+    from bench.peers import caches, calls, mlperf, models, programs, together
 
     os.setgroups([])
     os.setgid(int(sys.argv[1]))
     os.setuid(int(sys.argv[1]))
-    rank.serve((vars(workloads) | vars(programs) | vars(together) | {"repeat": calls.repeat}).__getitem__)
+    modules = (workloads, programs, together, caches, mlperf, models)
+    rank.serve(ChainMap({"repeat": calls.repeat}, *map(vars, reversed(modules))).__getitem__)

@@ -19,10 +19,14 @@ Failures = dict[tuple[str, str], str]
 
 
 def value_of(row: Row, result: Result) -> float:
+    if row.is_reported:
+        return result.amount
     return result.amount / result.seconds if row.unit else result.seconds
 
 
 def unit_of(row: Row) -> str:
+    if row.is_reported:
+        return row.unit
     return f"{row.unit}/s" if row.unit else "s"
 
 
@@ -31,7 +35,7 @@ def number(value: float) -> str:
 
 
 def times_as_fast(unit: str, ours: float, theirs: float) -> float:
-    return ours / theirs if unit.endswith("/s") else theirs / ours
+    return theirs / ours if unit == "s" else ours / theirs
 
 
 def progress(row: Row, result: Result) -> str:

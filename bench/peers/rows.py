@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import calls, programs, together
+from bench.peers import caches, calls, file_tiers, mlperf, models, programs, together
 from bench.peers.systems import Setup
 
 from shoalfs.cli.bench import workloads as w
@@ -19,9 +19,16 @@ TABLES = {
     "shared": "four mounts in one directory and one file; the same cluster",
     "ranks": "the ranks of a job on four mounts; the same cluster",
     "links": f"one mount, and a crowd of twelve; the same cluster with links of {LINK_MBIT} Mbit/s",
+    "cache": "four mounts share a cache of key-value blocks; two servers, one copy",
     "options": "one mount with each option that could make it slower; one server",
     "million": "an epoch of a million files, on shoalfs only; one mount and one server",
+    "tiers": "the file tiers of inference servers on two mounts; the cluster of `cache`",
+    "eviction": "the same overflow a small cache directory, on shoalfs only",
+    "models": "loaders of models; one mount and one server",
+    "model_links": "the same on the cluster of `links`",
+    "mlperf": "DLIO, the program of MLPerf Storage; one mount and one server",
 }
+CACHE = Setup(servers=2, mounts=4, command="scratch set {path} --evict-above 64GiB")
 DEFAULTS = "the defaults"
 OPTIONS = {
     "nothing": (DEFAULTS, Setup()),
@@ -41,7 +48,8 @@ class Row(NamedTuple):
     """``unit``: what the program counts; empty: the row is in seconds. ``ranks``: its processes, which go to the first
     ``mounts`` mounts in turn. ``needs``: rows that make what it uses. ``limit``: the row ends after so many times
     --seconds; 0: when its work is done. ``is_cold``: no mount may have cached its files. ``variant``: how it differs
-    from the rows with the same title. ``is_input``: it runs in the first round only, and later ones use its files."""
+    from the rows with the same title. ``is_input``: it runs in the first round only, and later ones use its files.
+    ``is_outside``: it needs the packages of outside.txt. ``is_reported``: the program yields the figure itself."""
 
     title: str
     unit: str
@@ -53,6 +61,8 @@ class Row(NamedTuple):
     mounts: int = 1
     is_cold: bool = False
     is_input: bool = False
+    is_outside: bool = False
+    is_reported: bool = False
     variant: str = ""
     setup: Setup = Setup()
     table: str = ""
@@ -60,7 +70,8 @@ class Row(NamedTuple):
     @property
     def links_rate(self) -> float | None:
         """The MiB/s at which the links of all servers would be full."""
-        return self.setup.links_mib(writing=self.program is w.write_large) if self.unit == "MiB" else None
+        is_writing = self.program in (w.write_large, models.save_model)
+        return self.setup.links_mib(writing=is_writing) if self.unit == "MiB" else None
 
 
 Rows = dict[str, Row]
@@ -88,6 +99,15 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
     found |= table("shared", CLUSTER, _shared(scaled), "shared_")
     found |= table("ranks", CLUSTER, _ranks(scaled), "ranks_")
     found |= table("links", CLUSTER._replace(mbit=LINK_MBIT), _links(scaled, CLUSTER._replace(**changes)), "links_")
+    found |= table(
+        "cache", CACHE, _blocks("plain", 256, scaled(150), 4) | _blocks("plain", 4096, scaled(16), 4), "cache_"
+    )
+    found |= table("tiers", CACHE._replace(mounts=2), _tiers(scaled), "tiers_")
+    small = f"scratch set {{path}} --evict-above {caches.EVICTED_ABOVE_MIB}MiB"
+    found |= table("eviction", CACHE._replace(mounts=2, command=small), _eviction(), "eviction_")
+    found |= table("models", Setup(), _models(scaled(64)), "models_")
+    found |= table("model_links", CLUSTER._replace(mounts=1, mbit=LINK_MBIT), _models(scaled(64)), "model_links_")
+    found |= table("mlperf", Setup(), _mlperf(scaled), "mlperf_")
     for key, (title, setup) in OPTIONS.items():
         found |= table("options", setup, _under_option(scaled), f"with_{key}_", title)
     write, epoch = _data_set(4, scaled(1_000_000), "write")
@@ -200,6 +220,60 @@ def _links(scaled: Callable[[int], int], setup: Setup) -> Rows:
             f"{all_of} load another's part", "MiB", w.read_large, shards | {"shift": 1}, needs=("save",), **crowd
         ),
     }
+
+
+def _blocks(tier: str, kib: int, count: int, mounts: int) -> Rows:
+    is_outside, arguments = tier in file_tiers.SERVERS, {"tier": tier, "kib": kib, "count": count}
+    key, who = (f"{tier.lower()}_", f"{tier}: ") if is_outside else ("", "")
+    store = Row(
+        f"{who}store blocks of {kib:,} KiB",
+        "blocks",
+        caches.store_blocks,
+        arguments,
+        mounts,
+        mounts=mounts,
+        is_outside=is_outside,
+    )
+    load = store._replace(title=f"{who}load another mount's, {kib:,} KiB", program=caches.load_blocks)
+    return {f"{key}store_{kib}": store, f"{key}load_{kib}": load._replace(needs=(f"{key}store_{kib}",))}
+
+
+def _tiers(scaled: Callable[[int], int]) -> Rows:
+    return {key: row for tier in file_tiers.SERVERS for key, row in _blocks(tier, 4096, scaled(40), 2).items()}
+
+
+def _eviction() -> Rows:
+    return {
+        tier.lower(): Row(tier, "blocks", caches.overflow_cache, {"tier": tier}, 2, mounts=2, is_outside=True)
+        for tier in file_tiers.SERVERS
+    }
+
+
+def _models(tensors: int) -> Rows:
+    found = {"save": Row("save a model", "MiB", models.save_model, {"tensors": tensors}, is_input=True)}
+    for name, (title, _) in models.LOADERS.items():
+        row = Row(title, "MiB", models.load_model, {"loader": name, "tensors": tensors}, needs=("save",))
+        found[name] = row._replace(is_cold=True, is_outside=name != "direct")
+    return found
+
+
+def _mlperf(scaled: Callable[[int], int]) -> Rows:
+    found = {}
+    for name, files, size in (("small", 48 + scaled(2_352), "323 KB"), ("large", 28 + scaled(56), "18 MB")):
+        title, arguments = f"{files:,} files of {size}", {"name": name, "files": files}
+        found[f"write_{name}"] = Row(f"generate {title}", "files", mlperf.dlio_generate, arguments, is_input=True)
+        found[name] = Row(
+            f"accelerator utilisation, {title}",
+            "%",
+            mlperf.dlio_train,
+            arguments,
+            needs=(f"write_{name}",),
+            is_cold=True,
+        )
+    found["checkpoint"] = Row(
+        "save a checkpoint of 499 MB", "MiB/s", mlperf.dlio_checkpoint, {}, needs=("write_small",)
+    )
+    return {key: row._replace(is_outside=True, is_reported=not row.is_input) for key, row in found.items()}
 
 
 def _under_option(scaled: Callable[[int], int]) -> Rows:

@@ -85,6 +85,7 @@ class System:
     """A filesystem on its hosts. Servers end with their hosts."""
 
     python = sys.executable
+    outside_python = ""  # has the packages of outside.txt
 
     def __init__(self, roles: Roles) -> None:
         self.clients, self.servers, self.metadata, self.setup, self.distant = roles
@@ -147,6 +148,16 @@ class Local(System):
 
     def point_on(self, host: Host) -> Path:
         return self.point
+
+
+class PassThrough(System):
+    """bindfs shows such a directory through FUSE, and does nothing else: no network, encryption or checksums."""
+
+    def mount_on(self, host: Host) -> None:
+        host.run("bindfs", "--multithreaded", self.servers[0].disk, host.disk)
+
+    def unmount_on(self, host: Host) -> None:
+        run("umount", host.disk)
 
 
 class Shoalfs(System):

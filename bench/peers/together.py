@@ -10,7 +10,7 @@ from shoalfs.cli.bench import workloads as w
 LINE_BYTES = 100
 
 
-def _barrier(me):
+def barrier(me):
     """A token goes twice round the ring of pipes that measuring.py has made."""
     before, after = map(int, os.environ["RING"].split())
     for _ in range(2):
@@ -42,13 +42,13 @@ def small_checkpoints(me, count):
         os.makedirs(directory := f"steps/{step}", exist_ok=True)
         index = w.Sample(f"{directory}/index", step, 5_000)
         _write_synced(w.Sample(f"{directory}/shard-{me.number}", me.number, 200_000))
-        _barrier(me)
+        barrier(me)
         if me.number == 0:
             _write_synced(index._replace(path=f"{index.path}.new"))
             os.rename(f"{index.path}.new", index.path)
             if step >= 2:
                 shutil.rmtree(f"steps/{step - 2}")
-        _barrier(me)
+        barrier(me)
         index.verify()
         assert len(os.listdir(directory)) == me.total + 1
     yield count
