@@ -6,6 +6,7 @@ import fcntl
 import mmap
 import os
 import random
+import shutil
 import signal
 import struct
 import subprocess
@@ -191,6 +192,35 @@ def test_files_that_only_the_extension_knows_survive(held: Held, mnt: Path, open
         (2, 0o100600)
     }
     assert is_locked(mnt / "locked", fcntl.flock)
+
+
+@pytest.mark.release
+@pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
+def test_a_call_on_a_buffered_file_is_applied_once_whichever_reply_is_missing(held: Held, mnt: Path):
+    def save(name: str) -> None:
+        for flags, part in ((os.O_CREAT | os.O_EXCL, b"one"), (0, b"two")):
+            fd = os.open(top / "stage" / name, os.O_WRONLY | os.O_APPEND | flags)
+            os.write(fd, part)
+            os.close(fd)
+        os.rename(top / "stage" / name, top / name)
+
+    for reply in range(1, 21):
+        ((top := held.point / str(reply)) / "stage").mkdir(parents=True)
+        for number in range(5):  # until the extension has both directories, and inode numbers
+            save(str(number))
+            time.sleep(0.02)
+        killer = f"strace -o /dev/null -e inject=writev:error=EIO:signal=KILL:when={reply} -p {held.status.server}"
+        with subprocess.Popen(killer.split(), stderr=subprocess.PIPE) as tracer:
+            assert b"attached" in tracer.stderr.readline()
+            try:
+                for number in range(5, 8):
+                    save(str(number))
+            finally:
+                tracer.kill()
+        held.wait_serving(takeovers=reply)
+        assert [(mnt / top.name / str(number)).read_bytes() for number in range(8)] == [b"onetwo"] * 8
+        assert os.listdir(mnt / top.name / "stage") == []
+    wait_until(lambda: opens_of(held) == 0, "handles that the kernel never got are released")
 
 
 @pytest.mark.parametrize("data", [b"", b"data"])

@@ -45,7 +45,7 @@ ONLY_IN_ALL = {
 }
 RELEASE = Step("release", ("tests/package/release", sys.executable), needs_fuse=True)
 """Not part of `all`. Nor are the tests that are marked `release`."""
-WITH_RELEASE = ("system", "sim")
+WITH_RELEASE = ("mount", "system", "sim")
 """The tiers that have such tests."""
 
 
