@@ -432,13 +432,9 @@ class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Metering, 
         """Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be
         more; -1: unknown, because libfuse receives the requests."""
 
-    def idle(self, events: int, wake: int, timeout_s: float, /) -> None:
-        """Call instead of letting the event loop sleep on its epoll descriptor: answers requests until the loop has
-        work or the timeout ends. A request that needs Python makes the eventfd wake readable until serve() is
-        called."""
-
     def linger(self, events: int, timeout_s: float, /) -> bool:
-        """As idle(), but inside a task. True: a request waits for pyfuse3. False: the event loop has work."""
+        """Call instead of letting the event loop sleep on its epoll descriptor: answers requests meanwhile. True: one
+        waits for pyfuse3. False: the event loop has work, or the timeout has ended."""
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None:
         """Set how long the kernel may cache the extension's replies, within the leases. 0: not at all."""

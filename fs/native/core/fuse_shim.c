@@ -269,20 +269,6 @@ static PyObject *serve(PyObject *module, PyObject *args)
     return PyLong_FromLong(serve_some(session, limit));
 }
 
-static PyObject *idle(PyObject *module, PyObject *args)
-{
-    struct session *session = session_of(module);
-    int events, wake;
-    double timeout_s;
-
-    if (!PyArg_ParseTuple(args, "iid", &events, &wake, &timeout_s))
-        return NULL;
-    Py_BEGIN_ALLOW_THREADS
-    serve_idle(session, events, wake, timeout_s);
-    Py_END_ALLOW_THREADS
-    Py_RETURN_NONE;
-}
-
 static PyObject *linger(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -353,7 +339,6 @@ static PyMethodDef methods[] = {
     {"resume", resume, METH_VARARGS, NULL},
     {"granted", granted, METH_NOARGS, NULL},
     {"serve", serve, METH_VARARGS, NULL},
-    {"idle", idle, METH_VARARGS, NULL},
     {"linger", linger, METH_VARARGS, NULL},
     {0},
 };

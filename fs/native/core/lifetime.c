@@ -19,7 +19,6 @@ void session_init(struct session *session)
 {
     session->device.fd = -1;
     session->device.forbidden = &session->records.lock;
-    session->serving.wake = -1;
     mutex_init(&session->device.trace.lock);
     mutex_init(&session->dirents.lock);
     caps_init(&session->device.load);

@@ -1,7 +1,6 @@
 #include "core/serve.h"
 
 #include <poll.h>
-#include <sys/eventfd.h>
 
 #include "cache/misses.h"
 #include "cache/reader_links.h"
@@ -32,7 +31,7 @@ void serve_end(struct session *session)
     refuse_request(&session->device, serving->memory, serving->waiting, EIO);
     free(serving->memory);
     free(serving->spare);
-    *serving = (struct serving){.wake = -1};
+    *serving = (struct serving){0};
 }
 
 static bool defer(struct session *session, struct request *request)
@@ -107,12 +106,6 @@ enum serve_outcome serve_some(struct session *session, int limit)
 
     if (!serving->memory)
         return SERVE_UNABLE;
-    if (serving->wake >= 0) {
-        eventfd_t count;
-
-        eventfd_read(serving->wake, &count);
-        serving->wake = -1;
-    }
     links_receive(&session->misses);
     outcome = serve_batch(session, limit);
     links_flush(&session->misses);
@@ -154,14 +147,6 @@ void serve_take_back(struct session *session, void **memory)
         *memory = NULL;
     }
     serving->given_to = NULL;
-}
-
-static void wake_trio(struct session *session, int wake)
-{
-    struct serving *serving = &session->serving;
-
-    if (serving->wake < 0 && !eventfd_write(wake, 1))
-        serving->wake = wake;
 }
 
 enum waker {
@@ -228,18 +213,4 @@ const struct fuse_in_header *serve_next(struct session *session, uint64_t answer
     serving->is_in_step = false;
     *size = serving->waiting - sizeof *header;
     return serving->waiting >= sizeof *header ? header : NULL;
-}
-
-void serve_idle(struct session *session, int events, int wake, double timeout_s)
-{
-    struct serving *serving = &session->serving;
-    enum serve_outcome outcome;
-
-    if (!serving->memory || serving->wake >= 0)
-        return; /* a worker was already woken and has not arrived yet, or all workers are busy */
-    outcome = serve_some(session, BATCH);
-    if (timeout_s <= 0 && outcome == SERVE_EMPTY)
-        return;
-    if (timeout_s <= 0 || outcome == SERVE_WAITING || serve_until(session, events, timeout_s) != FROM_EVENTS)
-        wake_trio(session, wake);
 }

@@ -3,7 +3,7 @@
  * one that it cannot answer waits here until pyfuse3 receives it. So a busy mount answers many requests without running
  * Python.
  *
- * While trio sleeps, serve_idle() waits for requests and for trio's events together.
+ * While trio has nothing to do, serve_linger() waits for requests and for trio's events together.
  */
 #pragma once
 
@@ -41,14 +41,10 @@ static inline bool serve_is_able(const struct serving *serving)
 }
 
 /*
- * Sleep instead of trio, at most ``timeout_s``, and answer requests meanwhile. Returns when ``events`` (trio's epoll)
- * is readable, or after making ``wake`` readable, an eventfd that trio waits for too; serve_some() reads it. The caller
- * does not hold the interpreter's lock.
+ * Sleep instead of trio, at most ``timeout_s``, and answer requests meanwhile. True: a request waits for
+ * serve_receive(). False: ``events`` (trio's epoll) is readable, or the time has passed. The caller does not hold the
+ * interpreter's lock.
  */
-void serve_idle(struct session *session, int events, int wake, double timeout_s);
-
-/* The same for the task that receives, while trio has nothing else to do: it wakes no other thread. True: a request
- * waits for serve_receive(). False: ``events`` is readable, or the time has passed. */
 bool serve_linger(struct session *session, int events, double timeout_s);
 
 /* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created

@@ -105,5 +105,4 @@ struct serving {
     void *given; /* has the request that pyfuse3 received last, until that is processed */
     void **given_to; /* where pyfuse3 stores that pointer; NULL: it has no buffer of ours */
     void *spare; /* NULL while pyfuse3 has a buffer */
-    int wake; /* an eventfd that was written to and not read yet; -1: none */
 };

@@ -183,24 +183,14 @@ def check_trace(shim, session: Session) -> None:
 def check_idling(shim, session: Session) -> None:
     """In the place of an event loop that sleeps."""
     buf = Buf(0, 0, None, -1, 0)
-    wake, other = os.eventfd(0, os.EFD_NONBLOCK), os.eventfd(0, os.EFD_NONBLOCK)
+    other = os.eventfd(0, os.EFD_NONBLOCK)
     events = select.epoll()
-    events.register(wake, select.EPOLLIN)
     events.register(other, select.EPOLLIN)
-
-    def woken() -> list[int]:
-        return [fd for fd, _ in events.poll(0)]
 
     shim.offer(7, True)
     began = time.monotonic()
-    shim.idle(events.fileno(), wake, 0.05)
+    assert not shim.linger(events.fileno(), 0.05)
     assert time.monotonic() - began >= 0.05
-    assert woken() == [wake], "the loop's time has passed"
-    shim.idle(events.fileno(), wake, 60.0)  # returns: who was woken has not come yet
-    assert shim.serve(64) == 0
-    assert woken() == []
-    shim.idle(events.fileno(), wake, 0.0)
-    assert woken() == []
 
     def soon(*steps) -> threading.Thread:
         def run() -> None:
@@ -217,37 +207,28 @@ def check_idling(shim, session: Session) -> None:
         lambda: session.send(OPEN, 32, open_body()),
         lambda: os.eventfd_write(other, 1),
     )
-    shim.idle(events.fileno(), wake, 60.0)
+    assert not shim.linger(events.fileno(), 60.0)
     thread.join()
     assert [session.answer()[:2] for _ in range(2)] == [(30, 0), (32, 0)], "answered while the loop slept"
-    assert woken() == [other]
     os.eventfd_read(other)
     thread = soon(lambda: session.send(OPEN, 34, open_body()), lambda: session.send(READ, 36, bytes(40)))
-    shim.idle(events.fileno(), wake, 60.0)
+    assert shim.linger(events.fileno(), 60.0)
     thread.join()
     assert session.answer()[0] == 34
-    assert woken() == [wake]
     assert shim.serve(64) == 1
-    assert woken() == []
-    shim.idle(events.fileno(), wake, 60.0)  # returns: one waits to be received
-    assert woken() == [wake], "the worker that has seen it may have stopped reading"
+    assert shim.linger(events.fileno(), 60.0)  # returns: one waits to be received
     assert shim.serve(64) == 1
     assert session.receive(buf) == HEADER.size + 40
     for n in range(70):
         session.send(OPEN, 100 + 2 * n, open_body())
-    shim.idle(events.fileno(), wake, 0.0)
-    assert woken() == [wake], "there may be more, and the loop has something else to do"
+    assert shim.serve(64) == 2, "there may be more"
     assert shim.serve(64) == 0
     assert [session.answer()[0] for _ in range(70)] == [100 + 2 * n for n in range(70)]
     assert take_opens(shim, 7) == 73
     _check_lingering(shim, session, buf, events.fileno(), other)
-    assert woken() == []
     session.kernel.close()
-    shim.idle(events.fileno(), wake, 60.0)
-    assert woken() == [wake], "the session ends"
+    assert shim.linger(events.fileno(), 60.0)
     assert shim.serve(64) == 1
-    shim.idle(events.fileno(), wake, 60.0)
-    assert woken() == [wake], "again, because the worker that has seen the end may have stopped reading"
     assert session.receive(buf) <= 0
     ctypes.CDLL(None).free(ctypes.c_void_p(buf.mem))
 
