@@ -91,10 +91,15 @@ class Lock:
         else:
             await park(self.waiting)
 
+    def acquire_nowait(self) -> None:
+        assert self.free
+        self.free -= 1
+
     def release(self) -> None:
         if self.waiting:
             wake(self.waiting, 1)
         else:
+            assert self.free < self.places
             self.free += 1
 
     __aenter__ = acquire

@@ -7,6 +7,7 @@ implement them over a dictionary and over the real state machine. Both interface
 
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -35,7 +36,7 @@ class Stored(NamedTuple):
     @property
     def is_durable(self) -> bool:
         """Whether it is on their disks. Only then may it be committed."""
-        return all(receipt.durable for receipt in self.receipts)
+        return all(map(attrgetter("durable"), self.receipts))
 
     @property
     def holders(self) -> tuple[TargetId, ...]:

@@ -225,14 +225,14 @@ class ChunkWriter:
                     if pieces is None:
                         if self._was_full or not self._current().knows(inode.pool):
                             await self._group(inode.pool, inode.ino, index)  # a full pool is not worth the hashing
-                        pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
+                        pieces = await prepare(payload, self._placement.pool(inode.pool), natively=self._natively)
                     size_bytes = sum(map(len, pieces.at(0)[0]))
                     begun, members, owed = await self._begin(inode, index, size_bytes, begun)
                 except TargetDown as error:  # all chunkservers may just be starting
                     errors = [error]
                 else:
                     with owed:
-                        chunk, need = begun.chunk, self._current().pool(inode.pool).min_ack
+                        chunk, need = begun.chunk, self._placement.pool(inode.pool).min_ack
                         lacking = need - len(begun.receipts)
                         copies = Copies(
                             chunk, inode.ino, offset_bytes, pieces, durable, lacking, owed, self._is_promised
@@ -263,7 +263,7 @@ class ChunkWriter:
                 return begun, rest, Owed(self._loads[inode.pool], [target for _, target in rest], size_bytes)
         sequence, session = await self._metadata.chunk_sequence(), self._metadata.session
         group, owed = await self._admit(inode.pool, inode.ino, index, size_bytes)
-        return PartialChunk(chunk_id(group.id, sequence), session, (), ()), self._current().targets(group), owed
+        return PartialChunk(chunk_id(group.id, sequence), session, (), ()), self._placement.targets(group), owed
 
     async def store_round(self, writes: Sequence[tuple[Write, Ended]]) -> None:
         """As :meth:`store` without a sync, for large chunks of one pool. They are hashed together, and those for the
@@ -341,7 +341,10 @@ class ChunkWriter:
         servers: each part has one group, and one request and one sync on each of its targets. What a batch has not
         stored is stored by itself, with the usual retries."""
         if len(writes) == 1:
-            return await settle_all([partial(self.store, *writes[0][:3], durable=True)])
+            try:
+                return [await self.store(*writes[0][:3], durable=True)]
+            except ShoalError as error:
+                return [error]
         results: dict[int, Stored | ShoalError] = {}
         begun: dict[int, PartialChunk] = {}
 
@@ -541,7 +544,7 @@ class ChunkWriter:
     ) -> tuple[PlacementGroup, list[Target], bool, bool]:
         """The group whose turn it is; or the least busy of the next ones, if it has a slow member. Returns it with its
         targets, whether they have room, and whether it is another. Raises as :meth:`_group`."""
-        group, placement, load = await self._group(pool, ino, index), self._current(), self._loads[pool]
+        group, placement, load = await self._group(pool, ino, index), self._placement, self._loads[pool]
         targets, is_rerouted = [target for _, target in placement.targets(group)], False
         if targets[0].media == OBJECT_STORE or len(placement.takers[pool]) <= len(group.targets):  # there is no choice
             return group, targets, all(map(load.is_in_time, targets)), False

@@ -38,7 +38,7 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
 from shoalfs.transport.native import loading
 from shoalfs.transport.rpc.path_state import PathState
-from shoalfs.transport.waiting import sleep
+from shoalfs.transport.waiting import Signal, sleep
 
 log = logging.getLogger("shoal.fs.read_engine")
 
@@ -59,7 +59,7 @@ Span: TypeAlias = tuple[Piece, int, int]
 
 @dataclass(slots=True)
 class _Waiter:
-    done: trio.Event = field(default_factory=trio.Event)
+    done: Signal = field(default_factory=Signal)
     result: Result | None = None
 
 
@@ -88,7 +88,7 @@ class ReadEngine:
         self._locating: set[int] = set()  # targets
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
-        self._signalled = trio.Event()
+        self._signalled = Signal()
         if (node_cache := chunks.node_cache) is not None:
             node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks), has_page_cache)
             node_cache.on_pause(0)
@@ -261,7 +261,7 @@ class ReadEngine:
             await sleep(_REVIEW_S)
             self._close_links()
             if not self.native.review():
-                self._signalled = trio.Event()
+                self._signalled = Signal()
 
     def _close_links(self) -> None:
         for server, failure in self.native.close_links(IDLE_MS):

@@ -3,11 +3,11 @@ affects."""
 
 import errno
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 
-import trio
+import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
+from shoalfs.transport.waiting import Lock
 
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
@@ -29,8 +29,7 @@ def concerns_one_file(error: ShoalError) -> bool:
     return isinstance(error, Fault | BadMessage | DamagedRecord) or is_lack_of_room(error)
 
 
-@dataclass(slots=True)
-class CommitLock:
+class CommitLock(msgspec.Struct):
     """``async with CommitLock(...)`` holds ``lock``. Each commit takes it, so this is a class, and switches tasks
     only if another task holds the lock.
 
@@ -41,7 +40,7 @@ class CommitLock:
     have the lock, if any do.
     """
 
-    lock: trio.Semaphore
+    lock: Lock
     check: Callable[[], None]
     begin: Callable[[], None]
     failed: Callable[[ShoalError], None]
@@ -51,16 +50,16 @@ class CommitLock:
 
     async def __aenter__(self) -> None:
         self.check()
-        try:
+        if self.lock.free:
             self.lock.acquire_nowait()
-        except trio.WouldBlock:
+        else:
             await self.closes()
             await self.lock.acquire()
-        try:
-            self.check()
-        except PosixError:
-            self.lock.release()
-            raise
+            try:
+                self.check()
+            except PosixError:
+                self.lock.release()
+                raise
         self.begin()
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:

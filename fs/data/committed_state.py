@@ -128,7 +128,8 @@ class CommittedState:
             self.forget()
             if inode.size_bytes == 0:
                 self._keep_inline(b"")
-                self.extents.truncate(0)
+                if inode.storage != Storage.INLINE:
+                    self.extents.truncate(0)
         self._adopt(inode)
         self.is_own = was_own or not self.inode.size_bytes
 

@@ -39,7 +39,6 @@ from itertools import takewhile
 from typing import Final, TypeVar
 
 import msgspec
-import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
@@ -75,6 +74,7 @@ from shoalfs.mds.messages import (
     Patch,
     SetAttr,
 )
+from shoalfs.transport.waiting import Signal
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
 
@@ -114,7 +114,7 @@ class Committer:
         self._backlog = backlog
         self._fetcher = fetcher
         self._merger = merger
-        self._in_flight: dict[Unit, trio.Event] = {}
+        self._in_flight: dict[Unit, Signal] = {}
         self._is_over_quota = False  # the last commit of extents was refused with EDQUOT
         self._has_no_room = False  # the last attempt to store written bytes failed for lack of free space
 
@@ -126,7 +126,7 @@ class Committer:
         unit.stored = unit.stored or self.refused.take(unit.payload)
         if unit.stored is not None:
             return
-        self._in_flight[unit] = landed = trio.Event()
+        self._in_flight[unit] = landed = Signal()
         try:
             unit.stored = await self._store(unit.offset_bytes + shift_bytes, unit.payload)
         finally:
@@ -159,7 +159,7 @@ class Committer:
 
     def store_later(self, unit: Unit, queue: StoreQueue, ended: Callable[[Exception | None], None]) -> None:
         """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
-        self._in_flight[unit] = landed = trio.Event()
+        self._in_flight[unit] = landed = Signal()
 
         def done(result: "Stored | Exception | None") -> None:
             del self._in_flight[unit]
@@ -444,8 +444,7 @@ class Committer:
     async def _fill(self) -> tuple[list[Unit], int | None]:
         """The inline bytes, as a unit that is linked below everything else when the file stops being inline, with their
         data version. Nothing if the file has extents or is empty."""
-        inline = await self._fetcher.inline()
-        if not inline:
+        if self._contents.inline == b"" or not (inline := await self._fetcher.inline()):
             return [], None
         return [Unit([(0, inline)])], self._contents.inode.data_version
 

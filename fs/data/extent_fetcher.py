@@ -3,8 +3,6 @@
 import errno
 from typing import Final
 
-import trio
-
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
@@ -13,6 +11,7 @@ from shoalfs.fs.data import extent_map
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_map import Span, cut, first_data, first_hole
 from shoalfs.mds.messages import GET_EXTENTS, ExtentMap, GetExtents, Storage
+from shoalfs.transport.waiting import Lock
 
 STALE_PAGES_MAX: Final = 16  # pages of extents that may become stale during one read; then it does without the cache
 
@@ -26,7 +25,7 @@ class ExtentFetcher:
     def __init__(self, metadata: Metadata, contents: CommittedState) -> None:
         self._metadata = metadata
         self._contents = contents
-        self._lock = trio.Lock()  # one page at a time: readers that need the same page wait for it
+        self._lock = Lock()  # one page at a time: readers that need the same page wait for it
 
     async def committed(self, start: int, end: int) -> bytes | list[Span]:
         """The content of the file in [start, end): its inline bytes there (if fewer, zeros follow), or extents and

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 
 import msgspec
-import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
@@ -58,6 +57,7 @@ from shoalfs.mds.messages import (
     Op,
     SetAttr,
 )
+from shoalfs.transport.waiting import Lock
 
 log = logging.getLogger("shoal.fs.file_data")
 
@@ -123,7 +123,7 @@ class FileData(FileView):
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
-        self._lock = trio.Semaphore(1, max_value=1)  # a trio.Lock could not be released by another task
+        self._lock = Lock()
         self._closes = 0  # that have the lock together, until their commits
         self.kept = KeptWrites()
         self.dropped: PosixError | None = None  # a new one whenever bytes that were not kept are dropped
@@ -281,7 +281,7 @@ class FileData(FileView):
         appends = self._appends
         if self._lost or self._refused or not self._services.budget.has_room:
             return False
-        is_locked = not (self._lock.value or appends.is_committing or self._closes)
+        is_locked = not (self._lock.free or appends.is_committing or self._closes)
         if self._committer.truncation or self._appends_waiting or is_locked:
             return False  # the end may be about to move
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
@@ -298,7 +298,7 @@ class FileData(FileView):
     async def _commit_appends(self) -> None:
         """Begins every commit. Appends that come meanwhile may stay, unless other writes have come after them."""
         await self._appends.commit(self._doubt_appends)
-        if self._dirty or self.backlog:
+        if self._appends.cost_bytes and (self._dirty or self.backlog):
             await self._appends.commit(self._doubt_appends)
 
     def _doubt_appends(self) -> None:
@@ -363,15 +363,15 @@ class FileData(FileView):
     def inline_changes(self) -> CommitInline | None:
         """All its changes, for a step. None: not all are kept and fit into the inode, or a commit has had some."""
         contents = self._contents
-        is_idle = self._lock.value and not (self.kept.pauses or self.backlog or self._lost or self._refused)
+        is_idle = self._lock.free and not (self.kept.pauses or self.backlog or self._lost or self._refused)
         is_known = contents.is_inline and (contents.inline is not None or self._committer.truncation)
         if not (self.kept and is_idle and is_known) or self._hole.end_bytes:
             return None
-        if self.size_bytes > contents.inode.inline_bytes_max:
+        if (shown := self.inode).size_bytes > contents.inode.inline_bytes_max:
             return None
-        patches = tuple(patches_of(sorted(self.in_memory(0, self.size_bytes)[0])))
+        patches = tuple(patches_of(sorted(self.in_memory(0, shown.size_bytes)[0])))
         replaces, uid = bool(self._committer.truncation), self.opener.uid
-        return CommitInline(self.ino, patches, written_ns=self.inode.mtime_ns, replaces=replaces, writer=uid)
+        return CommitInline(self.ino, patches, written_ns=shown.mtime_ns, replaces=replaces, writer=uid)
 
     def stepped(self, request: CommitInline, inode: Inode) -> None:
         """From now on the changes count as committed, with this result."""
@@ -388,7 +388,7 @@ class FileData(FileView):
         """Take all uncommitted bytes for a close that does not wait. Until :meth:`end_close` only closes commit the
         file. ``is_new``: the metadata service does not know it. None: it has to be flushed, because another task is
         at work, or it has other writes than the appends that are asked for."""
-        is_busy = self._lock.statistics().tasks_waiting if self._closes else not self._lock.value
+        is_busy = self._lock.waiting if self._closes else not self._lock.free
         has_others = self._dirty or self.backlog or self._committer.truncation or self._hole.cost_bytes
         if self._lost is not None or is_busy or (has_others and (only_appends or self._appends)):
             return None
@@ -510,7 +510,7 @@ class FileData(FileView):
         attribute but the size changes, written bytes are committed, because a commit sets the times and clears set-id
         bits. ``may_wait``: it is the truncation at an open, under the write lease, which may be committed like
         a write."""
-        if may_wait and self._lock.value and not (self.is_dirty or self._lost):
+        if may_wait and self._lock.free and not (self.is_dirty or self._lost):
             self._truncate_later(time.time_ns())
             return self.inode
         session = self._services.metadata.session
@@ -532,7 +532,8 @@ class FileData(FileView):
             if request.size_bytes is None:
                 self._contents.learn(entry.inode)
             else:
-                self._cut(request.size_bytes)
+                if self.is_dirty:
+                    self._cut(request.size_bytes)
                 self._contents.reshaped(entry.inode)
         return self.inode
 
@@ -543,7 +544,7 @@ class FileData(FileView):
     def drop_needless_truncation(self) -> None:
         """Forget the truncation of a file with chunks, if new bytes cover all old ones. Without it, one command
         replaces the content. The caller holds the write lease."""
-        if not self._committer.truncation or self._contents.is_inline or not (self._lock.value and self._dirty):
+        if not self._committer.truncation or self._contents.is_inline or not (self._lock.free and self._dirty):
             return
         if not self.in_memory(0, self._contents.inode.size_bytes)[1]:
             self._committer.truncation = None
@@ -687,7 +688,8 @@ class FileData(FileView):
             self._committer.refused.clear()
             if self._share.cost_bytes:
                 self._services.cleaned(self)
-        can_drain = self.kept and self._refused is None and self._services.writer.can_store(self._contents.inode.pool)
+        is_kept = cost and self._refused is None and self.kept
+        can_drain = is_kept and self._services.writer.can_store(self._contents.inode.pool)
         self._share.set(cost, self.backlog.streamed_bytes, aside=not can_drain)
 
     def _raise_if_lost(self) -> None:
@@ -705,7 +707,7 @@ class FileData(FileView):
         def failed(error: ShoalError) -> None:
             self._turn_failed(committer.session, error, of_all=not session)
 
-        lock = trio.Semaphore(1) if is_of_close else self._lock
+        lock = Lock() if is_of_close else self._lock
         closes = partial(self._services.metadata.wait_closed, self.ino)
         return CommitLock(lock, self._raise_if_lost, begin, failed, self._fault, self.recharge, closes)
 

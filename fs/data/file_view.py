@@ -7,6 +7,7 @@ appended bytes, the committed extents or inline bytes, zeros. Nothing beyond the
 import msgspec
 
 from shoalfs.base.buffers import Buffer
+from shoalfs.base.forwarding import forwarded
 from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer
@@ -20,6 +21,10 @@ from shoalfs.mds.messages import Extent, Inode
 class FileView:
     """:class:`~shoalfs.fs.data.file_data.FileData` adds the calls that read, change and commit the bytes."""
 
+    committed_inode: Inode = forwarded("_contents.inode")  # the newest attributes from the metadata service
+    is_mixed: bool = forwarded("_contents.mixed")
+    foreign_changes: int = forwarded("_contents.foreign_changes")
+
     def __init__(self, contents: CommittedState, backlog: Backlog, committer: Committer) -> None:
         self.ino = contents.inode.ino
         self.backlog = backlog
@@ -31,15 +36,10 @@ class FileView:
         self._written_ns = 0  # time of the last write here, by this machine's clock; 0: as in :attr:`committed_inode`
 
     @property
-    def committed_inode(self) -> Inode:
-        """The newest attributes received from the metadata service."""
-        return self._contents.inode
-
-    @property
     def inode(self) -> Inode:
         """The attributes with uncommitted writes of this mount applied."""
         inode = self._contents.inode
-        if not self.is_dirty:
+        if not (cost_bytes := self._cost_bytes):
             return inode
         mtime_ns, ctime_ns = inode.mtime_ns, inode.ctime_ns
         if self._written_ns:
@@ -47,7 +47,7 @@ class FileView:
             mtime_ns = max(inode.mtime_ns if inode.mtime_ns <= inode.ctime_ns else 0, self._written_ns)
             ctime_ns = max(inode.ctime_ns, self._written_ns)
         size_bytes = self.size_bytes
-        used_bytes = min(size_bytes, inode.used_bytes + self._cost_bytes - self._hole.cost_bytes)
+        used_bytes = min(size_bytes, inode.used_bytes + cost_bytes - self._hole.cost_bytes)
         return msgspec.structs.replace(
             inode, size_bytes=size_bytes, used_bytes=used_bytes, mtime_ns=mtime_ns, ctime_ns=ctime_ns
         )
@@ -109,21 +109,10 @@ class FileView:
         return inode.version > known.version and inode.data_version != known.data_version
 
     @property
-    def is_mixed(self) -> bool:
-        """Whether another client changed the file between changes of this mount: the kernel's pages may match
-        neither."""
-        return self._contents.mixed
-
-    @property
     def has_own_pages(self) -> bool:
         """Whether each page that the kernel may have is of :attr:`committed_inode`, because this mount has written and
         committed all of the file."""
         return self._contents.is_own and not self._contents.mixed and not self.is_dirty
-
-    @property
-    def foreign_changes(self) -> int:
-        """Grows whenever another client is seen to have changed the bytes."""
-        return self._contents.foreign_changes
 
     def pages_dropped(self) -> None:
         """The kernel has dropped all pages of this file."""

@@ -57,7 +57,7 @@ class Unit:
         for offset, data in runs:
             self.parts.append(Part(offset, self.payload_bytes, memoryview(data).cast("B").toreadonly()))
             self.payload_bytes += len(data)
-        self.payload: Sequence[memoryview] = tuple(part.data for part in self.parts)
+        self.payload: Sequence[memoryview] = tuple([part.data for part in self.parts])
         self.cost_bytes = self.payload_bytes + len(self.parts) * DIRTY_RUN_COST_BYTES
         self.stored: Stored | None = None
 

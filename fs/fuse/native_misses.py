@@ -5,7 +5,6 @@ long. One that is silent is closed: Python then serves its lookups, and asks ano
 """
 
 import math
-import os
 from collections.abc import Callable, Sequence
 from typing import Final, Never
 
@@ -16,9 +15,8 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.miss_interface import Miss, ReaderLinks
 from shoalfs.mds.client.readers import FORGET_S, TIMEOUT_MS
-from shoalfs.transport.rpc.reactor import Trigger
+from shoalfs.transport.rpc.reactor import event_bell
 from shoalfs.transport.runner import now
-from shoalfs.transport.waiting import Bell
 
 _REVIEW_S: Final = 0.02
 _DIAL_S: Final = 2.0  # between two new connections: a handshake costs as much as hundreds of misses
@@ -37,27 +35,20 @@ class NativeMisses:
         self._next_dial_s = -math.inf
 
     async def run(self, root: InodeId) -> Never:
-        wake, is_busy = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC), False
-        news = Bell()
-
-        def woken() -> None:
-            os.eventfd_read(wake)
-            news.ring()
-
-        self._native.allow_misses(root, wake)
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(Trigger(woken, wake).run)
-                while True:
-                    await news.wait(now() + _REVIEW_S if is_busy else math.inf)
-                    if loaded := self._native.take_misses():
-                        self._on_loaded(loaded)
-                    if self._core.metadata.readers.are_readers_old():
-                        nursery.start_soon(self._core.metadata.readers.update_readers)
-                    is_busy = self._review(nursery) or bool(loaded)
-        finally:
-            self._native.allow_misses(root, -1)
-            os.close(wake)
+        is_busy = False
+        with event_bell() as (fd, news):
+            self._native.allow_misses(root, fd)
+            try:
+                async with trio.open_nursery() as nursery:
+                    while True:
+                        await news.wait(now() + _REVIEW_S if is_busy else math.inf)
+                        if loaded := self._native.take_misses():
+                            self._on_loaded(loaded)
+                        if self._core.metadata.readers.are_readers_old():
+                            nursery.start_soon(self._core.metadata.readers.update_readers)
+                        is_busy = self._review(nursery) or bool(loaded)
+            finally:
+                self._native.allow_misses(root, -1)
 
     def _review(self, nursery: trio.Nursery) -> bool:
         """Returns whether lookups wait."""

@@ -53,7 +53,7 @@ class WrittenPages:
         handle = self._handles.file(number)
         file = handle.file
         is_cached = handle.write and not handle.append and not handle.is_direct
-        if not is_cached or file.size_bytes <= CLOSED_BYTES_MAX or not file.has_own_pages:
+        if not is_cached or file.committed_inode.size_bytes <= CLOSED_BYTES_MAX or not file.has_own_pages:
             return  # the close of a small file need not wait for anything
         touched = self._closing.setdefault(file.ino, trio.Event())
         self._work.set()

@@ -11,17 +11,18 @@ attribute only for the time that the clock has left, so a mount whose process is
 """
 
 import logging
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager
-from functools import cached_property, partial
+from functools import cached_property
 from operator import attrgetter
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.base.forwarding import forwarded
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
@@ -43,7 +44,8 @@ from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.runner import now
+from shoalfs.transport.waiting import Signal, sleep
 
 log = logging.getLogger("shoal.fs.metadata_cache")
 
@@ -103,6 +105,15 @@ class MetadataCache:
     ``looked_up`` gets the directory and the result of each name that had to be requested. ``applied_before`` returns
     the outcome of an operation that the mount's previous process has applied for the current request, if there is
     one."""
+
+    session: SessionId = forwarded("_session.session")
+    map: m.ClusterMap = forwarded("_session.map")
+    voters: int = forwarded("_session.voters")
+    room: m.Room = forwarded("_session.room")
+    wait_closed: Callable[[InodeId], Coroutine[Any, Any, None]] = forwarded("_listener.wait_closed")
+    keep_times: Callable[[m.Inode], None] = forwarded("_listener.keep_times")
+    view: Callable[[m.Inode], m.Inode] = forwarded("_listener.view")
+    shown: Callable[[m.Inode], m.Inode] = forwarded("_listener.shown")
 
     def __init__(
         self,
@@ -165,33 +176,12 @@ class MetadataCache:
             self.replies.names.tick()
             self.early.expire(self._clock())
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
-            with trio.move_on_after(min(left_s, pause_s) or _LOOK_S) as pause:
-                self.replies.on_overtaken = partial(_shorten, pause)
-                await trio.sleep_forever()
+            due_s, overtaken = now() + (min(left_s, pause_s) or _LOOK_S), Signal()
+            self.replies.on_overtaken = overtaken.set
+            if await overtaken.wait_until(due_s):
+                await sleep(min(due_s - now(), _LOOK_S))
 
     # --- reading -----------------------------------------------------------------------------------------------------
-
-    @property
-    def session(self) -> SessionId:
-        return self._session.session
-
-    @property
-    def map(self) -> m.ClusterMap:
-        return self._session.map
-
-    @property
-    def voters(self) -> int:
-        return self._session.voters
-
-    @property
-    def room(self) -> m.Room:
-        return self._session.room
-
-    async def wait_closed(self, ino: InodeId) -> None:
-        await self._listener.wait_closed(ino)
-
-    def keep_times(self, inode: m.Inode) -> None:
-        self._listener.keep_times(inode)
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a request to the leader, whatever is cached. As :meth:`MdsClient.read`."""
@@ -200,8 +190,7 @@ class MetadataCache:
 
     def known(self, ino: InodeId) -> m.Inode | None:
         """The inode, if it is cached and its lease is valid."""
-        inode = self._cache.inode(ino) if self.left_s() else None
-        if inode is None:
+        if (inode := self._cache.inode(ino)) is None or not self.left_s():
             return None
         if len(self._cache.cached) > LEASES_MANY and len(self._used) < _USED_MAX:
             self._used.add(ino)
@@ -212,14 +201,6 @@ class MetadataCache:
         the cache, so they travel with the next renewal."""
         used, self._used = self._used, set()
         return tuple(used)
-
-    def view(self, inode: m.Inode) -> m.Inode:
-        """As :meth:`Listener.view`."""
-        return self._listener.view(inode)
-
-    def shown(self, inode: m.Inode) -> m.Inode:
-        """As :meth:`Listener.shown`."""
-        return self._listener.shown(inode)
 
     def keeps_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> bool:
         """Whether it is cached that the name leads to ``ino`` (None: that it does not exist)."""
@@ -289,9 +270,8 @@ class MetadataCache:
                 self.hits += 1
                 return known
             with self._cache.ask() as asking:
-                was_opened = (
-                    _closed_file(self._changing, self._handles, ino) is not None
-                )  # so an open is likely to follow
+                # If so, another open is likely to follow.
+                was_opened = _closed_file(self._changing, self._handles, ino) is not None
                 request = self._cache.shared.request(ino, self.session, self.early.spent(ino), with_content=was_opened)
                 sent_s = self._clock()
                 entry = (await self.read_in_session(m.GETATTR, request)).body
@@ -561,7 +541,7 @@ class MetadataCache:
             self._session.is_fenced = True  # an eviction: with this reply, other clients get its locks
             await self._wait_for_replies(self.drop_everything(), None)
             return m.Invalidated()
-        for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
+        for directory in {*request.directories, *request.inodes, *dict(request.names)}:
             self._listener.revoke(directory)
         ahead_s = self._cache.shared.ahead_s(request.directories, self._clock())
         moved = self.moved.of(request.inodes)
@@ -574,7 +554,7 @@ class MetadataCache:
         await self._wait_for_replies(overtaken, names)
         self.moved.ended(moved)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
-        opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
+        opens = tuple(filter(self._handles.holders, request.inodes))
         self._handles.registered.update(opens)
         self._kernel.recalled(opens)
         return m.Invalidated(opens)
@@ -610,7 +590,3 @@ def _closed_file(changing: ChangingFiles, handles: OpenHandles, ino: InodeId) ->
     """The data of a file that was open here, and is at rest."""
     file = None if handles.is_held(ino) else changing.find(ino)
     return None if file is None or file.is_dirty else file
-
-
-def _shorten(pause: trio.CancelScope) -> None:
-    pause.deadline = min(pause.deadline, trio.current_time() + _LOOK_S)

@@ -24,6 +24,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.invalidation import Invalidator
 from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.native.interface import NothingNative, Part, Shown, Tables
+from shoalfs.transport.waiting import Lock
 
 REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTROL_BYTES_MAX holds them
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens
@@ -43,7 +44,7 @@ class FileHandle:
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
     was_closed: bool = False  # by close(2); a mapping or a duplicate may keep it
-    appending: trio.Lock | None = None  # made by the first append
+    appending: Lock | None = None  # made by the first append
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
@@ -90,6 +91,11 @@ class OpenHandles:
 
     def __post_init__(self) -> None:
         self.invalidator = Invalidator(self)
+        self.has: Callable[[int], bool] = self._files.__contains__
+        self.file: Callable[[int], FileHandle] = self._files.__getitem__
+        # The open inodes, without native opens: of a file with only these, all that is kept could be fetched again.
+        self.held: Collection[InodeId] = self._held.keys()
+        self.is_held: Callable[[InodeId], bool] = self._held.__contains__
 
     def add_native_opens(self, ino: InodeId, count: int) -> None:
         self._held[ino] = self._held.get(ino, 0) + count
@@ -173,16 +179,6 @@ class OpenHandles:
         self.invalidator.opens(ino)
         return self._held.get(ino, 0)
 
-    @property
-    def held(self) -> Collection[InodeId]:
-        """All inodes for which :meth:`is_held` holds."""
-        return self._held.keys()
-
-    def is_held(self, ino: InodeId) -> bool:
-        """Whether the inode is open, without native opens: of a file with only these, nothing is kept that could not be
-        fetched again."""
-        return ino in self._held
-
     def open_for_writing(self) -> set[InodeId]:
         return {handle.file.ino for handle in self._files.values() if handle.write}
 
@@ -200,12 +196,6 @@ class OpenHandles:
         """The handle will not be used any more."""
         if number in self._files:
             self.pop_file(number)
-
-    def has(self, number: int) -> bool:
-        return number in self._files
-
-    def file(self, number: int) -> FileHandle:
-        return self._files[number]
 
     def lose(self, inos: Iterable[InodeId], *, fences_writers: bool = True) -> None:
         """Locks on these files were lost: all handles that are open on them become unusable. So do all handles for

@@ -174,7 +174,7 @@ class Attributes:
             return 0.0
         if self._kernel.is_forgetting(ino) or ino in self._unopened:
             return 0.0
-        file = self._file_table.find(ino)
+        file = self._file_table.peek(ino)
         return 0.0 if file is not None and file.is_dirty else self._metadata.left_s()
 
     def name_left_s(self, parent: InodeId, name: bytes, ino: InodeId | None) -> float:
@@ -198,7 +198,7 @@ class Attributes:
         """The inode with uncommitted writes of this mount applied."""
         if inode.ino in self._unopened:
             return self._of_unopened(inode.ino)
-        file = self._file_table.find(inode.ino)
+        file = self._file_table.peek(inode.ino)
         seen = inode if file is None else self.of_file(file, inode)
         if not seen.used_bytes and seen.size_bytes and self._handles.mappings.may_fill_holes(seen.ino):
             seen = replace(seen, used_bytes=1)  # `tar --sparse` does not read a file without blocks
@@ -234,7 +234,8 @@ class Attributes:
         file = self._file_table.file(inode) if inode.ino in self._changing else self._file_table.find(inode.ino)
         if file is None:
             return inode
-        if file.changed_elsewhere(inode) and self._handles.is_held(inode.ino):
+        if self._handles.is_held(inode.ino) and file.changed_elsewhere(inode):
             self._changing.watch(inode.ino)
-        file.refresh(self._metadata.shown(inode))  # steps leave its version as it is
+        if (shown := self._metadata.shown(inode)) is not file.committed_inode:
+            file.refresh(shown)  # steps leave its version as it is
         return file.inode

@@ -7,8 +7,6 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import trio
-
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
@@ -19,6 +17,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.page_stores import PageStores, flush_own
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+from shoalfs.transport.waiting import Lock
 
 log = logging.getLogger("shoal.fs.file_writes")
 
@@ -61,16 +60,10 @@ class FileWrites:
         if appends:
             # The kernel sends the parts of a large asynchronous or O_DIRECT write without waiting for replies. They
             # have to land in the order of their arrival.
-            turn = handle.appending = handle.appending or trio.Lock()
-            try:
-                turn.acquire_nowait()  # without a task switch
-            except trio.WouldBlock:
-                await turn.acquire()
-            try:
+            handle.appending = handle.appending or Lock()
+            async with handle.appending:
                 append = self._append_cached if is_cached else self._append_direct
                 await append(handle, offset_bytes, data, is_sync=is_sync)
-            finally:
-                turn.release()
         elif is_cached:
             with self._changing.writing(handle.file.ino, offset_bytes, data):
                 await self._before_write(handle, is_cached=True)
@@ -183,9 +176,10 @@ class FileWrites:
                 await self._metadata.request_write_lease(ino, appends=True)
             if self._metadata.room.has_quotas and self._metadata.has_write_lease(ino):
                 await self._pending.credits.reserve(file, file.size_bytes + len(data), len(data))
-            if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
+            if (known := self._metadata.known(ino)) is None and self._metadata.has_write_lease(ino):
                 await self._metadata.getattr(ino)
-            if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
+                known = self._metadata.known(ino)
+            if known is not None and self._metadata.has_write_lease(ino):
                 if known.version > file.committed_inode.version:
                     file.refresh(known)
                 landed = file.size_bytes

@@ -3,9 +3,11 @@
 from typing import Final
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
+from shoalfs.mds.messages import Inode
 
 _WRITTEN_PER_MISS: Final = 256
 
@@ -26,8 +28,12 @@ class NativeOpens:
         """Let the native extension open and close a file that is closed now, if an open needs no request to the leader.
         The conditions are those of :meth:`OpenFiles.open`."""
         file = self._file_table.find(ino)
-        inode = self._metadata.known(ino) if file is not None or ino in self._file_table.written else None
-        if inode is None or not inode.is_file or not inode.nlink or not self._ids.may_all_read(inode):
+        if (file is not None or ino in self._file_table.written) and (inode := self._metadata.known(ino)) is not None:
+            self._offer(inode, file)
+
+    def _offer(self, inode: Inode, file: FileData | None) -> None:
+        ino = inode.ino
+        if not inode.is_file or not inode.nlink or not self._ids.may_all_read(inode):
             return
         if ino in self._handles.unlinking or self._handles.holders(ino):
             return
@@ -57,10 +63,10 @@ class NativeOpens:
         if ino in self._file_table.written:
             self._file_table.written.unshare(ino)
             return
-        self.offer(ino)
-        file = self._file_table.find(ino)
-        if file is not None and file.has_own_pages and (inode := self._metadata.known(ino)) is not None:
-            self._repeats.written(inode)
+        if (file := self._file_table.find(ino)) is not None and (inode := self._metadata.known(ino)) is not None:
+            self._offer(inode, file)
+            if file.has_own_pages:
+                self._repeats.written(inode)
 
     def has_all(self, ino: InodeId) -> bool:
         """Whether the file can be read without a request: its bytes are known here, or the kernel has them."""

@@ -50,4 +50,4 @@ class RepeatedAnswers:
         self._handles.offer_listed(directory, [one for one in shown if not self._handles.is_held(one[1].ino)])
 
     def _is_steady(self, inode: Inode) -> bool:
-        return self._attributes.attributes_left_s(inode.ino, inode.version) > 0 and not self._handles.is_held(inode.ino)
+        return not self._handles.is_held(inode.ino) and self._attributes.attributes_left_s(inode.ino, inode.version) > 0

@@ -10,13 +10,10 @@ Whatever else runs during a gathering began before its writes did, and so need n
 """
 
 import mmap
-import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Never, Protocol
-
-import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
@@ -28,6 +25,8 @@ from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native.interface import Gathering
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.transport.rpc.reactor import event_bell
+from shoalfs.transport.runner import Parked, now, park, wake
 
 GATHERED_BYTES_MAX: Final = 64 * MIB
 GATHERED_HANDLES_MAX: Final = 32
@@ -71,31 +70,29 @@ class WriteGathering:
         self._fresh = files.fresh
         self._permitted: dict[int, int] = {}  # handles, each with the offset at which it is writing
         self._taken = 0  # how often
-        self._idle = trio.lowlevel.ParkingLot()
+        self._idle: Parked = {}
         core.handles.end_gathering = self.end
 
     async def run(self) -> Never:
-        due = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        try:
-            self._native.on_writes(self._ask, self._take, due)
-            while True:
-                if not self._permitted:
-                    await self._idle.park()
-                before = self._taken
-                with trio.move_on_after(GATHERING_S):
-                    await trio.lowlevel.wait_readable(due)
-                    os.eventfd_read(due)
-                    self._take(False)
-                if self._taken == before:
-                    self.end()
-        finally:
-            self._native.on_writes(self._ask, self._take, -1)
-            self.end()
-            os.close(due)
+        with event_bell() as (fd, due):
+            try:
+                self._native.on_writes(self._ask, self._take, fd)
+                while True:
+                    if not self._permitted:
+                        await park(self._idle)
+                    before = self._taken
+                    if await due.wait(now() + GATHERING_S):
+                        self._take(False)
+                    if self._taken == before:
+                        self.end()
+            finally:
+                self._native.on_writes(self._ask, self._take, -1)
+                self.end()
 
     def end(self) -> None:
         """Give the files their bytes, and end all permits."""
-        self._take(True)
+        if self._permitted:
+            self._take(True)
 
     def _take(self, ends: bool) -> None:
         if not self._permitted:
@@ -144,7 +141,7 @@ class WriteGathering:
             return False
         is_first, permitted[number] = not permitted, offset_bytes
         if is_first:
-            self._idle.unpark()
+            wake(self._idle)
         if self._copy is not None:
             if is_first:
                 self._native.record_writes(*self._copy.share(self.end))

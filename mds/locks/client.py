@@ -40,6 +40,7 @@ from shoalfs.mds.messages import (
     ReclaimLocks,
     SetLock,
 )
+from shoalfs.transport import waiting
 from shoalfs.transport.rpc.server import Reply
 
 LOCK_GRACE_RETRY_MS: Final = 200  # pause between attempts while a new leader does not know all locks yet
@@ -76,7 +77,7 @@ class LockClient:
         # Replies of this leadership count; it knows our locks if _reclaimed_term is the same.
         self._term = 0
         self._reclaimed_term = 0
-        self._reclaiming = trio.Lock()
+        self._reclaiming = waiting.Lock()
         self._numbers = count(1)
         # Waits of this client at a leader, to be requested again when there is a new one.
         self._parked = Tally[trio.CancelScope]()
@@ -91,7 +92,7 @@ class LockClient:
         # second is sent before its locks are. Invariant: no file is in both.
         self._local: set[InodeId] = set()
         self._unpublished: set[InodeId] = set()
-        self._publishing = trio.Lock()
+        self._publishing = waiting.Lock()
         self._requests = Tally[InodeId]()  # to set a lock, without a reply yet
         self._last_grant: tuple[Lock, Inode | None] | None = None
 

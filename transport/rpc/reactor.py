@@ -10,7 +10,8 @@ import select
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from typing import Final, Never
 
@@ -20,6 +21,7 @@ from shoalfs.base.machine_processors import processors
 from shoalfs.transport.native import payloads
 from shoalfs.transport.native.sockets import Poller
 from shoalfs.transport.runner import IdleTrio, Parked, call_last, let_trio_turn, park, run_round, wake
+from shoalfs.transport.waiting import Bell
 
 PROCESSORS_PER_CREW_THREAD: Final = 4
 
@@ -127,6 +129,24 @@ def current() -> Reactor:
     except LookupError:
         _current.set(made := Reactor())
         return made
+
+
+@contextmanager
+def event_bell() -> Iterator[tuple[int, Bell]]:
+    """An eventfd for native code, and the bell that a write to it rings. Raises OSError."""
+    reactor, bell, fd = current(), Bell(), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+
+    def written(_news: int) -> None:
+        os.eventfd_read(fd)
+        bell.ring()
+
+    with ExitStack() as stack:
+        stack.callback(os.close, fd)
+        reactor.poller.watch(fd, True)
+        stack.callback(reactor.poller.watch, fd, False)
+        reactor.callbacks[fd] = written
+        stack.callback(reactor.callbacks.pop, fd)
+        yield fd, bell
 
 
 class Trigger:

@@ -88,7 +88,7 @@ def waiting_requests_take_all_credits_and_slots(patch):
 
     def without_bound(self, leader):
         create(self, leader)
-        self.free = 10_000
+        self.free = self.places = 10_000
 
     patch.setattr(WaitingPlaces, "__init__", without_bound)
 

@@ -102,7 +102,8 @@ async def test_requests_that_keep_waking_each_other_leave_turns_to_trio(nursery)
 
 
 async def test_a_bell_wakes_its_loop_after_the_other_work(nursery):
-    workers, bell, lock, work, batches = Workers(nursery), Bell(), Lock(0), [], []
+    workers, bell, lock, work, batches = Workers(nursery), Bell(), Lock(), [], []
+    lock.acquire_nowait()
 
     async def loop():
         while await bell.wait():
