@@ -26,6 +26,7 @@ SCALE = ROOT / "docs/reference/scale.md"
 RESULTS = ROOT / ".shoal/figures"
 PARTS = {
     "everyday": "--only programs,calls --systems shoalfs,moosefs,holder,three,kubernetes,squash,local --seconds 0.75",
+    "ways": "--only ways --systems shoalfs,moosefs,holder --seconds 0.75",
     "node": "--only node --systems shoalfs,moosefs,kubernetes,bindfs,local",
     "cluster": "--only mounts,shared,ranks,links,cache --systems shoalfs,moosefs",
     "options": "--only options --systems shoalfs",

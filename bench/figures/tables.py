@@ -185,6 +185,7 @@ def _slowdowns(lines: list[Line]) -> Table:
 TABLES: dict[str, tuple[Callable[[list[Line]], Table], str | None]] = {
     "programs": (lambda lines: _with_means("Seconds", lines), "programs"),
     "calls": (lambda lines: _with_means("Calls per second", lines), "calls"),
+    "ways": (lambda lines: _with_means("Files per second", lines), "ways"),
     "node": (_speeds, "node"),
     "times": (_times, "node"),
     "mounts": (_mounts, "mounts"),

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import caches, calls, file_tiers, mlperf, models, programs, together
+from bench.peers import caches, calls, file_tiers, mlperf, models, programs, together, ways
 from bench.peers.systems import Setup
 
 from shoalfs.cli.bench import workloads as w
@@ -14,6 +14,7 @@ LINK_MBIT = 200  # two slow cores can still fill four such links
 TABLES = {
     "programs": "real programs; two mounts and one server",
     "calls": "ordinary calls, one at a time; the same cluster",
+    "ways": "ways of saving a new file; the same cluster",
     "node": "data sets and checkpoints; one mount and one server",
     "mounts": "one epoch that 1, 4 and 12 mounts share; four servers, two copies",
     "shared": "four mounts in one directory and one file; the same cluster",
@@ -94,6 +95,7 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
 
     found = table("programs", Setup(mounts=2), _programs(inputs))
     found |= table("calls", Setup(mounts=2), {name: _call(name) for name in calls.ORDINARY}, "call_")
+    found |= table("ways", Setup(mounts=2), _ways(), "way_")
     found |= table("node", Setup(), _node(scaled))
     found |= table("mounts", CLUSTER, _mounts(scaled), "mounts_")
     found |= table("shared", CLUSTER, _shared(scaled), "shared_")
@@ -123,6 +125,20 @@ def _programs(inputs: Path) -> Rows:
 
 def _call(name: str, limit: float = 1) -> Row:
     return Row(calls.CALLS[name].title, "calls", calls.repeat, {"name": name}, limit=limit)
+
+
+def _ways() -> Rows:
+    return {
+        f"{way}_{size}": Row(
+            f"{size_bytes // 1000} KB: {title}",
+            "files",
+            ways.save_files,
+            {"way": way, "size_bytes": size_bytes},
+            limit=1,
+        )
+        for size, size_bytes in ways.SIZES.items()
+        for way, (title, _) in ways.WAYS.items()
+    }
 
 
 def _data_set(kib: int, count: int, written_by: str) -> tuple[Row, Row]:
