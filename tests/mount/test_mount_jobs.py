@@ -56,7 +56,8 @@ def job(path):
 
         def start(code, top, *before):
             command = [*prefix, *before, sys.executable, "-c", f"import os, time; top = {str(top)!r}\n{code}"]
-            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            process = stack.enter_context(subprocess.Popen(command, **pipes))
             stack.callback(process.kill)
             return process
 
@@ -78,15 +79,17 @@ def wait_held(cluster, name):
 
 
 def test_counts_equal_the_load_of_mounts_and_a_python_client(teams, tops):
-    end = "\nprint(flush=True); time.sleep(600)"
+    end = "\nprint(flush=True); os.read(0, 1)"
     write = "for n in range(100): open(f'{top}/{n}', 'xb').write(bytes(1000 if n else 3 << 20))"
     read = "for n in range(100): open(f'{top}/{n}', 'rb').read()"
     direct = "import shoalfs; fs = shoalfs.connect(top); fs.write('/new', fs.read('/1'))"
     with job(f"kubepods/pod{POD}/container") as start:
-        for code, top in ((write, tops[0]), (read, tops[1]), (direct, tops[0])):
-            assert start(code + end, top).stdout.readline() == b"\n"
+        for code, top in ((write + end, tops[0]), (read + end, tops[1]), (direct + end + "; fs.close()", tops[0])):
+            last = start(code, top)
+            assert last.stdout.readline() == b"\n"
         expected = {"changes": 101, "read_bytes": 3 * MIB + 100_000, "written_bytes": 3 * MIB + 100_000}
         wait_until(lambda: all(row_of(teams, f"pod:{POD}").get(key, 0) >= expected[key] for key in expected), "all")
+        last.communicate(timeout=60)  # the next test would wait for the session of a killed client
     row = row_of(teams, f"pod:{POD}")
     assert row["read_bytes"] < 2 * expected.pop("read_bytes"), "the kernel may drop some pages, and read them again"
     assert {key: row[key] for key in expected} == expected

@@ -132,6 +132,9 @@ static bool is_between_changes(struct load *load, struct caller *caller, const s
     bool is_between = header->opcode == FUSE_GETATTR ? caller->has_changed_name || walks_changed
                                                      : header->opcode == FUSE_FLUSH && caller->has_created;
 
+    is_between &= !caller->has_waited;
+    caller->has_waited |= is_between;
+    caller->has_waited &= header->opcode != FUSE_CREATE && !changes_name(header->opcode);
     if (header->opcode == FUSE_CREATE || header->opcode == FUSE_FLUSH)
         caller->has_created = header->opcode == FUSE_CREATE;
     caller->has_changed_name = changes_name(header->opcode);

@@ -37,6 +37,7 @@ struct caller {
     bool has_created; /* since its last FLUSH */
     bool has_changed_name; /* by its last request */
     uint64_t node; /* of that request */
+    bool has_waited; /* for room, since its last change of a name */
     struct counts counts; /* while it has no group */
 };
 
