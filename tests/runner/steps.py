@@ -32,12 +32,12 @@ STATIC = (
     Step("format", (f"{BIN}/ruff", "format", "--check", ".")),
     Step("lint", (f"{BIN}/ruff", "check", ".")),
     Step("c-format", (sys.executable, "-m", "tests.runner.c_checks", "format")),
-    Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True),
     Step("imports", (f"{BIN}/lint-imports",), yields=True),
     Step("docs", (f"{BIN}/mkdocs", "build", "--strict", "--site-dir", ".shoal/site"), yields=True),
     Step("types", (f"{BIN}/mypy",), yields=True),
 )
 ONLY_IN_ALL = {
+    "c-lint": Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True, niceness=19),
     "rdma": Step("rdma", ("tests/rdma/run",), is_urgent=True),
     "package": Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
     "clients": Step("clients", workers=2, needs_fuse=True),
@@ -54,7 +54,9 @@ def tier(name: str, part: str) -> Step:
     quick = "essential" if name in WITH_MOUNTS else "not long"
     markers = {"quick": quick, "rest": f"not ({quick}) and not release", "all": "not release"}[part]
     if name in WITH_MOUNTS:
-        return Step(name, markers=markers, workers=1 if part == "quick" else 3, needs_fuse=True)
+        # Tests of chaos mostly wait. Those of access fill the place that other steps leave.
+        workers = 1 if part == "quick" else {"mount": 3, "chaos": 4, "access": 1}[name]
+        return Step(name, markers=markers, workers=workers, needs_fuse=True)
     workers = {"unit": 3 if part == "quick" else 2, "sim": 2}.get(name, 1)
     return Step(name, markers=markers, workers=workers, yields=name == "sim", niceness=19)
 
@@ -71,11 +73,12 @@ def steps_of(part: str) -> list[Step]:
         "package",
         "property",
         "conformance",
-        "mount",
-        "chaos",
         "system",
         "clients",
+        "mount",
         "access",
+        "chaos",
+        "c-lint",
         "sim",
     ]
     return [*(STATIC if part == "all" else ()), *((tiers | ONLY_IN_ALL)[name] for name in order)]
