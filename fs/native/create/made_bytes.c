@@ -5,7 +5,6 @@
 
 #include "core/reply.h"
 #include "core/session.h"
-#include "create/made_requests.h"
 
 /* Not for a handle with O_APPEND: its writes pass the page cache, so the pages of a mapping would get old. */
 bool read_made(struct session *session, struct request *request)
@@ -79,7 +78,7 @@ bool write_made(struct session *session, struct request *request)
     if (!kept_place)
         made_files_reopen(&makes->files, file);
     if (asked.write_flags & FUSE_WRITE_CACHE)
-        place_made(session, file);
+        made_files_flush(&session->makes.files, file);
     request->reply.write.size = asked.size;
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }

@@ -3,6 +3,7 @@
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/eventfd.h>
 #include <sys/param.h>
 #include <sys/stat.h>
 #include <time.h>
@@ -65,6 +66,8 @@ void made_files_reopen(struct made_files *files, struct made_file *file)
 
 void made_files_flush(struct made_files *files, struct made_file *file)
 {
+    if (files->wake >= 0 && !eventfd_write(files->wake, 1))
+        files->wake = -1;
     file->flushed_empty = !file->size;
     if (file->flushed)
         return;

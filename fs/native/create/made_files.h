@@ -65,6 +65,7 @@ struct made_files {
     size_t count;
     size_t bytes, bytes_max;
     size_t limit_bytes; /* what the mount's reservation covers (fs/data/reservation.py); at most bytes_max */
+    int wake; /* an eventfd for the next close; -1: none */
 };
 
 /* Whether the slot for this inode number is free. It is for consecutive numbers, up to MADE_FILES_MAX of them. */

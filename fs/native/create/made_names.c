@@ -5,7 +5,6 @@
 #include "core/reply.h"
 #include "core/session.h"
 #include "create/granted.h"
-#include "create/made_requests.h"
 
 /* Not the name of snapshots, which exists although no listing has it. */
 static bool parse_name(const char *bytes, size_t size, size_t *length)
@@ -76,7 +75,7 @@ static bool rename_to(struct session *session, const struct request *request, st
     if (from != to) {
         file->origin_ns = (int64_t)inode_count_entry(&session->records, from->node, -1, (uint64_t)file->origin_ns);
         notify_attributes(&session->device, from->node);
-        place_made(session, file);
+        made_files_flush(&session->makes.files, file);
     }
     show_in_directory(session, file, from != to);
     return true;

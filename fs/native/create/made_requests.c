@@ -3,7 +3,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <string.h>
-#include <sys/eventfd.h>
 #include <sys/stat.h>
 
 #include "core/askers.h"
@@ -164,13 +163,6 @@ bool open_made(struct session *session, struct request *request)
            reply_with(request, &request->reply.open, sizeof request->reply.open);
 }
 
-void place_made(struct session *session, struct made_file *file)
-{
-    made_files_flush(&session->makes.files, file);
-    if (session->makes.wake >= 0 && !eventfd_write(session->makes.wake, 1))
-        session->makes.wake = -1;
-}
-
 bool close_made(struct session *session, struct request *request)
 {
     struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
@@ -186,6 +178,6 @@ bool close_made(struct session *session, struct request *request)
             return file->closed = false;
         file->was_read = false;
     }
-    place_made(session, file);
+    made_files_flush(&session->makes.files, file);
     return reply_with(request, NULL, 0);
 }

@@ -17,6 +17,3 @@ handler close_made; /* FLUSH and RELEASE */
 /* Opens the file with the flags of open(2). */
 void give_handle(struct session *session, struct made_file *file, uint32_t flags);
 struct fuse_open_out describe_handle(const struct made_file *file);
-
-/* As made_files_flush(), and wakes Python if it waits for that. */
-void place_made(struct session *session, struct made_file *file);

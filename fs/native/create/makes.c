@@ -130,7 +130,7 @@ void makes_init(struct makes *makes)
 {
     makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
     makes->files.limit_bytes = makes->files.bytes_max = MADE_BYTES_ALL_MAX;
-    makes->wake = -1;
+    makes->files.wake = -1;
     TAILQ_INIT(&makes->files.open);
     TAILQ_INIT(&makes->files.closed);
 }
@@ -345,7 +345,7 @@ static PyObject *wake_at_close(PyObject *module, PyObject *args)
 {
     struct makes *makes = &session_of(module)->makes;
 
-    return PyArg_ParseTuple(args, "i", &makes->wake) ? PyBool_FromLong(TAILQ_EMPTY(&makes->files.closed)) : NULL;
+    return PyArg_ParseTuple(args, "i", &makes->files.wake) ? PyBool_FromLong(TAILQ_EMPTY(&makes->files.closed)) : NULL;
 }
 
 static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))

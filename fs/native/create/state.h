@@ -15,6 +15,5 @@ struct makes {
     uint64_t next, end; /* reserved inode numbers */
     unsigned long long first_handle;
     uint64_t handles, made; /* how many were opened, and created */
-    int wake; /* an eventfd for the next close; -1: none */
     PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
 };
