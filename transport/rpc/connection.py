@@ -435,6 +435,7 @@ class Connection:
         await self._responder.wait_for_room()
         while self._driver.output.answer_bytes > SEND_QUEUED_BYTES_MAX:
             await park(self._driver.shrunk)
+            await trio.lowlevel.checkpoint()  # the reader begins rounds, so it has to leave this one
         if not self._has_room():
             with self.progress.holding():
                 await self._room.wait_for(self._wanted_bytes())

@@ -191,7 +191,7 @@ class Trigger:
                     await trio.lowlevel.checkpoint()
                 else:
                     await park(self._owner)
-                if self._is_fired:
+                if self._is_fired and self._failure is None:
                     run_round(self._call)
                 if self._failure is not None:
                     raise self._failure

@@ -38,7 +38,6 @@ from shoalfs.base.errors import (
     WrongCluster,
 )
 from shoalfs.base.limits import KIB, MIB
-from shoalfs.transport.rpc import drivers
 from shoalfs.transport.rpc import server as rpc
 from shoalfs.transport.rpc.service import Service
 
@@ -362,7 +361,7 @@ async def test_connections_beyond_the_limit_are_closed(place, monkeypatch):
 
 async def test_bulk_both_ways_over_one_connection(place, monkeypatch):
     """Requests and answers that each exceed what may be queued do not wait for one another."""
-    monkeypatch.setattr(drivers, "SEND_QUEUED_BYTES_MAX", 1 * MIB)
+    monkeypatch.setattr("shoalfs.transport.rpc.connection.SEND_QUEUED_BYTES_MAX", 1 * MIB)
     server = await place.start()
     payload = bytes(2 * MIB)
     async with place.network() as network:

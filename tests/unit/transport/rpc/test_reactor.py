@@ -237,6 +237,17 @@ async def test_a_trigger_that_keeps_firing_leaves_turns_to_tasks(nursery):
     assert PASSES_MAX < len(calls) <= 5 * (PASSES_MAX + 2)
 
 
+async def test_a_trigger_that_fires_again_and_fails_reports_its_own_error():
+    def fail():
+        trigger.fire()
+        raise KeyError
+
+    trigger = Trigger(fail, fd := os.eventfd(1))
+    with pytest.raises(KeyError):
+        await trigger.run()
+    os.close(fd)
+
+
 async def test_the_error_of_a_trigger_reaches_its_task_also_if_that_is_cancelled():
     def fail():
         scope.cancel()
