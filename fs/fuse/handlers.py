@@ -345,7 +345,7 @@ class Operations(pyfuse3.Operations):
             mode & 0o7777,
             flags | self._always,
             umask=ctx.umask,
-            may_lend=True,
+            may_stage=True,
         )
         return _file_info(number, caching), self._pack_new_entry(ctx, parent, name, inode)
 

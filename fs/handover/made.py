@@ -36,7 +36,7 @@ class KeptMade(MadeRecords):
         self._native = native
         self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
         self._creators = Table[int, m.Credentials](records, "creator", int, m.Credentials)
-        self._lent = Table[InodeId, tuple[m.Inode, m.Create]](records, "lent", InodeId, tuple[m.Inode, m.Create])
+        self._staged = Table[InodeId, tuple[m.Inode, m.Create]](records, "staged", InodeId, tuple[m.Inode, m.Create])
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
@@ -54,13 +54,13 @@ class KeptMade(MadeRecords):
         self._creators.put(node, mapped)
         self._records.after_commit = self._committed
 
-    def lending(self, directory: m.Inode, request: m.Create) -> int:
-        self._lent.put(request.ino, (directory, request))
+    def staging(self, directory: m.Inode, request: m.Create) -> int:
+        self._staged.put(request.ino, (directory, request))
         self._records.after_commit = self._committed
         return current().unique
 
     def returned(self, ino: InodeId) -> None:
-        self._lent.remove(ino)
+        self._staged.remove(ino)
 
     def revoked(self, node: int) -> None:
         self._creators.remove(node)
@@ -108,12 +108,12 @@ class KeptMade(MadeRecords):
     def take_left(self, steps: KeptSteps) -> None:
         """Record the files that the predecessor had not taken over, as if it had."""
         taken, granted = self._last_taken.read().get(0, ()), self._granted.read()
-        number, creators, lent = steps.last_number(), self._creators.read(), self._lent.read()
+        number, creators, staged = steps.last_number(), self._creators.read(), self._staged.read()
         with self.taking([made.ino for made, _, _ in self._left]):
             for made, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
                 if made.ino in taken:
                     continue
-                directory, claimed = lent.get(made.ino) or (granted[made.parent_node], None)
+                directory, claimed = staged.get(made.ino) or (granted[made.parent_node], None)
                 number += 1
                 request = made._replace(mapped=creators.get(made.parent_node), claimed=claimed).request(directory.ino)
                 inode = empty_file(directory, request, made.made_ns)
@@ -126,7 +126,7 @@ class KeptMade(MadeRecords):
                     steps.put(number, RecordedStep(made.dating_step(origin.ino), (origin,)))
             for node in granted:
                 self.revoked(node)
-            for ino in lent:
+            for ino in staged:
                 self.returned(ino)
         self._left = []
         self._records.commit()

@@ -61,7 +61,7 @@ class MadeRecords:
     def creator(self, node: int, mapped: m.Credentials) -> None:
         """Likewise: ids are mapped there, and its files are committed with these credentials."""
 
-    def lending(self, directory: m.Inode, request: m.Create) -> int:
+    def staging(self, directory: m.Inode, request: m.Create) -> int:
         """Likewise: it may keep this claimed file. Returns the number of the kernel's request, for its copy."""
         return 0
 

@@ -83,7 +83,7 @@ class Made(NamedTuple):
     origin_node: int  # the directory from which it was moved; 0: none
     origin_ns: int
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
-    claimed: m.Create | None = None  # likewise: the request with which it was lent
+    claimed: m.Create | None = None  # likewise: the request with which it was staged
 
     def request(self, parent: InodeId, data: bytes = b"") -> m.Create:
         """What the file has become. The kernel has allowed it, so the leader need not know the user's groups."""
@@ -283,10 +283,10 @@ class Creates(Protocol):
         """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with
         this owner and group, which only Python changes."""
 
-    def lend_in(self, node: int, /) -> bool:
-        """As :meth:`make_in`, but only for :meth:`lend_file`: nothing is answered for the directory or its names."""
+    def stage_in(self, node: int, /) -> bool:
+        """As :meth:`make_in`, but only for :meth:`stage_file`: nothing is answered for the directory or its names."""
 
-    def lend_file(
+    def stage_file(
         self,
         parent: int,
         name: bytes,

@@ -55,14 +55,14 @@ from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.local_sizes import LocalSizes
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.native_creates import Lent, NativeCreates
+from shoalfs.fs.pending.native_creates import NativeCreates, Staged
 from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "LateCloses", "Lent", "LocalSizes", "Modes", "PendingChanges"]
+__all__ = ["Counts", "LateCloses", "LocalSizes", "Modes", "PendingChanges", "Staged"]
 
 
 class Counts(NamedTuple):
@@ -171,7 +171,7 @@ class PendingChanges:
 
     # --- names and attributes ----------------------------------------------------------------------------------------
 
-    async def create(self, request: m.Create, flags: int | None = None) -> m.Inode | Lent | None:
+    async def create(self, request: m.Create, flags: int | None = None) -> m.Inode | Staged | None:
         """``flags``: see :meth:`ClaimedNames.create`."""
         if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None

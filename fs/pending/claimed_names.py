@@ -24,7 +24,7 @@ from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.file_record import can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
-from shoalfs.fs.pending.native_creates import Lent, NativeCreates
+from shoalfs.fs.pending.native_creates import NativeCreates, Staged
 from shoalfs.mds import messages as m
 
 
@@ -51,8 +51,8 @@ class ClaimedNames:
         self._creates = creates
         self._asked: set[Name] = set()  # in the claims that have no reply yet
 
-    async def create(self, request: m.Create, flags: int | None) -> m.Inode | Lent | None:
-        """None: the leader has to create the file. ``flags``: of its handle, if it may be lent."""
+    async def create(self, request: m.Create, flags: int | None) -> m.Inode | Staged | None:
+        """None: the leader has to create the file. ``flags``: of its handle, if it may be staged."""
         if not self.is_shared(request.parent) or len(self._queue.files) >= NEW_FILES_MAX:
             return None
         if not await self._commits.prepare():
@@ -81,16 +81,16 @@ class ClaimedNames:
 
     def _make(
         self, request: m.Create, ino: InodeId, directory: m.Inode, claimed_ns: int | None, flags: int | None
-    ) -> m.Inode | Lent | None:
+    ) -> m.Inode | Staged | None:
         has_room = self._commits.is_usable(ino) and len(self._queue.files) < NEW_FILES_MAX
         allowed = self._view.allowed_in(directory, request) if has_room else None
         if allowed is None or not can_be_made(directory, request.mode, self._session.map):
             return None
         dated = replace(allowed.attributes or m.NewAttributes(), claimed_ns=claimed_ns)
         numbered = replace(allowed, ino=ino, attributes=dated)
-        if flags is not None and (lent := self._native.lend(directory, numbered, flags)) is not None:
+        if flags is not None and (staged := self._native.stage(directory, numbered, flags)) is not None:
             self._cache.own_name(request.parent, request.name, ino)
-            return lent
+            return staged
         self._native.may_exist(request.parent, request.name)
         made = self._creates.add_asked(directory, numbered, time.time_ns(), None)
         self._metadata.offer_bare(made.ino)  # the kernel asks before the first write

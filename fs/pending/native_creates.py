@@ -8,7 +8,7 @@ ones in the order of their closes, then open ones.
 :meth:`NativeCreates.drain` takes that sequence. The extension calls it before a request that concerns one of its files,
 the queue before it grows (`fs/pending/change_queue.py`), and :meth:`NativeCreates.revoke` before a lease ends.
 
-In a shared directory Python decides each create, because it needs a claim. It then **lends** the empty file to the
+In a shared directory Python decides each create, because it needs a claim. It then **stages** the empty file in the
 extension, which takes its writes and its close, and hands it over like its own.
 """
 
@@ -53,7 +53,7 @@ from shoalfs.transport.waiting import sleep
 log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
-_LENT_TICK_S: Final = 3 * _TICK_S  # such files come no faster than the leader replies
+_STAGED_TICK_S: Final = 3 * _TICK_S  # such files come no faster than the leader replies
 _REST_S: Final = 0.25  # between two ticks while no file is closed
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
@@ -63,7 +63,7 @@ _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
 
 
-class Lent(NamedTuple):
+class Staged(NamedTuple):
     inode: m.Inode
     handle: int
     directory: m.Inode
@@ -164,8 +164,8 @@ class NativeCreates:
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
-        self._shared: set[int] = set()  # those of them in which it has only lent files
-        self.lent: dict[Name, Lent] = {}
+        self._shared: set[int] = set()  # those of them in which it has only staged files
+        self.staged: dict[Name, Staged] = {}
         self._creators = _MappedCreators(self._native, core, self._granted, self.drain)
         self.admit = self._creators.admit
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
@@ -193,11 +193,11 @@ class NativeCreates:
 
     async def _tick(self, wake: int) -> None:
         self._rest = trio.CancelScope()
-        await sleep(_TICK_S if self._makes_files else _LENT_TICK_S)
+        await sleep(_TICK_S if self._makes_files else _STAGED_TICK_S)
         if self._has_lost:
             self._drop_caches()
             self._has_lost = False
-        for node in self._shared - {self._handles.node_of(parent) for parent, _ in self.lent}:
+        for node in self._shared - {self._handles.node_of(parent) for parent, _ in self.staged}:
             self.revoke(self._granted[node].ino)
         if self._makes_files:
             await self._give_numbers()
@@ -293,14 +293,14 @@ class NativeCreates:
             self._work.set()
             self._rest.cancel()
 
-    def lend(self, directory: m.Inode, request: m.Create, flags: int) -> Lent | None:
+    def stage(self, directory: m.Inode, request: m.Create, flags: int) -> Staged | None:
         """``request`` has a number and a valid claim. None: Python has to keep the file."""
         if not self._is_enabled or self._session.ids.maps_ids or self._must_pause:
             return None
-        if self._closes.room <= len(self.lent) or not self._files.writer.can_store(directory.pool):
+        if self._closes.room <= len(self.staged) or not self._files.writer.can_store(directory.pool):
             return None
         node, who = self._handles.node_of(directory.ino), request.who
-        if node not in self._granted and self._native.lend_in(node):
+        if node not in self._granted and self._native.stage_in(node):
             self._granted[node] = directory
             self._shared.add(node)
             self._limit()
@@ -308,23 +308,23 @@ class NativeCreates:
         if node not in self._shared or self._granted[node].pool != directory.pool:
             return None
         creator, asked = (
-            (who.uid, who.gid, self._records.lending(directory, request)),
+            (who.uid, who.gid, self._records.staging(directory, request)),
             (request.mode, request.umask, flags),
         )
         self._commit_records()  # this call has no others yet
-        kept = self._native.lend_file(node, request.name, request.ino, creator, asked, _inherited(directory))
+        kept = self._native.stage_file(node, request.name, request.ino, creator, asked, _inherited(directory))
         if kept is None:
             self._records.returned(request.ino)
             return None
         handle, made_ns = kept
-        lent = Lent(empty_file(directory, request, made_ns), handle, directory, request)
-        self.lent[directory.ino, request.name] = lent
-        return lent
+        staged = Staged(empty_file(directory, request, made_ns), handle, directory, request)
+        self.staged[directory.ino, request.name] = staged
+        return staged
 
     def take_back(self, name: Name) -> None:
-        """Take over the lent file of this name, if there is one."""
-        if name in self.lent:
-            self._adopt(self._native.take_made(self.lent[name].inode.ino))
+        """Take over the staged file of this name, if there is one."""
+        if name in self.staged:
+            self._adopt(self._native.take_made(self.staged[name].inode.ino))
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
@@ -432,11 +432,11 @@ class NativeCreates:
             try:
                 for made in files:
                     directory = granted[made.parent_node]
-                    if (lent := self.lent.pop((directory.ino, made.name), None)) is None:
+                    if (staged := self.staged.pop((directory.ino, made.name), None)) is None:
                         self._changes.adopt(directory, made)
                     else:
                         self._records.returned(made.ino)
-                        self._changes.adopt(lent.directory, made._replace(claimed=lent.request))
+                        self._changes.adopt(staged.directory, made._replace(claimed=staged.request))
                     adopted += 1
                 for node, last in {made.origin_node: made for made in files if made.origin_node}.items():
                     self._changes.moved_out(granted[node].ino, last)
@@ -455,7 +455,7 @@ class NativeCreates:
         error, inodes = PosixError(errno.EIO, "a bug in shoalfs: see the mount's log"), set[InodeId]()
         for made in (*files, *later):
             inodes.update((made.ino, directory := self._granted[made.parent_node].ino))
-            self.lent.pop((directory, made.name), None)
+            self.staged.pop((directory, made.name), None)
             log.error("inode %d, created in directory %d, is lost: the next fsync fails with EIO", made.ino, directory)
             if (pending := self._queue.files.get(made.ino)) is not None and pending.state is OPEN:
                 self._queue.remove_file(pending)

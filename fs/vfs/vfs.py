@@ -20,7 +20,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import HEARTBEAT_MS, STATFS_ABOVE_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
-from shoalfs.fs.pending.changes import Lent, PendingChanges
+from shoalfs.fs.pending.changes import PendingChanges, Staged
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
@@ -323,13 +323,13 @@ class Vfs:
         flags: int,
         *,
         umask: int = 0,
-        may_lend: bool = False,
+        may_stage: bool = False,
     ) -> tuple[m.Inode, int, Caching]:
-        """open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may cache. ``may_lend``: requests
+        """open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may cache. ``may_stage``: requests
         pass the native extension, which may keep the file."""
         request = m.Create(who, parent, name, mode, exclusive=bool(flags & os.O_EXCL), umask=umask)
-        made = await self._pending.create(request, flags if may_lend else None)
-        if isinstance(made, Lent):
+        made = await self._pending.create(request, flags if may_stage else None)
+        if isinstance(made, Staged):
             return made.inode, made.handle, Caching(keep=False, direct=bool(flags & os.O_APPEND))
         if made is not None:
             return self.files.made(made, flags)

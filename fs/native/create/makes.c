@@ -195,7 +195,7 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
-static PyObject *lend_file(PyObject *module, PyObject *args)
+static PyObject *stage_file(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     unsigned long long parent, node, unique;
@@ -225,7 +225,7 @@ static PyObject *lend_file(PyObject *module, PyObject *args)
 }
 
 /* Such a grant is over from the start: it only says which requests concern the files. */
-static PyObject *lend_in(PyObject *module, PyObject *args)
+static PyObject *stage_in(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     unsigned long long node;
@@ -357,8 +357,8 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 
 PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
-    {"lend_in", lend_in, METH_VARARGS, NULL},
-    {"lend_file", lend_file, METH_VARARGS, NULL},
+    {"stage_in", stage_in, METH_VARARGS, NULL},
+    {"stage_file", stage_file, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"make_only_for", make_only_for, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},

@@ -417,12 +417,12 @@ class CompiledPart:
         self.granted[node] = Grant(set(names))
         return True
 
-    def lend_in(self, node: int, /) -> bool:
+    def stage_in(self, node: int, /) -> bool:
         self.attributes.pop(node, None)
         self.granted[node] = Grant(set(), is_over=True)
         return True
 
-    def lend_file(self, parent, name, node, creator, asked, inherited, /) -> tuple[int, int] | None:
+    def stage_file(self, parent, name, node, creator, asked, inherited, /) -> tuple[int, int] | None:
         if len(self.made) >= MADE_FILES_MAX or self._made_bytes() >= self.limit_bytes:
             return None
         self.number += 1
@@ -559,7 +559,7 @@ class Programs:
             self._nodes[made.handle] = InodeId(made.node)
             return InodeId(made.node), made.handle
         inode, number, _ = await self._vfs.create(
-            ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT, may_lend=True
+            ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT, may_stage=True
         )
         if inode.ino in self._compiled.made:
             self._nodes[number] = inode.ino

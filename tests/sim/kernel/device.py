@@ -75,6 +75,7 @@ class Device:
         self.operations = handlers.Operations(
             vfs, locks, credentials, self.cache, Root(), _TIMEOUTS, mapped, SimpleNamespace(keep=keep), None
         )
+        self._creates = vfs._pending._native
         self.cache.attach(0, int)
         self.cache.allow_names()
         if self.inodes.machine.names_expire_s:
@@ -120,6 +121,8 @@ class Device:
         self.flush()
         thread.last_request = self.requests = self.requests + 1
         self.native.named_in.pop(thread.number, None)
+        for name in [*self._creates.staged]:  # no request passes the extension, which would hand these over
+            self._creates.take_back(name)
         _request.set((0, self.requests, node, body, pid or self.caller().pid))
         try:
             reply = await handler(*arguments)

@@ -126,18 +126,18 @@ async def _create_between_lookup_and_create(world):
         await one.make("b", may_close=False)
 
 
-async def _list_a_lent_file(world):
+async def _list_a_staged_file(world):
     one, two = await _claimed(world)
     await one.make("b", may_close=False)
-    assert one.mount.pending._native.lent
+    assert one.mount.pending._native.staged
     await trio.sleep(0.001)
     await two.count(by_listing=True)
 
 
-@mistake(SharedNameWorld, _list_a_lent_file)
-def a_recall_leaves_lent_files_in_the_extension(patch):
+@mistake(SharedNameWorld, _list_a_staged_file)
+def a_recall_leaves_staged_files_in_the_extension(patch):
     real = NativeCreates.revoke
-    patch.setattr(NativeCreates, "revoke", lambda self, directory: self.lent or real(self, directory))
+    patch.setattr(NativeCreates, "revoke", lambda self, directory: self.staged or real(self, directory))
 
 
 @mistake(SharedNameWorld, _look_at_an_early_claim)
