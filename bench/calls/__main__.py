@@ -1,6 +1,6 @@
 """How many Python calls and requests one operation costs. Time follows these counts, and noise hardly changes them.
 
-Needs root. Each cell has the mean, and in brackets the lower quartile, on which a mount test has
+Needs root. Each cell has the mean, and in brackets the least, on which a mount test has
 bounds. Each resumption of a coroutine counts as a call.
 """
 
@@ -18,8 +18,8 @@ arguments = parser.parse_args()
 with counted() as cluster:
     print(" " * 24, *(f"{name:>14}" for name in COLUMNS))
     for title in (title for title in ROWS if arguments.only in title):
-        mean, usual, functions = cluster.measure(ROWS[title], arguments.operations)
-        cells = [f"{mean[name]:.{int(name == 'requests')}f} ({usual[name]:.0f})" for name in COLUMNS]
+        mean, least, functions = cluster.measure(ROWS[title], arguments.operations)
+        cells = [f"{mean[name]:.{int(name == 'requests')}f} ({least[name]:.0f})" for name in COLUMNS]
         print(f"{title:<24}", *(f"{cell:>14}" for cell in cells), flush=True)
         for kind, calls in functions.items():
             for function, count in calls.most_common(arguments.functions):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import islice, pairwise
 from pathlib import Path
-from statistics import fmean, quantiles
+from statistics import fmean
 from typing import NamedTuple
 
 from bench.calls.rows import Row, fresh
@@ -24,11 +24,11 @@ _BEFORE = 30  # operations that are not counted: they get the leases, or make th
 
 
 class Counts(NamedTuple):
-    """For one operation. ``usual`` is the lower quartile, which has neither periodic work nor later batches, and so
-    does not depend on the machine's pace."""
+    """For one operation. ``least`` is of the cheapest two in a row. They have neither periodic work nor later
+    batches, so it hardly depends on the machine's pace."""
 
     mean: dict[str, float]
-    usual: dict[str, float]
+    least: dict[str, float]
     functions: dict[str, Counter[str]]
 
 
@@ -46,8 +46,8 @@ class Counted:
             totals = [self._totals() for _ in islice(running, 0, operations + 1, 2)]  # each mount has had a turn
             functions = self._functions(operations + 1)
         each = {name: [(after[name] - before[name]) / 2 for before, after in pairwise(totals)] for name in COLUMNS}
-        usual = {name: quantiles(counts)[0] for name, counts in each.items()}
-        return Counts({name: fmean(counts) for name, counts in each.items()}, usual, functions)
+        least = {name: min(counts) for name, counts in each.items()}
+        return Counts({name: fmean(counts) for name, counts in each.items()}, least, functions)
 
     def _totals(self) -> Counter[str]:
         totals = Counter[str]()
@@ -80,5 +80,7 @@ def counted() -> Iterator[Counted]:
             command = [*words, "--state", cluster.state, "--mkdir", "-d"]
             done = run_command(command, env=env, release=_COUNTER, timeout_s=COMMAND_S)
             assert done.returncode == 0, done.stderr
-        yield Counted(cluster, points)
-        cluster.run("umount", points[1])
+        try:
+            yield Counted(cluster, points)
+        finally:
+            cluster.run("umount", points[1])  # the cluster has no record of it
