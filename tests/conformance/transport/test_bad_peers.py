@@ -12,7 +12,6 @@ from harness.in_process.echo_server import CLUSTER, ECHO, KEEP, WAIT, Number
 from shoalfs.base.errors import ShoalError, from_wire
 from shoalfs.base.limits import MIB
 from shoalfs.base.versions import NEWEST_VERSION
-from shoalfs.transport.rpc import drivers
 from shoalfs.transport.rpc import server as rpc
 from shoalfs.transport.wire.frame import HEADER_BYTES, Kind
 from shoalfs.transport.wire.session import Hello
@@ -180,7 +179,7 @@ async def test_a_look_at_the_port_is_no_offence(place, until, caplog):
 
 
 async def test_an_answer_that_is_never_fetched_stops_the_intake(place, until, monkeypatch):
-    monkeypatch.setattr(drivers, "SEND_QUEUED_BYTES_MAX", 1 * MIB)
+    monkeypatch.setattr("shoalfs.transport.rpc.connection.SEND_QUEUED_BYTES_MAX", 1 * MIB)
     server = await place.start()
     link = await place.raw_link(server)
     await send(link, hello_bytes())
