@@ -121,14 +121,14 @@ class Device:
         self.flush()
         thread.last_request = self.requests = self.requests + 1
         self.native.named_in.pop(thread.number, None)
-        for name in [*self._creates.staged]:  # no request passes the extension, which would hand these over
-            self._creates.take_back(name)
         _request.set((0, self.requests, node, body, pid or self.caller().pid))
         try:
             reply = await handler(*arguments)
         except pyfuse3.FUSEError as error:
             await self.running()
             raise error.__context__ from None
+        for name in [*self._creates.staged]:  # no request passes the extension, which would hand these over
+            self._creates.take_back(name)
 
         def write() -> None:
             on_written(reply)
