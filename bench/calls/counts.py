@@ -18,7 +18,7 @@ from harness.cluster import COMMAND_S, Cluster, wait_until
 from harness.commands import run_command
 
 KINDS = ("mount", "mds", "chunkserver")
-COLUMNS = (*KINDS, "requests")  # the last: to the leader
+COLUMNS = (*KINDS, "requests")  # the last: to the leader, without those that timers send
 _COUNTER = str(Path(__file__).with_name("counter"))  # becomes the PYTHONPATH of all processes
 _BEFORE = 30  # operations that are not counted: they get the leases, or make the inode contended
 

@@ -8,6 +8,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
+BY_TIMERS = {"mds.release", "mds.renew", "mds.heartbeat", "mds.report_replicas", "mds.note_reads"}
 by_code = defaultdict(int)
 
 
@@ -20,7 +21,8 @@ def start(path: Path) -> None:
         code = frame.f_code
         by_code[code.co_filename, code.co_qualname] += 1
         totals[0] += 1
-        totals[1] += code.co_qualname == "Responder.take"
+        if code.co_qualname == "Responder.take":
+            totals[1] += frame.f_locals["asked"].method.name not in BY_TIMERS
 
     sys.settrace(count)
 
