@@ -5,12 +5,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.expiring_names import ExpiringNames
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
+from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.vfs import Vfs
@@ -107,7 +107,7 @@ def overtaken_attributes_are_cached_under_the_newer_lease(patch: Patch) -> None:
 
 @mistake("new_files", "last written", 0)
 def a_file_that_is_sent_without_content_is_dated_by_the_leader(patch: Patch) -> None:
-    patch.setattr(FileTable, "keep_date", lambda self, ino: None)
+    patch.setattr(KeptTimes, "keep_date", lambda self, ino: None)
 
 
 @mistake("chmods", "mode", 11)
