@@ -83,7 +83,8 @@ async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, mon
     files, inos = several(one, top, 6)
     assert one.data_path.find(inos[1]), "this one has a FileData now"
     await one.commits.commit_queue()
-    assert [len(call.args[0]) for call in store.call_args_list if call.args[0]] == [4, 2]
+    groups = [len(call.args[0]) for call in store.call_args_list if call.args[0]]
+    assert sorted(groups) == [2, 4]  # their tasks begin in any order
     await is_there(cluster, top, files)
 
 

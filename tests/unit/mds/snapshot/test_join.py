@@ -201,7 +201,8 @@ async def test_a_reader_needs_the_new_version_and_cannot_repeat_its_join_as_a_vo
     request = Join(bytes(16), NEW, NEW)
     async with one_node(tmp_path) as (carriers, _):
         with monkeypatch.context() as patch:
-            patch.setattr("shoalfs.mds.ops.state_machine.Machine.cluster_version", 11)
+            older = property(lambda _: 11, lambda _, __: None)
+            patch.setattr("shoalfs.mds.ops.state_machine.Machine.cluster_version", older, raising=False)
             with pytest.raises(NotAllowed, match="upgrade finish"):
                 await ask(carriers, JOIN_READER, request, m.MDS)
         assert [(await ask(carriers, JOIN_READER, request, m.MDS)).node for _ in range(2)] == [2, 2]
