@@ -37,7 +37,7 @@ from shoalfs.transport.waiting import Bell, Signal
 # The unit of costs is the time in which one entry of a directory is read.
 REQUEST_COST: Final = 4
 STEP_COST: Final = 4  # also of any other command
-BULK_COST: Final = 16 * STEP_COST  # no batch is cut to less
+BULK_COST: Final = 40 * STEP_COST  # no batch is cut to less: an entry of the log costs as much as ten steps
 BATCHES_COST: Final = 64 * STEP_COST  # of one batch of each heavy client
 TURN_COST_MIN: Final = 8 * STEP_COST
 TURN_COST_MAX: Final = 256 * STEP_COST

@@ -11,7 +11,15 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader.fair_shares import BATCHES_COST, PERIOD_S, REQUEST_COST, STEP_COST, FairShares
+from shoalfs.mds.leader.fair_shares import (
+    BATCHES_COST,
+    BULK_COST,
+    PERIOD_S,
+    REQUEST_COST,
+    STEP_COST,
+    TURN_COST_MIN,
+    FairShares,
+)
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.query.stored_replies import StoredMutated
 from shoalfs.transport.rpc.service import Call, Service
@@ -85,9 +93,10 @@ async def test_threads_and_batches_buy_no_more(autojump_clock):
 
 
 async def test_light_client_waits_for_one_turn_and_a_renewal_for_none(autojump_clock):
+    longest_turn = TURN_COST_MIN + BULK_COST
     async with flooded() as leader:
         for _ in range(10):
-            with trio.fail_after(30 * STEP_COST * COST_S):  # the others have 236 steps outstanding
+            with trio.fail_after((longest_turn + 6 * STEP_COST) * COST_S):  # the others have 236 steps outstanding
                 await leader.send("new", 1)
             await trio.sleep(0.05)
         assert leader.service.handlers[m.RENEW.number] == leader.mutate
