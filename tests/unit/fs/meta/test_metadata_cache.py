@@ -170,6 +170,7 @@ async def test_a_recall_stops_waiting_for_the_pages_of_a_write_that_needs_the_le
 
 @pytest.mark.long
 async def test_mount_that_never_drops_is_passed_over_after_its_ttl(cluster):
+    began = trio.current_time()  # the TTL runs from the last renewal, which may be the first
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
         ino = await one.write_file(b"f", b"data")
@@ -178,11 +179,11 @@ async def test_mount_that_never_drops_is_passed_over_after_its_ttl(cluster):
         session = two.session.session
         two.kernel.wait_for_recalled_pages = for_ever
         two.session._leader.call = for_ever  # as a process that is stopped
-        began = trio.current_time()
         with trio.fail_after(4 * TTL_MS / 1000):
             await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
         waited_s = trio.current_time() - began
         assert waited_s >= TTL_MS / 1000, "the mount may believe in its leases for so long"
+        assert two.metadata.left_s() == 0
         assert session in await live_sessions(cluster), "no client needs its writes"
 
 
