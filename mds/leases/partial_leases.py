@@ -15,7 +15,8 @@ from shoalfs.mds.ops.write_set import WriteSet
 
 NAMES_PER_SESSION_MAX: Final = 1_024  # half of them are kept for subdirectories, through which paths lead
 
-_OVERLAPPING_COMMITS: Final = 32  # appenders that have overlapped do so again, and each recall delays a commit
+# For each session. Appenders that have overlapped do so again in their next rounds, and each recall delays a commit.
+_OVERLAPPING_COMMITS: Final = 16
 
 
 class PartialLeases:
@@ -70,7 +71,7 @@ class PartialLeases:
             if session != change.session:
                 change.recall_of(session).names.add((self._ino, name))
                 if session not in self._readers:
-                    self._commits_to_skip = _OVERLAPPING_COMMITS
+                    self._commits_to_skip = _OVERLAPPING_COMMITS * len(self.sessions)
 
     def end_names(self, names: Iterable[bytes], only: Collection[SessionId] | None = None) -> None:
         for name in self._names.keys() & names:
