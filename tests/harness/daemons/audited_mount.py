@@ -16,8 +16,14 @@ WAITING = {"subprocess.Popen", "os.system", "os.posix_spawn", "os.fork", "fcntl.
 WITH_PATHS = {"open", "os.listdir", "os.scandir", "os.getxattr", "os.utime"}
 
 
+def is_foreign(path):
+    """Each of the mount's own threads has a directory in /proc, too."""
+    found = foreign.match(path)
+    return found and not (found[1] and os.path.exists(f"/proc/self/task/{found[1]}"))
+
+
 def audit(event, arguments):
-    if (event in WAITING or (event in WITH_PATHS and foreign.match(str(arguments[0])))) and os.path.exists(report):
+    if (event in WAITING or (event in WITH_PATHS and is_foreign(str(arguments[0])))) and os.path.exists(report):
         who = "loop" if threading.current_thread() is threading.main_thread() else "thread"
         with open(report, "a") as file:
             print(who, event, arguments[:1], file=file)
@@ -30,7 +36,7 @@ def sleep(seconds, real=time.sleep):
 
 if __name__ == "__main__":
     report, _, point = sys.argv[1:4]
-    foreign = re.compile(rf"/proc/(?!{os.getpid()}/)\d+/|/proc/.*mount|{re.escape(point)}(/|$)")
+    foreign = re.compile(rf"/proc/(\d+)/|/proc/.*mount|{re.escape(point)}(/|$)")
     time.sleep = sleep
     sys.addaudithook(audit)
     sys.exit(main(sys.argv[2:]))
