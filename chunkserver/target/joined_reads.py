@@ -6,7 +6,6 @@ compressed, moved or cut short, is left to :meth:`Target.get`, which knows what 
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Never
 
@@ -18,6 +17,7 @@ from shoalfs.chunkserver.objects import runs
 from shoalfs.chunkserver.objects.object_reader import Unverified
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.objects.runs import BlockRange
+from shoalfs.transport.rpc import reactor
 
 _GATHER_S: Final = 0.001  # a client sends its readahead at once, but not always with one write
 
@@ -102,7 +102,7 @@ class JoinedReads:
         failure: ShoalError | None = None
         began_s, before_bytes = trio.current_time(), self._came_bytes
         try:
-            run_bytes = await self._in_thread(self._stream, gets, run, trio.lowlevel.current_trio_token())
+            run_bytes = await self._in_thread(self._stream, gets, run, reactor.current().mailbox)
             now_s = trio.current_time()
             self._connections.ended(now_s, now_s - began_s, run_bytes, self._came_bytes - before_bytes)
         except ShoalError as error:
@@ -112,16 +112,14 @@ class JoinedReads:
             for get in gets:
                 get.end(failure)
 
-    def _stream(self, gets: Sequence[_Get], run: Sequence[BlockRange], token: trio.lowlevel.TrioToken) -> int:
-        """In a thread. What it hands to the event loop arrives there before its own end does. Returns how many bytes
-        that were."""
+    def _stream(self, gets: Sequence[_Get], run: Sequence[BlockRange], mailbox: reactor.Mailbox) -> int:
+        """In a thread, whose end comes through the same mailbox, and so after all bytes. Returns how many they were."""
         coming, run_bytes = self._store.reader.stream(run), 0
         for at, (get, part) in enumerate(zip(gets, run, strict=True)):
             if all(one.ended.is_set() for one in gets[at:]) or (blocks := next(coming, None)) is None:
                 break
             run_bytes += part.length_bytes
-            with suppress(trio.RunFinishedError):
-                token.run_sync_soon(self._hand_on, get, blocks, part.length_bytes)
+            mailbox.post(self._hand_on, get, blocks, part.length_bytes)
         return run_bytes
 
     def _hand_on(self, get: _Get, blocks: Unverified, length_bytes: int) -> None:

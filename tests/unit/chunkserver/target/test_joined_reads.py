@@ -21,6 +21,7 @@ from shoalfs.chunkserver.target import joined_reads, object_targets
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.mds.messages import OBJECT_STORE
+from shoalfs.transport.rpc import reactor
 
 DATA = {chunk: content(chunk, MIB) for chunk in (1, 2, 3, 4)}
 
@@ -177,6 +178,20 @@ async def test_a_run_for_which_nobody_waits_is_broken_off(world_with_data):
         await threads[-1].wait()
         serving.cancel_scope.cancel()
     assert [call for call, _ in world.bucket.calls].count("piece") == 4, "those of the first chunk"
+
+
+async def test_the_end_of_a_run_does_not_overtake_its_bytes(world_with_data):
+    async def in_thread(work, *arguments):
+        """It ends as those of a target do: in a round, which may come before trio's next turn."""
+        result = work(*arguments)
+        reactor.current().run_round()
+        return result
+
+    joined = joined_reads.JoinedReads(world_with_data[1], in_thread)
+    async with trio.open_nursery() as serving:
+        serving.start_soon(joined.run)
+        assert None not in await settle_all([partial(joined.get, chunk, 0, MIB) for chunk in DATA])
+        serving.cancel_scope.cancel()
 
 
 async def test_no_get_waits_for_a_target_that_has_ended(world_with_data, autojump_clock):
