@@ -44,7 +44,8 @@ _TIMERS_MIN: Final = 64  # fewer are not searched for cancelled ones
 # pyproject.toml allows only releases that have these.
 _OF_CORE: Final = (
     "GLOBAL_RUN_CONTEXT", "WaitTaskRescheduled", "CancelShieldedCheckpoint", "Runner.task_exited",
-    "Runner.runq", "Deadlines.next_deadline", "TheIOManager._epoll", "CancelStatus.effectively_cancelled",
+    "Runner.runq", "Deadlines.next_deadline", "Deadlines._heap", "TheIOManager._epoll",
+    "CancelStatus.effectively_cancelled",
     "Task._abort_func", "Task._next_send_fn", "Task._cancel_status", "Task._attempt_delivery_of_any_pending_cancel",
 )  # fmt: skip
 
@@ -263,6 +264,21 @@ class Timer:
         (_timers.get(None) or _Timers()).add(deadline, self)
 
 
+class SharedTimer:
+    """One timer for many deadlines, of which most never come. Its owner sets it only for one before ``deadline``;
+    ``callback`` finds those that are due, and sets the next."""
+
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self.deadline = inf
+        self._callback = callback
+        self._timer: Timer | None = None
+
+    def set(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.callback = None
+        self.deadline, self._timer = deadline, Timer(deadline, self._callback) if deadline < inf else None
+
+
 class _Timers:
     """Those of one trio run. They share a cancel scope, which rests during :meth:`IdleTrio.keeping_time`."""
 
@@ -316,7 +332,7 @@ class IdleTrio(trio.abc.Instrument):
         self.fd: int = _trio.runner.io_manager._epoll.fileno()
         self.runnable: set[Task] = set()  # trio's own queue lacks those of the present turn
         vars(self).update(task_scheduled=self.runnable.add, before_task_step=self.runnable.discard)
-        self._next_deadline: Callable[[], float] = _trio.runner.deadlines.next_deadline
+        self._deadlines = _trio.runner.deadlines
         self._now = trio.lowlevel.current_clock().current_time
         self._timers = _timers.get(None) or _Timers()
 
@@ -343,7 +359,10 @@ class IdleTrio(trio.abc.Instrument):
             self.ring()
         if self.runnable:
             return 0.0
-        return max(0.0, min(min(self._next_deadline(), self._timers.next) - self._now(), _IDLE_S_MAX))
+        due_s, scopes = self._timers.next, self._deadlines._heap
+        if scopes and scopes[0][0] < due_s:  # that cancel scope may have ended
+            due_s = min(due_s, self._deadlines.next_deadline())
+        return max(0.0, min(due_s - self._now(), _IDLE_S_MAX))
 
     def ring(self) -> bool:
         """Run the timers that are due. Returns whether there were any."""

@@ -354,6 +354,8 @@ class Connection:
             self.close(str(error))
         except ShoalError as error:
             self.close(str(error))
+        finally:
+            self._responder.end()
 
     # --- receiving ---------------------------------------------------------------------------------------------------
     async def _read_loop(self) -> None:

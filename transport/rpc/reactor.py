@@ -160,7 +160,7 @@ class Trigger:
         self._failure: Exception | None = None
         self._owner: Parked = {}
 
-    def fire(self) -> None:
+    def fire(self, _news: int = 0) -> None:
         """Have it called once at the end of the present round; outside of one, in trio's next turn."""
         if self._is_fired:
             return
@@ -183,7 +183,7 @@ class Trigger:
         reactor = current()
         if self._fd >= 0:
             reactor.poller.watch(self._fd, True)
-            reactor.callbacks[self._fd] = lambda _: self.fire()
+            reactor.callbacks[self._fd] = self.fire
         self._is_running = True
         try:
             while True:

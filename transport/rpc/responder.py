@@ -2,7 +2,7 @@
 
 import logging
 from collections import deque
-from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -14,7 +14,7 @@ from shoalfs.transport.rpc.drivers import Driver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.refusals import Refusals
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.runner import Timer, Workers, now
+from shoalfs.transport.runner import SharedTimer, Workers, now
 from shoalfs.transport.wire.link import buffers_of, size_of
 from shoalfs.transport.wire.session import Asked, Rejected, Session
 
@@ -49,7 +49,8 @@ class Responder:
         self._service = service
         self._room = room
         self._workers = Workers(nursery)
-        self._limits: dict[Call, Timer] = {}  # of the handlers that wait
+        self._limits: dict[Call, trio.CancelScope] = {}  # of the handlers that wait
+        self._timer = SharedTimer(self._expire)
         self._refusals = Refusals()
         self._notifications: deque[tuple[Asked, Call]] = deque()  # a worker is carrying out the first one
         self._noted = trio.lowlevel.ParkingLot()
@@ -60,7 +61,9 @@ class Responder:
         if asked.request_id:
             self._service.counters["requests"] += 1
             if (scope := self._workers.start(self._serve_request(asked, call))) is not None:
-                self._limits[call] = Timer(asked.deadline, partial(self._expire, call, scope))
+                self._limits[call] = scope
+                if asked.deadline < self._timer.deadline:
+                    self._timer.set(asked.deadline)
             return
         self._service.counters["notifications"] += 1
         self._notifications.append((asked, call))
@@ -101,11 +104,18 @@ class Responder:
         REGISTRY.served[asked.method.name].add(took_s, failed, received_bytes, sent_bytes)
         self._connection.served.add(took_s, failed, received_bytes, sent_bytes)
 
-    def _expire(self, call: Call, scope: trio.CancelScope) -> None:
-        if (deadline := call.moved_at + call.timeout_s) > now():
-            self._limits[call] = Timer(deadline, partial(self._expire, call, scope))
-        else:
-            scope.cancel()
+    def end(self) -> None:
+        """The connection has ended, so its timer must not keep it in memory."""
+        self._timer.set(inf)
+
+    def _expire(self) -> None:
+        now_s, next_s = now(), inf
+        for call, scope in self._limits.items():
+            if (deadline := max(call.arrived, call.moved_at) + call.timeout_s) > now_s:
+                next_s = min(next_s, deadline)
+            else:
+                scope.cancel()
+        self._timer.set(next_s)
 
     async def _serve_request(self, asked: Asked, call: Call) -> None:
         result = None
@@ -116,11 +126,9 @@ class Responder:
         except ShoalError as error:
             result = error
         finally:
-            if (limit := self._limits.pop(call, None)) is not None:
-                if result is None and limit.callback is None:
-                    self._service.counters["requests_expired"] += 1
-                    result = DeadlineExceeded(f"{asked.method}: not done in time")
-                limit.callback = None
+            if (scope := self._limits.pop(call, None)) is not None and result is None and scope.cancel_called:
+                self._service.counters["requests_expired"] += 1
+                result = DeadlineExceeded(f"{asked.method}: not done in time")
             self._connection.progress.working.pop(call, None)
             if asked.payload:
                 self._room.give_back(asked.payload.nbytes)

@@ -14,7 +14,7 @@ from shoalfs.base.method import A, AnyMethod
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.progress import NOTICE_S, Progress
 from shoalfs.transport.rpc.responder import is_failure
-from shoalfs.transport.runner import Parked, Timer, now, wake
+from shoalfs.transport.runner import Parked, SharedTimer, now, wake
 from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import Answered, Session
 
@@ -48,13 +48,12 @@ class Waiters:
         self._session = session
         self._progress = progress
         self._waiting: dict[int, Waiter] = {}  # by request id
-        self._timer: Timer | None = None
-        self._next_expiry = inf  # no deadline of a call is earlier
+        self._timer = SharedTimer(self._expire)
 
     def add(self, request_id: int, waiter: Waiter) -> None:
         self._waiting[request_id] = waiter
-        if (deadline := waiter.began + waiter.timeout_ms / 1000) < self._next_expiry:
-            self._expire_at(deadline)
+        if (deadline := waiter.began + waiter.timeout_ms / 1000) < self._timer.deadline:
+            self._timer.set(deadline)
 
     def abandon(self, request_id: int) -> None:
         """It will get no result."""
@@ -79,21 +78,16 @@ class Waiters:
 
     def end(self, reason: str) -> None:
         """No answer will come."""
-        self._expire_at(inf)
+        self._timer.set(inf)
         while self._waiting:
             self._fail(next(iter(self._waiting)), PeerUnreachable(reason))
 
     def _fail(self, request_id: int, error: ShoalError) -> None:
         self.finish(Answered(request_id, error, memoryview(b""), inf), now())
 
-    def _expire_at(self, deadline: float) -> None:
-        if self._timer is not None:
-            self._timer.callback = None
-        self._next_expiry, self._timer = deadline, Timer(deadline, self._expire) if deadline < inf else None
-
     def _expire(self) -> None:
         overdue, next_expiry = self._session.wire.overdue(now(), self._progress.moved_at)
-        self._expire_at(next_expiry)
+        self._timer.set(next_expiry)
         for request_id in overdue:
             if (waiter := self._waiting.get(request_id)) is not None:  # unless an earlier callback has ended it
                 self._session.abandon(request_id)
