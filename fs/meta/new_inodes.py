@@ -13,17 +13,17 @@ from shoalfs.mds.messages.new_files import blank_file, new_file
 
 def new_inode(directory: m.Inode, who: m.Credentials, ino: InodeId, mode: int, umask: int, now_ns: int) -> m.Inode:
     """The inode as the leader would make it (`mds/model/inode.py`). No set-id bit may be set."""
-    mode, gid, acl, default_acl = rights_in(directory, who, mode, umask)
+    rights = rights_in(directory, who, mode, umask)
     return m.new_inode(
         directory,
         ino=ino,
-        mode=mode,
+        mode=rights.mode,
         uid=who.uid,
-        gid=gid,
+        gid=rights.gid,
         now_ns=now_ns,
         pool=directory.pool,
-        acl=acl,
-        default_acl=default_acl,
+        acl=rights.acl,
+        default_acl=rights.default_acl,
     )
 
 

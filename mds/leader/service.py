@@ -329,11 +329,13 @@ class MdsService:
 
     def leads(self) -> bool:
         """Whether this node may answer at once: it leads, its lease holds, and its memory is of this leadership."""
-        return self._log.may_serve_reads() and self._state.term == self._log.term_as_leader()
+        return self._log.serves_reads_in(self._state.term)
 
     async def leading(self) -> None:
         """Return once a request that came before this call may be answered, with the memory of this leadership.
         Raises NotLeader."""
+        if self._log.serves_reads_in(self._state.term):
+            return
         if not self._log.may_serve_reads():
             await self._log.read_barrier()
         term = self._log.term_as_leader()

@@ -111,17 +111,13 @@ def _created_before(txn: ReadTxn, session: SessionId, command: m.Command) -> Ino
     return None
 
 
-class Admission:
+class Admission(msgspec.Struct):
     """A mutation that was admitted, on its way through Raft. :meth:`end` must follow."""
 
-    def __init__(self, coherence: "Coherence", change: Change | None, commands: Sequence[m.Command]) -> None:
-        self._coherence = coherence
-        self._change = change
-        self._commands = commands
-
-    def is_valid(self) -> bool:
-        """Whether the leadership that admitted the mutation still lasts. Checked just before it is proposed."""
-        return self._coherence.is_current()
+    _coherence: "Coherence"
+    _change: Change | None
+    _commands: Sequence[m.Command]
+    is_valid: Callable[[], bool]  # whether the leadership that admitted it still lasts, just before it is proposed
 
     def end(self, outcomes: Sequence[m.Outcome] | None) -> tuple[tuple[bool, ...], tuple[InodeId, ...]]:
         """The mutation was applied with these outcomes. None: it never will be, or this is unknown, and then another
@@ -347,7 +343,7 @@ class Coherence:
         written: see :meth:`settle`."""
         if self.table.writer(ino) not in (None, session) and not self.write_backs.is_free(ino, name):
             return True
-        if self._sessions.in_grace(session):
+        if self._sessions.unreported and self._sessions.in_grace(session):
             return True
         return ino in self.sharing.inodes and bool(self.sharing.others(session, ino, name))
 
@@ -484,7 +480,7 @@ class Coherence:
         session, commands = request.session, request.commands
         while True:
             if not (touched := _touched(txn, session, commands)):
-                return Admission(self, None, commands)
+                return Admission(self, None, commands, self.is_current)
             if (wait := self._in_the_way(session, touched)) is None:
                 break
             if request.at_once:
@@ -509,11 +505,11 @@ class Coherence:
         except BaseException:
             self.end(change)
             raise
-        return Admission(self, change, commands)
+        return Admission(self, change, commands, self.is_current)
 
     def _in_the_way(self, session: SessionId, touched: WriteSet) -> Callable[[], Awaitable[None]] | None:
         """What the mutation has to wait for before it sets its marks."""
-        if self._sessions.in_grace(session):
+        if self._sessions.unreported and self._sessions.in_grace(session):
             return partial(self._grace.wait_for_reports, session)
         if touched.names:
             for name in self.table.written_names(session, touched):

@@ -199,8 +199,8 @@ class LeaseTable:
             return self._writers[ino] == session
         if self.directories.holders:
             self.directories.split_off((ino,))
-        is_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.holders(ino)
-        if is_shown(ino) or (is_cached and not self.holders(ino, names=True) <= {session}):
+        may_be_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.sessions
+        if is_shown(ino) or (may_be_cached and not self.holders(ino, names=True) <= {session}):
             return False
         held = self._held[session]
         if len(held.writes) >= self._max:

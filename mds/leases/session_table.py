@@ -290,6 +290,5 @@ class SessionTable:
         return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, *losses
 
     def _drop(self, ino: InodeId) -> None:
-        self._holders[ino] -= 1
-        if not self._holders[ino]:
-            del self._holders[ino]
+        if left := self._holders.pop(ino) - 1:
+            self._holders[ino] = left

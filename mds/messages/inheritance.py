@@ -5,13 +5,14 @@ The leader and a mount that creates locally must come to the same result, so bot
 
 import stat
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.records import Credentials, Inode
 
 
-class Rights(NamedTuple):
+class Rights(Struct, frozen=True):
     """The fields of the same names in :class:`Inode`."""
 
     mode: int

@@ -40,7 +40,7 @@ def permits(who: Credentials, inode: Inode, mask: int) -> bool:
     if who.is_checked:
         return True
     if who.uid == 0:
-        return not mask & EXECUTE or inode.is_dir or bool(inode.mode & 0o111)
+        return not mask & EXECUTE or bool(inode.mode & 0o111) or inode.is_dir
     if who.uid == inode.uid:
         granted = inode.mode >> 6
     elif inode.acl and inode.mode & stat.S_IRWXG:

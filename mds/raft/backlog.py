@@ -42,6 +42,7 @@ class Backlog:
         self._pieces: list[EntryRun] = []
         self._loaded: dict[EntryRun, list[Entry]] = {}  # the oldest first
         self._wanted: dict[EntryRun, None] = {}
+        self.wanted = self._wanted.keys()
         self.size_bytes = 0
 
     # --- for the leader -------------------------------------------------------------------------------------
@@ -71,10 +72,6 @@ class Backlog:
         return self._pieces[bisect_left(self._pieces, index, key=lambda piece: piece.last)]
 
     # --- for the owner of the files -------------------------------------------------------------------------
-    @property
-    def has_wanted(self) -> bool:
-        return bool(self._wanted)
-
     def take_wanted(self) -> EntryRun | None:
         """A piece to read, for `loaded`."""
         return self._wanted.popitem()[0] if self._wanted else None

@@ -66,6 +66,9 @@ class ReplicatedLog(Protocol):
     def leader_address(self) -> str:
         """The address at which clients reach the leader; empty if unknown."""
 
+    def serves_reads_in(self, term: int) -> bool:
+        """Whether it :meth:`may_serve_reads`, as the leader of this term."""
+
     def term_as_leader(self) -> int:
         """The term in which this node leads; 0 if it does not. Changes whenever leadership was lost in between."""
 

@@ -29,6 +29,7 @@ from shoalfs.base.errors import (
     ShoalError,
     UserError,
 )
+from shoalfs.base.forwarding import forwarded
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import NODE_MAX, PROPOSALS_QUEUED_MAX
 from shoalfs.base.method import Method, Nothing
@@ -48,6 +49,7 @@ from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
 from shoalfs.transport.rpc.reactor import Trigger
 from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.runner import Parked, park, wake
 
 log: Final = logging.getLogger("shoal.mds.raft")
 
@@ -95,6 +97,8 @@ class RaftNode:
     journal, after ``run`` has ended.
     """
 
+    term: int = forwarded("_guard.term")
+
     def __init__(
         self,
         node: NodeId,
@@ -128,7 +132,7 @@ class RaftNode:
         self._leading_term = 0  # as of the last step
         self._serves_reads_until = -math.inf  # as of the last step
         self._round_at = -math.inf  # when followers were last asked for a read; inf: they are about to be
-        self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
+        self._stepped: Parked = {}  # woken at every step
         self._readers: deque[tuple[float, trio.Event]] = deque()  # at the barrier, and since when
         self._tick_at = math.inf
         self._writer = LogWriter(journal, self._clock, self._synced)
@@ -165,6 +169,9 @@ class RaftNode:
     def may_serve_reads(self) -> bool:
         return self._clock() < self._serves_reads_until
 
+    def serves_reads_in(self, term: int) -> bool:
+        return self._clock() < self._serves_reads_until and self._guard.is_leader and self._guard.term == term
+
     def is_overdue(self) -> bool:
         """Whether other tasks have kept this one from its timer, so that they should make room."""
         return self._clock() - self._tick_at > _OVERDUE_SECONDS
@@ -197,10 +204,6 @@ class RaftNode:
         leader = self._guard.leader
         member = None if leader is None else self._guard.members.get(leader)
         return "" if member is None else member.client_address
-
-    @property
-    def term(self) -> int:
-        return self._guard.term
 
     def snapshot_source(self) -> str | None:
         """The address of the leader if its log begins after the end of this one, so that this node needs a snapshot."""
@@ -253,7 +256,7 @@ class RaftNode:
         while not self._guard.may_change_members():
             if not self._guard.is_leader:
                 raise NotLeader(self.leader_address())
-            await self._stepped.park()
+            await park(self._stepped)
         return self._guard.members
 
     async def hand_over(self, node: NodeId) -> None:
@@ -271,7 +274,7 @@ class RaftNode:
                 raise DeadlineExceeded(
                     f"node {node} did not get all entries in time: node {self.node} remains the leader"
                 )
-            await self._stepped.park()
+            await park(self._stepped)
 
     def alive(self) -> frozenset[NodeId]:
         """Members that have answered this leader within an election timeout, including itself."""
@@ -374,7 +377,7 @@ class RaftNode:
                 pause_s = until_next_period(_LONE_TICK_SECONDS)
             self._tick_at = now + pause_s
             self._writer.tick(pause_s)
-            await trio.sleep(pause_s)
+            await trio.sleep(pause_s)  # so after a stall, the messages that have come are read before the next tick
 
     async def _compact_loop(self) -> None:
         while True:
@@ -470,10 +473,10 @@ class RaftNode:
             self._leadership_changed()
         if self._journal.position > self._journal.durable_position:
             self._writer.wake()
-        if guard.backlog.has_wanted:
+        if guard.backlog.wanted:
             self._unloaded.set()
         if self._stepped:
-            self._stepped.unpark_all()
+            wake(self._stepped)
         if self._readers:
             self._serve_readers()
 

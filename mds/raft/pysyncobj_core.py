@@ -24,7 +24,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import APPEND_BYTES_MAX
 from shoalfs.base.private_names import require
-from shoalfs.mds.raft.journal import Journal
+from shoalfs.mds.raft.journal import Entry, Journal
 
 _KNOWN_VERSION: Final = "0.3.17"
 _PRIVATE_METHODS: Final = (
@@ -252,6 +252,10 @@ class Core(library.SyncObj):  # type: ignore[misc]
     # what replaces its private methods
     def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
         return self._journal.last_index
+
+    def _SyncObj__getEntries(self, first: int, count: int | None = None) -> list[Entry]:  # noqa: N802
+        offset = first - self._journal.base_index
+        return [] if offset < 0 else self._journal.entries[offset : None if count is None else offset + count]
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
         return self._guard.election_timeout()

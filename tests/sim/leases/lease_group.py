@@ -130,6 +130,9 @@ class Log:
     def leader_address(self) -> str:
         return f"memory:mds{self._group.leader}" if self._group.leader else ""
 
+    def serves_reads_in(self, term: int) -> bool:
+        return self.may_serve_reads() and self.term_as_leader() == term
+
     def term_as_leader(self) -> int:
         return self._group.term if self.may_serve_reads() else 0
 

@@ -142,7 +142,7 @@ class Process:
                 raise Broken(f"node {self.node} is sent away: {self.guard.dismissed}")
             self.world.retire(self.node)
             return
-        if self.guard.backlog.has_wanted:
+        if self.guard.backlog.wanted:
             trio.run(self.backlog.load, self.guard.backlog)
             self.world.met["backlog read"] += 1
             self.guard.flush(self.now)

@@ -152,6 +152,7 @@ async def test_read_that_has_made_room_for_raft_does_not_wait_for_the_group_agai
         server = await connect(m.CHUNKSERVER)
         await server.call(m.GET_MAP, m.GetMap())
         monkeypatch.setattr(RaftNode, "may_serve_reads", lambda self: False)
+        monkeypatch.setattr(RaftNode, "serves_reads_in", lambda self, term: False)
         monkeypatch.setattr(RaftNode, "read_barrier", lambda self: barriers.append(current_task()) or barrier(self))
         await server.call(m.GET_MAP, m.GetMap())
     assert sum(task.name.endswith("Workers._work") for task in barriers) == 1
