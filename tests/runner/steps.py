@@ -89,4 +89,6 @@ def chosen(words: list[str]) -> list[Step]:
     if not words or words in (["all"], ["rest"]):
         return steps_of(words[0] if words else "quick")
     known = {step.name: replace(step, markers="") for step in (*steps_of("all"), RELEASE)}
+    if RELEASE.name in words:
+        known |= {name: replace(known[name], markers="release") for name in WITH_RELEASE if name not in words}
     return [known[word] for word in dict.fromkeys([*words, *WITH_RELEASE * (RELEASE.name in words)])]
