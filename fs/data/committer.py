@@ -207,13 +207,13 @@ class Committer:
             return closed
         if not self._fits_inline(self._backlog.end_bytes):
             fits = all(unit.parts for unit in units) and fit_in_create([part for unit in units for part in unit.parts])
-            return closed._replace(is_whole=fits)
+            return msgspec.structs.replace(closed, is_whole=fits)
         if self._in_flight:
             return closed
         data = bytearray(self._backlog.end_bytes)
         for offset, view in self._backlog.read(0, len(data)):
             data[offset : offset + len(view)] = view
-        return closed._replace(is_whole=True, data=bytes(data))
+        return msgspec.structs.replace(closed, is_whole=True, data=bytes(data))
 
     async def wait_streamed(self, units: Iterable[Unit]) -> None:
         """Wait for those that are being stored in the background."""

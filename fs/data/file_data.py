@@ -286,7 +286,7 @@ class FileData(FileView):
             return False  # the end may be about to move
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             return False
-        if not (self._dirty or self.backlog or self._hole.cost_bytes):
+        if not (self._dirty.cost_bytes or self.backlog.cost_bytes or self._hole.cost_bytes):
             appends.add(data)
             self._wrote(time.time_ns())
         elif is_new:
@@ -338,7 +338,8 @@ class FileData(FileView):
             kept = self.kept.count
             if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
                 self._services.metadata.keep_times(self.inode)
-            await self._commit_appends()
+            if self._appends.cost_bytes:
+                await self._commit_appends()
             self._take(self._dirty.take_all)
             hole_bytes = self._take_hole()
             await self._committer.commit(for_fsync=durable)
@@ -602,11 +603,13 @@ class FileData(FileView):
         self._drop_uncommitted()
 
     def _drop_uncommitted(self, *, is_stepped: bool = False) -> None:
-        self._contents.mixed |= self.is_dirty and not is_stepped  # the kernel has pages that were never committed
+        self._contents.mixed |= not is_stepped and self.is_dirty  # the kernel has pages that were never committed
         self._committer.truncation = None
         self._appends.clear()
-        self._hole.clear()
-        self._dirty.truncate(0)
+        if self._hole.cost_bytes:
+            self._hole.clear()
+        if self._dirty.cost_bytes:
+            self._dirty.truncate(0)
         self.backlog.drop(self.backlog.units)
         self.recharge()
 

@@ -306,7 +306,7 @@ class FileTable:
 
     def _inline_kept(self, change_bytes: int) -> None:
         self._inline_bytes += change_bytes
-        if self._has_too_many():
+        if self._inline_bytes > INLINE_KEPT_BYTES_MAX * self._share:
             self._crowded.set()
 
     def _has_too_many(self) -> bool:

@@ -11,7 +11,9 @@ The main rule: units are committed in the order in which they were taken, so tha
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import TargetId
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from shoalfs.fs.base.interfaces import Stored
 
 
-class Held(NamedTuple):
+class Held(Struct, frozen=True):
     """The content of a new file: its bytes, or the extents that have them, with the receipts of their chunks."""
 
     data: bytes = b""
@@ -35,7 +37,7 @@ class Held(NamedTuple):
 NOTHING: Final = Held()
 
 
-class Part(NamedTuple):
+class Part(Struct, frozen=True):
     """``data`` belongs at ``offset_bytes`` of the file, and is at ``payload_offset_bytes`` of the payload."""
 
     offset_bytes: int
@@ -57,7 +59,7 @@ class Unit:
         for offset, data in runs:
             self.parts.append(Part(offset, self.payload_bytes, memoryview(data).cast("B").toreadonly()))
             self.payload_bytes += len(data)
-        self.payload: Sequence[memoryview] = tuple([part.data for part in self.parts])
+        self.payload: Sequence[memoryview] = tuple(map(attrgetter("data"), self.parts))
         self.cost_bytes = self.payload_bytes + len(self.parts) * DIRTY_RUN_COST_BYTES
         self.stored: Stored | None = None
 
@@ -94,7 +96,7 @@ class Unit:
         ]
 
 
-class ClosedBytes(NamedTuple):
+class ClosedBytes(Struct, frozen=True):
     """What a file had at a close: units of its backlog, or its appends up to ``appended_bytes`` of all that it ever
     had. ``writes``: the count of its kept writes."""
 

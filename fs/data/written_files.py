@@ -22,11 +22,9 @@ class WrittenFiles:
         self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # with their data versions
         self.chunks: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # of new files; they outlast the bytes
         self._bytes = 0
+        self.inodes = self._files.keys()
         self._unshared: set[InodeId] = set()  # of those, for :meth:`take_unshared`
         self._shared: dict[InodeId, Callable[[InodeId], None]] = {}  # of those
-
-    def __contains__(self, ino: InodeId) -> bool:
-        return ino in self._files
 
     def add(self, inode: Inode, data: bytes, stored: Stored | None = None) -> None:
         """All bytes of a new file, and the chunk that has them."""

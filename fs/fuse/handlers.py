@@ -157,7 +157,7 @@ class Operations(pyfuse3.Operations):
         if not self._vfs.replies.sent(ctx.pid, (inode.ino,), is_unconditional=is_new, size_bytes=seen.size_bytes):
             self._vfs.repeats.attributes(seen)  # for the GETATTR that follows
             left_s = 0.0
-        is_created = is_new and (seen.is_dir or seen.nlink == 1)  # not linked
+        is_created = is_new and (seen.nlink == 1 or seen.is_dir)  # not linked
         return self._packed(ctx, seen, self._entry_timeout(parent, name, seen), left_s, is_new=is_created)
 
     def _pack_new_entry(

@@ -29,6 +29,8 @@ class KeptSteps(StepRecords):
     """``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a
     removed file until then."""
 
+    are_kept = True
+
     def __init__(self, records: Records, requests: Requests, handles: KeptHandles) -> None:
         self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
         self._entries = Table[int, _Entry](records, "step", int, _Entry)

@@ -89,7 +89,7 @@ def with_writes(offset_bytes: int, data: Buffer, writes: list[Write]) -> Buffer:
 
 
 class ChangingFiles:
-    """An open file is in here from the end of its lease until it has a new one and the kernel is up to date."""
+    """An open file is in ``inodes`` from the end of its lease until it has a new one and the kernel is up to date."""
 
     def __init__(
         self, kernel: Kernel, handles: OpenHandles, replies: RepliesInFlight, find: Callable[[InodeId], FileData | None]
@@ -108,9 +108,6 @@ class ChangingFiles:
         self._writes: dict[InodeId, Write] = {}
         self._dropping_range: dict[InodeId, trio.Event] = {}
         self._pollers = trio.lowlevel.ParkingLot()
-
-    def __contains__(self, ino: InodeId) -> bool:
-        return ino in self._files
 
     def watch(self, ino: InodeId, inode: Inode | None = None) -> None:
         """The file may change without a further recall. ``inode``: as the kernel has it, if that is known."""
@@ -154,7 +151,7 @@ class ChangingFiles:
 
     def closed(self, ino: InodeId) -> bool:
         """Returns whether the kernel may have outdated pages, or too small a size."""
-        inode = self._observe(ino)
+        inode = self._observe(ino) if ino in self._files else None
         is_outdated = self.kernel.is_forgetting(ino) if inode is None else not self._is_up_to_date(inode)
         self._files.pop(ino, None)
         self._pageless.discard(ino)
@@ -322,8 +319,7 @@ class ChangingFiles:
     def before_attributes(self, ino: InodeId, thread: int | None = None) -> bool:
         """A reply with attributes is written in this step. False: the kernel is not ready for the newest ones, and
         will discard it. ``thread``: that of a GETATTR, which may be for a permission check."""
-        inode = self._observe(ino)
-        if inode is None or self._is_up_to_date(inode):
+        if ino not in self._files or (inode := self._observe(ino)) is None or self._is_up_to_date(inode):
             return True
         state = self._files[ino]
         if (

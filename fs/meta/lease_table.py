@@ -121,8 +121,7 @@ class LeaseCache:
         # Whether this mount cannot commit. It takes no write lease or claim then, or others would wait for those, too.
         self.is_stuck: Callable[[], bool] = lambda: False
         # Directories under a write lease of this mount. All their names are needed (`fs/pending/directory_leases.py`),
-        # so
-        # they have a bound of their own.
+        # so they have a bound of their own.
         self.filled: set[InodeId] = set()
         self.shared = shared or SharedInodes()
         self.directories = LeasedDirectories()
@@ -164,17 +163,13 @@ class LeaseCache:
     # --- learning ----------------------------------------------------------------------------------------------------
 
     def ask(self) -> Asking:
-        """Begin a request whose reply can be cached. :meth:`answered` must follow, whatever the result is."""
+        """Begin a request whose reply can be cached, in a ``with`` block or until :meth:`answered`."""
         asking = Asking(self._asking)
         self._asking.add(asking)
         return asking
 
     def answered(self, asking: Asking) -> None:
         self._asking.discard(asking)
-
-    def asking(self) -> Asking:
-        """As :meth:`ask`, for a ``with`` block."""
-        return self.ask()
 
     def learn_inode(self, asking: Asking, inode: Inode) -> None:
         """Cache ``inode``, from a reply under a lease. An older version never replaces a newer one."""
@@ -297,7 +292,8 @@ class LeaseCache:
         names, inodes, directories = tuple(names), tuple(inodes), tuple(directories)
         ended = tuple(ino for ino in inodes if ino not in unchanged) if unchanged else inodes
         all_names = (*names, *((directory, None) for directory in directories)) if directories else names
-        self.directories.invalidate(inodes, all_names)
+        if self.directories.leases:
+            self.directories.invalidate(inodes, all_names)
         self._on_invalid(ended, all_names)
         for asking in self._asking:
             asking.names.update(names)
@@ -323,7 +319,7 @@ class LeaseCache:
     def drop_write(self, ino: InodeId) -> None:
         """Drop the write lease on ``ino``, also if the reply to a request in progress would grant it."""
         self._on_write_gone(ino)
-        if ino in self.writes:
+        if ino in self.writes and self.directories.leases:
             self.directories.invalidate((ino,), ((ino, None),))
         for asking in self._asking:
             asking.writes.add(ino)

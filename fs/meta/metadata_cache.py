@@ -12,7 +12,6 @@ attribute only for the time that the clock has left, so a mount whose process is
 
 import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
-from contextlib import AbstractContextManager
 from functools import cached_property
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -87,8 +86,8 @@ class Listener(Protocol):
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         """Apply the mutation with :meth:`MetadataCache.mutate_together`, after those that must precede it."""
 
-    def changing(self, names: Sequence[Name]) -> AbstractContextManager[None]:
-        """Encloses mutations of these names while they are on their way."""
+    def may_exist(self, directory: InodeId, name: bytes, /) -> None:
+        """A mutation is about to make or change this name."""
 
     async def wait_closed(self, ino: InodeId, /) -> None:
         """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
@@ -132,6 +131,8 @@ class MetadataCache:
         self.hits = 0  # requests answered from the cache
         self.replies = changing.replies
         self.recalls = Recalls(cache, handles, changing.kernel, self.replies, changing.recalled)
+        # Whether writes to the file need not be committed at once: the leader recalls the lease before others see it.
+        self.has_write_lease: Callable[[InodeId], bool] = cache.writes.__contains__
         self.cached_name = cache.name
         self._entries = ListedEntries(cache, self._may_keep, self.offer_bare)
         self._session = session
@@ -231,7 +232,7 @@ class MetadataCache:
             found = (await self.read_in_session(m.LOOKUP, request)).body
             if request.spent:
                 self.early.reported(parent, request.spent)
-            if is_list(parent) and found.inode is not None and self._views.is_reused(found.inode):
+            if found.inode is not None and is_list(parent) and self._views.is_reused(found.inode):
                 self.drop_everything()
             self._cache.shared.note(parent, is_shared=found.is_shared)
             if found.name_leased:
@@ -398,11 +399,6 @@ class MetadataCache:
 
     # --- write leases -------------------------------------------------------------------------------------------------
 
-    def has_write_lease(self, ino: InodeId) -> bool:
-        """Whether writes to the file need not be committed at once: the leader recalls the lease before others see the
-        file."""
-        return ino in self._cache.writes
-
     async def request_write_lease(
         self,
         ino: InodeId,
@@ -470,7 +466,9 @@ class MetadataCache:
             names += m.names_of(request)
             if ino := getattr(request, "ino", None):
                 sizes.append((ino, m.WHOLE_FILE))
-        with cache.ask() as asking, self._listener.changing(names), cache.shared.changing(names + sizes):
+        for name in names:
+            self._listener.may_exist(*name)
+        with cache.ask() as asking, cache.shared.change(names + sizes):
             try:
                 sent_s = self._clock()
                 answers, directories = await self._session.change(op, requests, reply, doubt, session)

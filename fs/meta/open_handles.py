@@ -16,6 +16,7 @@ from itertools import islice
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -30,8 +31,7 @@ REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTROL_B
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens
 
 
-@dataclass(slots=True)
-class FileHandle:
+class FileHandle(Struct):
     """One open(2). ``append`` and ``sync`` are as at the open: a WRITE brings its own flags."""
 
     file: FileData

@@ -68,7 +68,10 @@ class ReaderLeases:
 
     def _lacks(self, ino: InodeId) -> bool:
         return not (
-            ino in self._table.leases or ino in self._cache.writes or ino in self._cache.shared or is_shown(ino)
+            ino in self._table.leases
+            or ino in self._cache.writes
+            or ino in self._cache.shared.claimable
+            or is_shown(ino)
         )
 
     async def lease(self, directories: Iterable[InodeId]) -> None:

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
@@ -35,8 +36,7 @@ _INSTALL_TICKS: Final = 3  # of 10 ms, rounded: far more processor time than any
 _POLL_S: Final = 0.002
 
 
-@dataclass(slots=True, eq=False)
-class _Reply:
+class _Reply(Struct, eq=False):
     thread: int
     sent_s: float
     requests: int  # the extension's counter of requests

@@ -72,7 +72,7 @@ class NoCopies:
 
 
 class SharedInodes:
-    """That a directory is ``in`` here is only a hint that names may be claimed. ``leased``: the inodes that are
+    """``claimable``: directories in which names can probably be claimed. ``leased``: the inodes that are
     certainly shared; the kernel may cache no name in them. Beyond the bounds the oldest is forgotten."""
 
     def __init__(self, copies: NoCopies | None = None) -> None:
@@ -81,12 +81,10 @@ class SharedInodes:
         self._withheld: Counter[InodeId] = Counter()  # no zero entries
         self._hints: dict[InodeId, int] = {}  # each with the leader's time of this mount's last claim
         self._leased: dict[InodeId, _Leased] = {}
-        self._changing = Tally[_Name]()
+        self.changing = Tally[_Name]()  # the names, also WHOLE_FILE, that mutations of this mount are changing
         self._shown_ns: dict[InodeId, int] = {}  # outlasts the leases, for a new leader
+        self.claimable = self._hints.keys()
         self.leased = self._leased.keys()
-
-    def __contains__(self, directory: InodeId) -> bool:
-        return directory in self._hints
 
     def note(self, directory: InodeId, *, is_shared: bool, claimed_ns: int = 0) -> None:
         """``claimed_ns``: the leader has granted a claim then. Attributes from before lack that file, and they stay
@@ -115,11 +113,11 @@ class SharedInodes:
 
     def learn_leased(self, inode: Inode) -> None:
         """Its rights are leased, but a change has overtaken them. Their recall need not disturb the kernel's names."""
-        if inode.is_dir:
+        if inode.ino not in self._leased and inode.is_dir:
             self._entry(inode.ino)
 
     def learn_name(self, directory: InodeId, name: bytes, ino: InodeId) -> None:
-        if (directory, name) not in self._changing:
+        if (directory, name) not in self.changing:
             self._entry(directory).names[name] = ino
 
     def _entry(self, ino: InodeId) -> _Leased:
@@ -139,7 +137,8 @@ class SharedInodes:
 
     def rights_of(self, ino: InodeId) -> Inode | None:
         """Its size, times and link count may be outdated."""
-        return None if (rights := self._rights(ino)) is None else rights.inode
+        leased = self._leased.get(ino)
+        return None if leased is None or leased.rights is None else leased.rights.inode
 
     def whole_file(self, ino: InodeId) -> Inode | None:
         """The present attributes. Each use counts as a stat, so that the leader learns when leases would pay."""
@@ -228,12 +227,12 @@ class SharedInodes:
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
-    def changing(self, names: Sequence[_Name]) -> Counting:
+    def change(self, names: Sequence[_Name]) -> Counting:
         """Encloses a mutation of this mount, which ends its leases on these names without a recall."""
         for ino, name in names:
             if ino in self._leased and self._leased[ino].names.pop(name, None) is not None and name != WHOLE_FILE:
                 self._copies.drop_names([(ino, name)])
-        return self._changing.during(names)
+        return self.changing.during(names)
 
     def drop(self, names: Iterable[_Name], changed: Iterable[InodeId] = ()) -> None:
         """``changed``: inodes whose rights stay."""

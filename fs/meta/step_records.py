@@ -92,6 +92,7 @@ class StepRecords:
     """Notes take effect together: at :meth:`commit`, before a command leaves, and before the kernel gets a reply."""
 
     made = MadeRecords()
+    are_kept = False  # else the queue need not describe its entries
 
     def put(self, number: int, entry: Recorded) -> None:
         """The queue has this entry now."""

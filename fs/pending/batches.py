@@ -3,18 +3,23 @@
 import errno
 import logging
 from collections.abc import Collection, Sequence
-from itertools import chain
+from operator import attrgetter
+from typing import Final
 
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
 from shoalfs.fs.pending.file_record import OPEN, Entry, FileRecord
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.batches")
+
+_step_of: Final = attrgetter("step")
 
 
 class Batches:
@@ -37,41 +42,55 @@ class Batches:
 
     async def send(self, number: int, batch: Batch) -> Sequence[m.Stepped | ShoalError]:
         """As :meth:`MdsClient.take_steps`."""
-        session, queue = self._session.session, self._queue
-        commands = [[entry.step for entry in entries if entry.step is not None] for entries in batch]
-        await self._session.locks.publish()
-        if self._session.session != session:  # they are lost, and other clients may have had their leases since
-            return [SessionGone()] * len(batch)
-        self._records.sending((entry.number for entry in entries) for entries in batch)
-        with self._cache.asking() as asking:
+        session, commands = self._session.session, [[*filter(None, map(_step_of, entries))] for entries in batch]
+        if self._session.locks.has_unsent:
+            await self._session.locks.publish()
+            if self._session.session != session:  # they are lost, and other clients may have had their leases since
+                return [SessionGone()] * len(batch)
+        if self._records.are_kept:
+            self._records.sending((entry.number for entry in entries) for entries in batch)
+        with self._cache.ask() as asking:
             answers, is_granted, leased = await self._session.take_steps(number, commands)
-        applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
-        changed = [ino for answer in applied for ino in answer.changed]
-        shown = list(map(queue.shown, leased))
-        named = [one for one, here in zip(leased, shown, strict=True) if one.nlink and here.nlink]
-        unchanged = {one.ino for one in named if asking.may_learn_inode(one.ino) and self._was_predicted(one)}
-        self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)), unchanged=unchanged)
-        self._cache.learn_inodes(asking, named)
-        if unleased := [ino for ino in changed if self._cache.inode(ino) is None or ino in queue.opened_up]:
-            self._metadata.replies.invalidate(unleased, ())  # no recall would
+        changed, removed, made = list[InodeId](), list[InodeId](), dict[InodeId, bool]()
+        for answer in answers:
+            if isinstance(answer, m.Stepped):
+                changed += answer.changed
+                removed += answer.removed
+                made.update(answer.made)
+        shown = self._learn(asking, leased, changed, removed)
         if kept := self._files.kept_among(changed):
             kept -= {entry.ino for entries in batch for entry in entries if not entry.inodes}  # they get their outcomes
             for inode in shown:
                 if inode.ino in kept:
                     self._files.created(inode)  # so that a reply from before the steps counts as older
-        for answer in () if is_granted else applied:
-            for ino, _ in answer.made:
+        if not is_granted and m.Stepped in map(type, answers):
+            for ino in made:
                 self._cache.drop_write(ino)
-            self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
+            self._cache.drop(directories=[ino for ino, is_dir in made.items() if is_dir])
             self._metadata.replies.invalidate((), None)
         return answers
 
-    def _was_predicted(self, stored: m.Inode) -> bool:
+    def _learn(
+        self, asking: Asking, leased: Sequence[m.Inode], changed: list[InodeId], removed: list[InodeId]
+    ) -> list[m.Inode]:
+        """Replace what a batch has changed by the inodes that its reply has leased. Returns them with later steps."""
+        queue, shown, named, unchanged = self._queue, [], [], set()
+        for stored in leased:
+            shown.append(here := queue.shown(stored) if stored.ino in queue.inodes else stored)
+            if stored.nlink and here.nlink:
+                named.append(stored)
+                if here is not stored and asking.may_learn_inode(stored.ino) and self._was_predicted(stored, here):
+                    unchanged.add(stored.ino)
+        self._cache.drop(inodes=changed + removed, unchanged=unchanged)
+        self._cache.learn_inodes(asking, named)
+        if unleased := [ino for ino in changed if self._cache.inode(ino) is None or ino in queue.opened_up]:
+            self._metadata.replies.invalidate(unleased, ())  # no recall would
+        return shown
+
+    def _was_predicted(self, stored: m.Inode, shown: m.Inode) -> bool:
         """Whether complete steps have shown exactly these attributes, apart from what only the leader counts."""
-        queue, ino = self._queue, stored.ino
-        if ino not in queue.inodes or ino in queue.files or ino in queue.files.directories:
+        if stored.ino in self._queue.files or stored.ino in self._queue.files.directories:
             return False
-        shown = queue.shown(stored)
         if stored.is_dir:
             shown = replace(shown, data_version=stored.data_version, next_cookie=stored.next_cookie)
         return shown == stored
@@ -79,7 +98,7 @@ class Batches:
     def created(self, file: FileRecord) -> None:
         """The leader has the file."""
         ino = file.request.ino
-        if not self._handles.holders(ino):
+        if not (self._handles.is_held(ino) or self._handles.holders(ino)):
             self._cache.drop_write(ino)
             self._releases.add(ino)
             return

@@ -1,7 +1,5 @@
 """CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from typing import TypeVar, cast
 
 from shoalfs.base.errors import ShoalError, StaleReceipt
@@ -9,7 +7,6 @@ from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.closed_files import ClosedFiles
@@ -40,6 +37,7 @@ class CacheListener:
         self.claimed = claims.name
         self.view = native.view
         self.peek = view.with_own_changes  # as ``view``, without taking over the native extension's files
+        self.may_exist = native.may_exist
         self.revoke = native.revoke
         self.shown = queue.shown
         self.settle = commits.settle
@@ -48,13 +46,12 @@ class CacheListener:
         self._cache = core.cache
         self._metadata = core.metadata
         self._queue = queue
-        self._view = view
-        self._native = native
         self._commits = commits
         self._closes = closes
         self._directories = directories
         self._times = commits.times
         self._names = names
+        self._describe = native.describe_again
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         with self._names.at_leader(request):
@@ -85,11 +82,12 @@ class CacheListener:
     async def _commit_earlier(self, request: Message) -> m.Committed | None:
         """Commit all earlier closes and steps, and the open files that matter to the request. Returns its reply if it
         has travelled with them. A change of names or attributes fails if they are lost meanwhile."""
-        if isinstance(request, m.CommitInline | m.CommitExtents | m.SetAttr) and request.ino in self._closes:
+        if isinstance(request, m.CommitInline | m.CommitExtents | m.SetAttr) and request.ino in self._closes.inodes:
             return await self._closes.send(request)  # the close has the file's lock, so this is its commit
         if isinstance(request, m.CommitInline | m.CommitExtents) and request.ino in self._queue.files:
             committed = await self._commits.commit_with_bytes(request)
             if committed is not None:
+                self._describe(committed.inode.parent)  # the commit has invalidated it, and each create needs it
                 return committed
         is_pending = isinstance(request, m.CommitExtents) and request.ino in self._queue.files
         made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) and is_pending else None
@@ -103,11 +101,6 @@ class CacheListener:
         if made is not None and (cached := self._cache.inode(made.ino)) is not None and cached.pool != made.pool:
             raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
         return None
-
-    def changing(self, names: Sequence[Name]) -> AbstractContextManager[None]:
-        for name in names:
-            self._native.may_exist(*name)
-        return self._view.changing(names)
 
 
 def _would_drop_writes(request: Message, error: ShoalError) -> bool:

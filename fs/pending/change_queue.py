@@ -69,7 +69,7 @@ class ChangeQueue:
     steps, and NEW_FILES_MAX pending files; `closed_files.py` bounds the closes."""
 
     def __init__(self, records: StepRecords, added: Callable[[bool], None]) -> None:
-        self._records = records
+        self._records = records if records.are_kept else None
         self._added = added
         self.drain: Callable[[InodeId | None], None] = lambda ino: None  # :meth:`NativeCreates.drain`
         self.steps_made = 0  # since the start, without new files
@@ -161,7 +161,8 @@ class ChangeQueue:
         """Append a step, with all inodes that it changes as they are afterwards."""
         assert changed, step
         self._append(Entry(step.ino, step, tuple([inode.ino for inode in changed]), acl_bytes=len(changed[0].acl)))
-        self._records.put(self.last, RecordedStep(step, tuple(changed)))
+        if self._records:
+            self._records.put(self.last, RecordedStep(step, tuple(changed)))
         self.steps += 1
         self.steps_made += step.op != _CREATE
         if step.op == m.Op.COMMIT_INLINE:
@@ -205,7 +206,8 @@ class ChangeQueue:
         file.has_claim, file.acl_bytes = directory_ns is None, acl_bytes
         self.files.add(file)
         self._name(file, directory_ns)
-        self._records.leasing((request.ino,))
+        if self._records:
+            self._records.leasing((request.ino,))
         self._added(False)
 
     def may_amend(self, file: FileRecord) -> bool:
@@ -230,7 +232,8 @@ class ChangeQueue:
 
     def record(self, file: FileRecord) -> None:
         """Must follow each change of the file's request."""
-        self._records.put(file.number, RecordedFile(file.request, file.directory_ns, file.is_promised))
+        if self._records:
+            self._records.put(file.number, RecordedFile(file.request, file.directory_ns, file.is_promised))
 
     def place(self, file: FileRecord, requested: Held | None = None) -> None:
         """Append a file that is closed; or an open one whose creation is ``requested``, with that content."""
@@ -240,14 +243,16 @@ class ChangeQueue:
         else:
             file.move(REQUESTED, _step_for(file, requested))
         if file.is_pending:
-            self._records.remove(file.number)
+            if self._records:
+                self._records.remove(file.number)
             self._append(file)
             self.record(file)
         else:
             self._append(file)
             self.last_rewrite = file.number
-            self._records.put(file.number, RecordedClose(file.ino))
-        self._added(False)
+            if self._records:
+                self._records.put(file.number, RecordedClose(file.ino))
+            self._added(False)
 
     def offer(self, file: FileRecord, content: Held | m.CommitExtents, *, has_more: bool = False) -> None:
         """Make a closed file ready: a pending one with its content, an older one with its commit."""
@@ -257,7 +262,8 @@ class ChangeQueue:
     def remove(self, entry: Entry) -> None:
         """The entry is committed, lost, or replaced by a later one. A file that is still pending is open again."""
         del self._entries[entry.number]
-        self._records.remove(entry.number)
+        if self._records:
+            self._records.remove(entry.number)
         if isinstance(entry, FileRecord):
             entry.move(OPEN if entry.is_pending else DONE)
             if entry.is_pending:
@@ -278,7 +284,8 @@ class ChangeQueue:
     def remove_file(self, file: FileRecord) -> None:
         """It is no longer pending, but committed, lost, or replaced by a complete step."""
         self.files.remove(file)
-        self._records.remove(file.number)
+        if self._records:
+            self._records.remove(file.number)
         file.is_pending = False
         if file.state is OPEN:
             file.move(DONE)
@@ -319,7 +326,8 @@ class ChangeQueue:
             self._shown[parent.ino] = replace(parent, size_bytes=parent.size_bytes + 1)
         if file.has_more:
             file.move(STORING)
-            self._records.put(file.number, RecordedClose(file.ino))
+            if self._records:
+                self._records.put(file.number, RecordedClose(file.ino))
         else:
             self.remove(file)
         return inode

@@ -105,6 +105,8 @@ class PendingChanges:
         self.is_eager = modes.is_eager
         self._sender = sender = QueueSender(core)
         self._times = sender.times
+        self.commit = sender.commit
+        self.written = sender.times.written
         self._queue = queue = self._sender.queue
         self.stepped = queue.inodes  # those that steps have changed
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
@@ -130,6 +132,7 @@ class PendingChanges:
         self.credits = Credits(core, queue)
         self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
         self.begin_unlinks = self._names.begin_unlinks
+        self.sync = self._names.sync
         self.remove_now = self._names.remove_now
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
@@ -143,7 +146,7 @@ class PendingChanges:
         locks.is_pending = lambda ino: ino in files and files[ino].is_private
         locks.is_leased = lambda ino: metadata.has_write_lease(ino) and metadata.left_s() > 0
         self._sender.on_round = self._recalls.release_if_stuck
-        self._core.cache.is_stuck = lambda: self._closes.is_held_up
+        self._core.cache.is_stuck = self._closes.is_held_up
         self._core.releases.changed = self._queue.inodes
         async with trio.open_nursery() as nursery:
             for part in (self._sender, self._closes, self.late, self._native):
@@ -250,17 +253,13 @@ class PendingChanges:
             # Its old content is committed whole first, or the truncation could not wait for the new one.
             await self._closes.wait_for(file.ino)
             await self._commits.commit_these(self._queue.files.keys() & {file.ino})
-        has_nothing_to_lose = not file.size_bytes and file.parent in self._core.cache.shared
+        has_nothing_to_lose = not file.size_bytes and file.parent in self._core.cache.shared.claimable
         if not has_nothing_to_lose and self._core.metadata.known(file.ino) is not None:  # or others are changing it
             await self._core.metadata.request_write_lease(file.ino, replaces=True)
 
     async def before_write(self, ino: InodeId) -> None:
         if ino in self._queue.files and ino in self._queue:
             await self._commits.commit_these((ino,))  # or the steps would set the ctime of this write back
-        self._times.written(ino)
-
-    def written(self, ino: InodeId) -> None:
-        """Bytes were written: times that were set or shown before are no longer valid."""
         self._times.written(ino)
 
     def pages_lost(self, file: FileData) -> None:
@@ -278,14 +277,6 @@ class PendingChanges:
         return self._entries.closed(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------
-
-    def commit(self, file: FileData, *, durable: bool) -> Awaitable[None]:
-        """Commit what was written to the file, and its creation."""
-        return self._sender.commit(file, durable=durable)
-
-    async def sync(self, handle: Handle, ino: InodeId) -> None:
-        """The part of fsync(2) that concerns names: all earlier changes of names are on disk, or it fails."""
-        await self._names.sync(handle, ino)
 
     async def sync_directory(self, handle: Handle, directory: InodeId) -> None:
         """As :meth:`sync`, with the pending files of the directory."""

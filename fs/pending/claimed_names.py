@@ -132,7 +132,11 @@ class ClaimedNames:
         return self._creates.renamed(ino, directory)
 
     def is_shared(self, directory: InodeId) -> bool:
-        return directory in self._cache.shared and self._session.takes_shared_writes and self._session.takes_steps
+        return (
+            directory in self._cache.shared.claimable
+            and self._session.takes_shared_writes
+            and self._session.takes_steps
+        )
 
     async def _claim(self, request: m.Claim) -> tuple[m.Claimed, bool]:
         """The leader's reply, and whether it :meth:`_is_valid`."""
@@ -145,7 +149,7 @@ class ClaimedNames:
         request = replace(request, spent=self._early.spent(parent))
         sent_s = self._metadata.shared.clock()
         try:
-            with self._cache.asking() as asking:
+            with self._cache.ask() as asking:
                 reply = (await self._metadata.read_in_session(m.CLAIM, request)).body
         finally:
             self._asked.remove(name)

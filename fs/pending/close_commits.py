@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import ChunkNotReserved, DamagedRecord, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId
@@ -69,7 +70,7 @@ class CloseCommits:
         if record.state is DONE:
             return True
         if content.data is None and _is_closing(self._session.map, file.committed_inode):
-            record.content = content._replace(is_whole=False)
+            record.content = replace(content, is_whole=False)
             return False
         self._queue.offer(record, content.held())
         self._sender.send_soon()

@@ -19,6 +19,7 @@ What fails is tried again from step 1, and later entries wait.
 import errno
 from collections import Counter
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
 import trio
@@ -59,6 +60,7 @@ class ClosedFiles:
         self.late = late
         self._all: dict[FileRecord, None] = {}  # in the order of the closes
         self._of: dict[InodeId, list[FileRecord]] = {}  # likewise; only appends follow another
+        self.inodes = self._of.keys()
         self._commits = CloseCommits(core, sender, self._of)
         self.send = self._commits.send
         self._awaited: Counter[InodeId] = Counter()  # these files get no further closes; no zero entries
@@ -77,12 +79,9 @@ class ClosedFiles:
         if self._waiting:
             self._hurry.set()
 
-    def __contains__(self, ino: object) -> bool:
-        return ino in self._of
-
     def handles(self, ino: InodeId) -> int:
         """How many that count as open are released."""
-        return sum(closed.handles for closed in self._of.get(ino, ()))
+        return sum(map(attrgetter("handles"), self._of.get(ino, ())))
 
     @property
     def room(self) -> int:
@@ -90,10 +89,9 @@ class ClosedFiles:
         is_full = self._bytes >= min(CLOSED_WAITING_BYTES_MAX, self._records.closed_bytes_max)
         return 0 if is_full else max(0, CLOSED_FILES_MAX - len(self._all))
 
-    @property
     def is_held_up(self) -> bool:
         """Whether closes should wait for their commits."""
-        if self._has_ended or self._sender.failure is not None:
+        if self._has_ended or (self._queue.entries and self._sender.failure is not None):
             return True
         begun_s = next(iter(self._all)).begun_s if self._all else None
         return begun_s is not None and now() > max(begun_s, self._sender.progressed_s) + _HELD_UP_S

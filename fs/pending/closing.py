@@ -41,7 +41,7 @@ class Closing:
         try:
             if self._late.files:
                 await self._late.wait(besides=file)
-            if not (self._closes.room or file.ino in self._closes) and self._files.may_close(file):
+            if not (self._closes.room or file.ino in self._closes.inodes) and self._files.may_close(file):
                 await self._closes.wait_room()
             if self._files.close(file):
                 self._late.discard(file)
@@ -64,8 +64,11 @@ class Closing:
     async def release(self, file: FileData) -> None:
         """A handle is released, so no error can be returned any more. What was written through a shared mapping after
         the close is committed now. If that fails it is tried again, and the handle counts as open until then."""
+        if not (file.is_dirty or file.is_lost or file.ino in self._queue.files or file.ino in self._closes.inodes):
+            self._late.released(file.ino, file)
+            return
         is_last = self._core.handles.holders(file.ino) == 1 + self.released_handles(file)
-        if is_last and file.ino not in self._closes and not file.size_bytes and not self._files.rewrite(file):
+        if is_last and file.ino not in self._closes.inodes and not file.size_bytes and not self._files.rewrite(file):
             self._files.close(file)  # a file that was created for reading has no close here
         if self._files.release(file):
             return
@@ -89,7 +92,7 @@ class Closing:
     async def closed_attributes(self, file: FileData) -> m.Inode | None:
         """The times that a program gets of a closed file must not change with its commit. Returns attributes that the
         commit will contain. None: no commit is due any more, or it keeps whatever times are shown."""
-        if file.ino in self._closes and (file.ino in self._queue.files or not self._files.rewrites_later):
+        if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._files.rewrites_later):
             file.refresh(self._queue.shown(file.committed_inode))  # it may have got a link while it had no FileData
             now = file.inode
             dated = replace(now, size_bytes=file.committed_inode.size_bytes, used_bytes=now.size_bytes)

@@ -59,12 +59,12 @@ class Commits:
             await self._session.locks.publish()
         if self._queue.steps and (last := self._queue.last_step_on(self._read_by(request))):
             await self._sender.wait_committed(last, partial(self._may_pass, request))
-        if self._new_files:
-            await self.commit_these(self._files_for(request))
+        if self._new_files and (files := dict.fromkeys(self._files_for(request))):
+            await self._sender.create(files)
 
     def _may_pass(self, request: Any) -> bool:
         """Whether the queue is stuck, and the request only walks through directories in which it has other names."""
-        if not (isinstance(request, _WALKING) and self._closes.is_held_up):
+        if not (isinstance(request, _WALKING) and self._closes.is_held_up()):
             return False
         asked = (request.parent, request.name) if isinstance(request, m.Lookup) else None
         for ino in filter(None, self._read_by(request)):
@@ -84,7 +84,7 @@ class Commits:
         for directory in _listed_by(request):
             yield from self._queue.files.made_in(directory)
         names = list(names_of(request))
-        yield from (self._queue.files.named[name] for name in names if name in self._queue.files.named)
+        yield from filter(None, map(self._queue.files.named.get, names))
         if isinstance(request, m.Rmdir | m.Rename):  # the last name may be that of a directory, which has to be empty
             removed = self._cache.name(*names[-1])
             if removed is UNKNOWN:
@@ -102,11 +102,13 @@ class Commits:
 
     async def commit_queue(self) -> None:
         """Wait for all closes and steps so far, as :meth:`QueueSender.wait_committed` does."""
-        await self._sender.wait_committed(self._queue.end())
+        last = self._queue.end()
+        if self._queue.entries:
+            await self._sender.wait_committed(last)
 
     def is_closing(self, ino: InodeId) -> bool:
         """Whether a close of the file waits for its commit."""
-        return ino in self._closes
+        return ino in self._closes.inodes
 
     @property
     def failure(self) -> ShoalError | None:

@@ -100,7 +100,7 @@ class DirectoryLeases:
     async def ask_first(self, directory: InodeId) -> bool:
         """A file is about to be created in the directory: an eager mount gets its lease first, if it is small. Returns
         whether the mount wants that of a large one. Raises ShoalError."""
-        if not self.is_eager or directory in self._cache.writes or directory in self._cache.shared:
+        if not self.is_eager or directory in self._cache.writes or directory in self._cache.shared.claimable:
             return False
         if (candidate := self._candidates.get(directory)) is not None and now() < candidate.not_before:
             return False
@@ -277,7 +277,7 @@ class DirectoryLeases:
             self._records.commit()
             await self._metadata.request_write_lease(directory)
             if not self._metadata.has_write_lease(directory):
-                if directory not in self._cache.shared:  # then the leader says when that ends
+                if directory not in self._cache.shared.claimable:  # then the leader says when that ends
                     self._not_soon(directory)
                 self._cache.drop_write(directory)
                 self._releases.add(directory)  # the request has opened it at the leader
@@ -299,7 +299,7 @@ class DirectoryLeases:
         number of known names. Raises ShoalError."""
         cache = self._cache
         if self.is_eager and (known := self._metadata.known(directory)) is not None and not known.size_bytes:
-            with cache.asking() as asking:
+            with cache.ask() as asking:
                 cache.learn_all(asking, directory)
             return
         async for page in self._metadata.list_all(m.MOUNT_CREDENTIALS, directory, LEASED_ENTRIES_MAX):

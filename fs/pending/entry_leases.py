@@ -79,7 +79,7 @@ class EntryLeases:
         inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
         if (
             inode is not None
-            and inode.parent in cache.shared
+            and inode.parent in cache.shared.claimable
             and self._queue.shown(inode).data_version <= _WRITTEN_ONCE
         ):
             inode = None
@@ -114,7 +114,9 @@ class EntryLeases:
                 return
         known = self._cache.inode(directory) if directory in needed else None
         is_small = (
-            known is not None and known.size_bytes <= RECALLED_ENTRIES_MAX and directory not in self._cache.shared
+            known is not None
+            and known.size_bytes <= RECALLED_ENTRIES_MAX
+            and directory not in self._cache.shared.claimable
         )
         recalls = self._directories.is_eager and (is_small or directory in self._cache.writes)
         again = tuple(self._refused) if recalls and not self._refused.isdisjoint(needed) else ()
@@ -158,7 +160,7 @@ class EntryLeases:
         self._records.leasing(inos)
         self._records.commit()
         request = m.LeaseFree(self._metadata.session, (*needed,), wanted, recalls)
-        with cache.asking() as asking:
+        with cache.ask() as asking:
             try:
                 reply = await self._metadata.read(m.LEASE_FREE, request)
             except ShoalError as error:

@@ -143,7 +143,7 @@ class FileChanges:
         new, writes, modes = self._queue.files.get(file.ino), self._cache.writes, self._modes
         if file.ino not in writes or modes.committed_close or modes.durable_close:
             return False
-        if file.is_lost or file.is_refused or self._closes.is_held_up:
+        if file.is_lost or file.is_refused or self._closes.is_held_up():
             return False
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
             return False
@@ -248,7 +248,7 @@ class FileChanges:
         if not self._modes.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
             return None
         is_taken = session.takes_data_steps or (session.room.takes_promises and not session.room.is_store_full)
-        if not (file.kept and is_taken and self._queue.has_room_for_files) or file.ino in self._closes:
+        if not (file.kept and is_taken and self._queue.has_room_for_files) or file.ino in self._closes.inodes:
             return None
         if session.has_doubtful:  # such a command might land on the step's bytes
             return None

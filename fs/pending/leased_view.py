@@ -3,13 +3,12 @@
 It decides where a file may be created without a request, and what a step may change.
 """
 
-from collections.abc import Sequence
 from typing import TypeVar
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILES_MAX
 from shoalfs.base.method import Message
-from shoalfs.base.tally import Counting, Tally
+from shoalfs.base.tally import Tally
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -30,8 +29,7 @@ class LeasedView:
         self.at_leader = Tally[InodeId]()  # that requests of this mount are changing
         self.xattrs = KnownXattrs()
         self._ids = core.session.ids
-        # Names that mutations of this mount are changing. Invariant: no zero entries.
-        self._changing = Tally[Name]()
+        self._changing = core.cache.shared.changing  # it is unknown here where these names lead
 
     def may_make(self, request: m.Create) -> bool:
         """Whether this mount has the write lease of the directory, and knows that the name does not exist."""
@@ -88,7 +86,7 @@ class LeasedView:
         """All names that are or may be in the directory; None if they are not all known."""
         names = self._cache.names_in(directory)
         if names is not None:
-            names += [name for parent, name in self._changing if parent == directory]
+            names += [name for parent, name in self._changing if parent == directory and name != m.WHOLE_FILE]
         return names
 
     def with_own_changes(self, directory: m.Inode) -> m.Inode:
@@ -102,7 +100,3 @@ class LeasedView:
 
     def is_changing(self, name: Name) -> bool:
         return name in self._changing
-
-    def changing(self, names: Sequence[Name]) -> Counting:
-        """While the leader changes these names, it is unknown here where they lead."""
-        return self._changing.during(names)

@@ -21,11 +21,12 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 import msgspec
 import trio
 import xxhash
+from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
@@ -63,7 +64,7 @@ _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
 
 
-class Staged(NamedTuple):
+class Staged(Struct, frozen=True):
     inode: m.Inode
     handle: int
     directory: m.Inode
@@ -224,7 +225,7 @@ class NativeCreates:
     @property
     def _must_pause(self) -> bool:
         """Whether Python has to create the files: a call has to wait, or a write has to make room."""
-        return self._closes.is_held_up or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
+        return self._closes.is_held_up() or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
 
     def _hold_back(self) -> None:
         """Changes have to wait for a late close, so the extension is left without files, and without room for any."""
@@ -247,7 +248,7 @@ class NativeCreates:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
         is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
         node = self._handles.node_of(directory)
-        if node not in self._granted or node in self._shared or self._closes.is_held_up:
+        if node not in self._granted or node in self._shared or self._closes.is_held_up():
             return False
         waits = not self._closes.room and self._awaited_s != self._sender.progressed_s
         if waits:
@@ -256,7 +257,7 @@ class NativeCreates:
             self._awaited_s = None if self._closes.room else self._sender.progressed_s
         if not self._records.has_room:
             self.revoke(None)
-        elif self._granted and not self._closes.is_held_up:
+        elif self._granted and not self._closes.is_held_up():
             self._take_due()
             self._limit()
             self._commit_records()
@@ -383,13 +384,18 @@ class NativeCreates:
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
-        if not inode.is_dir:
-            return self._queue.shown(inode)
         if self._granted and self._handles.node_of(inode.ino) in self._granted:
-            self.drain(inode.ino)
-            if (leased := self._view.under_lease(inode.ino)) is not None:
+            self.describe_again(inode.ino)
+        if inode.ino in self._queue.files.directories:
+            return self._view.with_own_changes(inode)
+        return self._queue.shown(inode) if inode.ino in self._queue.inodes else inode
+
+    def describe_again(self, directory: InodeId) -> None:
+        """As :meth:`describe`, with its present attributes."""
+        if self._handles.node_of(directory) in self._granted:
+            self.drain(directory)
+            if (leased := self._view.under_lease(directory)) is not None:
                 self.describe(leased)
-        return self._view.with_own_changes(inode)
 
     def describe(self, directory: m.Inode) -> None:
         """The directory is leased with these attributes, and :meth:`drain` was called. The native extension uses them,

@@ -11,6 +11,7 @@ that finds none in flight makes the first attempt itself, so the reply wakes it 
 import errno
 import logging
 from collections.abc import Callable, Collection, Sequence
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -132,7 +133,7 @@ class QueueSender:
                 self._request(file, held)
                 file.listener = listen
         try:
-            await self.wait_committed(max([file.number for file in files]))
+            await self.wait_committed(max(map(attrgetter("number"), files)))
         finally:
             for file in files:
                 if file.listener is listen:
@@ -150,9 +151,11 @@ class QueueSender:
         """Return when the entries up to this number are on the disks of a quorum, or lost. Raises ShoalError if an
         attempt to get there fails; the next one follows by itself. ``may_pass`` ends the wait sooner."""
         queue, failure = self.queue, self._failure
-        if queue.has_up_to(last) and not (self._batch or self._is_sending or self._must_pause or self.has_ended):
+        if not queue.has_up_to(last):
+            return
+        if not (self._batch or self._is_sending or self._must_pause or self.has_ended):
             await self._send_own(last)
-        if queue.has_up_to(last):
+        if queue.entries and queue.has_up_to(last):
             await self._until(lambda: not queue.has_up_to(last) or may_pass(), last, failure)
 
     async def _send_own(self, last: int) -> None:

@@ -194,7 +194,7 @@ class AccessTimes:
 
     def _update_cached(self, reads: Iterable[m.ReadFile]) -> None:
         """The leader has these times: update what is cached here."""
-        with self._cache.asking() as asking:
+        with self._cache.ask() as asking:
             for read in reads:
                 known = self._cache.inode(read.ino)
                 if known is not None:

@@ -78,7 +78,7 @@ class Attributes:
     async def update_kernel(self, ino: InodeId, *, is_for_read: bool = False) -> None:
         """As :meth:`ChangingFiles.update_kernel`."""
         await self._changing.update_kernel(ino, is_for_read=is_for_read)
-        if ino in self._changing and (known := self._metadata.known(ino)) is not None:
+        if ino in self._changing.inodes and (known := self._metadata.known(ino)) is not None:
             self.seen(known)
             self._changing.leased(ino)
 
@@ -101,7 +101,7 @@ class Attributes:
                         self._kernel.recalled((ino,))  # without a lease, its removal had no recall
                 except ShoalError as error:
                     log.debug("inode %d: cannot check its pages, so they are dropped: %s", ino, error)
-                    if ino in self._changing:
+                    if ino in self._changing.inodes:
                         self._changing.recalled(ino, None)
 
     async def setattr(self, request: m.SetAttr, handle: int | None = None) -> m.Inode:
@@ -229,9 +229,13 @@ class Attributes:
     def seen(self, inode: m.Inode) -> m.Inode:
         """Take over an inode from a reply of the metadata service, if the file has data here."""
         closed = self._unopened.get(inode.ino)
-        if closed is not None and closed[0].data_version == inode.data_version and inode.ino not in self._changing:
+        if (
+            closed is not None
+            and closed[0].data_version == inode.data_version
+            and inode.ino not in self._changing.inodes
+        ):
             return self.view(inode)  # there is nothing new, so it stays without a FileData
-        file = self._file_table.file(inode) if inode.ino in self._changing else self._file_table.find(inode.ino)
+        file = self._file_table.file(inode) if inode.ino in self._changing.inodes else self._file_table.find(inode.ino)
         if file is None:
             return inode
         if self._handles.is_held(inode.ino) and file.changed_elsewhere(inode):

@@ -81,7 +81,7 @@ class DirectoryLoader:
                     self.missed(inode.ino)
                 return
             self._core.fetched.put(inode.ino, FetchedFile(inode, found.content.data, found.content.extents, True))
-        if (inode is not None and not inode.is_file) or parent in self._core.cache.shared:
+        if (inode is not None and not inode.is_file) or parent in self._core.cache.shared.claimable:
             return  # the listing of a shared directory would make all its writers commit, and could not be cached
         before, now_s = self._misses.find(parent), trio.current_time()
         is_read = found.content or (before is not None and (before.is_loading or now_s < before.opened_s + 1))
@@ -99,7 +99,7 @@ class DirectoryLoader:
         if inode is None or not inode.parent or not inode.nlink:
             return False
         self._contents_left = min(max(self._contents_left, 0) + 2, UNOPENED_MAX)
-        if inode.parent in self._core.cache.shared:
+        if inode.parent in self._core.cache.shared.claimable:
             return True
         if self._native is not None:
             self._native.expect_opens()

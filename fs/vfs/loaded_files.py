@@ -172,7 +172,7 @@ class LoadedFiles:
         if core.cache.inode(inode.ino) is None or not core.metadata.keeps_name(directory, name, inode.ino):
             return False
         self.make_room_for([(directory, inode.ino, len(content.data))])
-        with core.cache.asking() as asking:
+        with core.cache.ask() as asking:
             item = m.Fetched(inode, len(content.data), content.extents, leased=True)
             return self._add(asking, directory, name, item, content.data)
 
@@ -202,7 +202,7 @@ class LoadedFiles:
         node_of = self._core.handles.node_of
         packed = msgspec.msgpack.encode([(node_of(one.directory), one.name, one.ino) for one in leased])
         names = _Names(packed, {node_of(one.directory): one.directory for one in leased})
-        with self._core.cache.asking() as asking:
+        with self._core.cache.ask() as asking:
             await self._load(asking, names, [one.ino for one in leased])
 
     async def load_page(self, ino: InodeId, directory: Directory) -> bool:
@@ -210,7 +210,7 @@ class LoadedFiles:
         if self._is_crowded(ino):
             return False
         metadata, node = self._core.metadata, self._core.handles.node_of(ino)
-        with self._core.cache.asking() as asking:
+        with self._core.cache.ask() as asking:
             request = m.ReadDir(m.MOUNT_CREDENTIALS, ino, directory.cookie, self.PAGE_FILES, metadata.session, True)
             page, payload = await metadata.read_in_session(m.READDIR, request)
             packed = bytes(packed_replies.names_of(page, payload))

@@ -28,7 +28,9 @@ class NativeOpens:
         """Let the native extension open and close a file that is closed now, if an open needs no request to the leader.
         The conditions are those of :meth:`OpenFiles.open`."""
         file = self._file_table.find(ino)
-        if (file is not None or ino in self._file_table.written) and (inode := self._metadata.known(ino)) is not None:
+        if (file is not None or ino in self._file_table.written.inodes) and (
+            inode := self._metadata.known(ino)
+        ) is not None:
             self._offer(inode, file)
 
     def _offer(self, inode: Inode, file: FileData | None) -> None:
@@ -52,7 +54,7 @@ class NativeOpens:
     def missed(self, ino: InodeId) -> None:
         """A stat or an open has needed Python. If the file was just written, others will follow. They are offered no
         sooner, because most new files are never used again."""
-        if ino in self._file_table.written:
+        if ino in self._file_table.written.inodes:
             for other in self._file_table.written.take_unshared(ino, _WRITTEN_PER_MISS):
                 self.offer(other)
                 if (inode := self._metadata.known(other)) is not None:
@@ -60,7 +62,7 @@ class NativeOpens:
 
     def released(self, ino: InodeId) -> None:
         """The leader no longer counts the file as open here."""
-        if ino in self._file_table.written:
+        if ino in self._file_table.written.inodes:
             self._file_table.written.unshare(ino)
             return
         if (file := self._file_table.find(ino)) is not None and (inode := self._metadata.known(ino)) is not None:

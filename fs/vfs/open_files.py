@@ -14,9 +14,9 @@ import stat
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import NamedTuple
 
 import trio
+from msgspec import Struct
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
@@ -41,7 +41,7 @@ _SET_ID = stat.S_ISUID | stat.S_ISGID
 _RECORDED_EXTENTS_MAX = 8_192  # with more, the first open for reading and writing drops the file's pages
 
 
-class Caching(NamedTuple):
+class Caching(Struct, frozen=True):
     """What the kernel may do with the pages of an opened file."""
 
     keep: bool  # its cached pages are still current
@@ -161,7 +161,7 @@ class OpenFiles:
             keep = keep and file.foreign_changes == before
         if not keep and not is_open:
             self._changing.extend_at_open(ino, file.size_bytes)
-        if is_open or ino in self._changing:
+        if is_open or ino in self._changing.inodes:
             await self._attributes.update_kernel(ino, is_for_read=True)
         return keep
 
@@ -312,7 +312,7 @@ class OpenFiles:
         handle.check_locks()
         file, ino = handle.file, handle.file.ino
         self.fresh.add(ino)
-        if ino in self._changing or self._metadata.known(ino) is None:
+        if ino in self._changing.inodes or self._metadata.known(ino) is None:
             self._attributes.watch_unless_leased(await self._attributes.getattr(ino))
             self._changing.filling(ino, is_leased=self._metadata.known(ino) is not None)
         self._changing.reading(ino, offset_bytes, offset_bytes + size_bytes)
@@ -321,7 +321,7 @@ class OpenFiles:
         data = with_writes(offset_bytes, found, writes + self._changing.writes(ino)) if fills_pages else found
         if fills_pages and (given := self._given.get(ino)) is not None:
             given.note_read(offset_bytes, offset_bytes + size_bytes, data, foreign_changes if data is found else None)
-        if ino in self._changing:
+        if ino in self._changing.inodes:
             await self._changing.before_read_reply(ino)
         return data
 
@@ -432,7 +432,7 @@ class OpenFiles:
         """The lock was just granted: bring the kernel's pages up to date, also those that are mapped. A cancellation
         comes too late for that."""
         ino, inode = lock.ino, self._session.locks.take_inode(lock)
-        if not (inode or ino in self._changing or self._changing.is_dropping(ino)) and self._metadata.known(ino):
+        if not (inode or ino in self._changing.inodes or self._changing.is_dropping(ino)) and self._metadata.known(ino):
             return
         with trio.CancelScope(shield=True):
             if inode is None:

@@ -6,8 +6,10 @@ Python client, tests without a kernel, and the simulations use this class.
 
 import logging
 import os
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -45,7 +47,7 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.prefetched_files import SCAN_BYTES_MAX, PrefetchedFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.mds.client.session import MdsClient, boot_time
+from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import Inode
 
 log = logging.getLogger("shoal.fs.parts")
@@ -64,7 +66,7 @@ class PartOptions:
     has_page_cache: bool = True  # the kernel caches what programs read
     reports_opens: bool = True  # the kernel reports when files are opened and closed
     admit: Callable[[Inode], bool] | None = None  # if it does not: see LoadedFiles
-    clock: Callable[[], float] = boot_time  # of leases
+    clock: Callable[[], float] | None = None  # of leases; None: the same as `boot_time`
 
 
 class Handover:
@@ -155,7 +157,7 @@ class Parts:
         options: PartOptions,
         engine: ReadEngine,
     ) -> Core:
-        share = options.budget.share
+        share, clock = options.budget.share, options.clock or partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
         def revoke(ino: InodeId) -> None:
             self.pending.listener.revoke(ino)
@@ -169,7 +171,7 @@ class Parts:
             share,
             SharedInodes(SharedCopies(handles)),
         )
-        replies = RepliesInFlight(kernel, handles.native, options.clock)
+        replies = RepliesInFlight(kernel, handles.native, clock)
         changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino))
         metadata = MetadataCache(
             session,
@@ -179,7 +181,7 @@ class Parts:
             listener=lambda: self.pending.listener,
             looked_up=lambda request, found: self._scans.looked_up(request, found),
             applied_before=self._handover.applied_before,
-            clock=options.clock,
+            clock=clock,
         )
         files = FileTable(
             metadata,

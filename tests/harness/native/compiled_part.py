@@ -552,7 +552,7 @@ class Programs:
 
     async def create(self, parent: InodeId, name: bytes, flags: int) -> tuple[InodeId, int]:
         """The inode and the handle. Raises ShoalError, as all do."""
-        if parent in self._vfs._cache.shared and not self._compiled.denies(parent, name):
+        if parent in self._vfs._cache.shared.claimable and not self._compiled.denies(parent, name):
             await self._vfs.lookup_or_none(ROOT_CREDENTIALS, parent, name)
         made = self._compiled.create(parent, name, flags=flags)
         if made is not None:

@@ -457,6 +457,6 @@ def test_a_contended_directory_that_is_only_polled_or_listed_is_cached():
             assert await rank.find("d/stop") is None
         assert poller.mount.cache.name(ino, b"stop") is None
         await lister.mount.metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, 0, 100))
-        assert ino not in lister.mount.cache.shared  # which would turn its prefetch off
+        assert ino not in lister.mount.cache.shared.claimable  # which would turn its prefetch off
 
     run_job(2, script)

@@ -69,7 +69,7 @@ def test_the_offer_ends(shared, native, end):
 
 
 def test_a_name_ends_before_this_mount_changes_it(shared, native):
-    with shared.changing([(INO, b"name")]):
+    with shared.change([(INO, b"name")]):
         assert not native.names
 
 

@@ -338,7 +338,7 @@ async def test_a_refused_file_is_kept_whole_and_later_calls_get_its_error(cluste
         await trio.sleep(0.05)  # some attempts under the recall
         is_full[0] = False
     await wait_until(lambda: not one.handles.holders(first))
-    assert not one.closes.is_held_up
+    assert not one.closes.is_held_up()
     assert not one.pending.counts.lost
 
 
@@ -427,6 +427,6 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
     """The end of a mount by a signal: its tasks are cancelled, and requests are still answered."""
     async with alone(cluster) as (one, directory):
         ino = await one.write_file(b"f", b"data", directory)
-    assert one.closes.is_held_up
+    assert one.closes.is_held_up()
     with pytest.raises(PosixError, match="the mount is ending"):
         await one.data_path.find(ino).flush(durable=False)

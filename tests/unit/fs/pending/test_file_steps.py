@@ -130,10 +130,10 @@ async def test_it_waits_behind_a_file_whose_chunks_hang_and_closes_then_wait_too
         await one.commits.commit_queue()
     assert slow in one.new_files
     assert small in one.queue
-    assert one.closes.is_held_up
+    assert one.closes.is_held_up()
     stored.set()
     await one.commits.commit_queue()
-    assert not one.closes.is_held_up
+    assert not one.closes.is_held_up()
 
 
 async def test_its_number_is_used_before_the_leader_forgets_the_range(mount):

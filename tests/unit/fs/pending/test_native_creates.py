@@ -247,7 +247,7 @@ async def test_while_commits_fail_closes_wait_for_theirs(cluster, monkeypatch):
     async with alone(cluster) as (one, directory):
         make(one, directory, b"f")
         with monkeypatch.context() as patch:
-            patch.setattr(ClosedFiles, "is_held_up", True)
+            patch.setattr(ClosedFiles, "is_held_up", lambda self: True)
             with trio.fail_after(5):
                 while one.compiled.granted:
                     await trio.sleep(0.005)

@@ -119,7 +119,7 @@ async def test_quota_that_is_set_takes_a_lease_that_came_without_names(cluster):
         async with cluster.client() as other:
             parent = await directory(other, b"d")
         await one.vfs.lookup(ROOT, ROOT_INODE, b"d")
-        with one.cache.asking() as asking:
+        with one.cache.ask() as asking:
             reply = await one.metadata.read(m.LEASE_FREE, m.LeaseFree(one.metadata.session, (parent,), ()))
             assert reply.body.granted == (parent,)
             one.cache.learn_write(asking, parent)
@@ -220,7 +220,7 @@ async def test_quota_that_gets_tight_takes_a_lease_that_came_without_names(clust
         async with cluster.client() as other:
             beside = await directory(other, b"beside", parent)
         await one.vfs.lookup(ROOT, parent, b"beside")
-        with one.cache.asking() as asking:
+        with one.cache.ask() as asking:
             reply = await one.metadata.read(m.LEASE_FREE, m.LeaseFree(one.metadata.session, (beside,), ()))
             assert reply.body.granted == (beside,)
             one.cache.learn_write(asking, beside)

@@ -92,7 +92,7 @@ async def test_own_writes_do_not_invalidate_what_the_kernel_caches(cluster):
         ino = await one.write_file(b"f", LARGE)
         number, caching = await one.vfs.files.open(ROOT, ino, os.O_RDONLY)
         assert one.kernel.attributes == []
-        assert caching == (True, False)
+        assert (caching.keep, caching.direct) == (True, False)
         await one.close(number)
 
 
