@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.file_table import FileTable
@@ -209,7 +210,7 @@ def pages_are_good_at_every_open(patch: Patch) -> None:
 
     async def open_(self: Any, *args: Any) -> Any:
         number, caching = await real(self, *args)
-        return number, caching._replace(keep=True)
+        return number, replace(caching, keep=True)
 
     patch.setattr(OpenFiles, "open", open_)
     patch.setattr(MetadataCache, "getattr", _remembered(MetadataCache.getattr))

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from harness.in_process.metadata import bounded
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.ops import invalidation
 from sim.broken import Broken
@@ -79,7 +79,7 @@ def nothing_is_committed_before_the_rename(patch: Patch) -> None:
     async def nothing(self: Any, *arguments: Any, **options: Any) -> None:
         """Neither an fsync nor a close nor a rename has it done."""
 
-    patch.setattr(PendingChanges, "commit", nothing)
+    patch.setattr(QueueSender, "commit", nothing)
     patch.setattr(Vfs, "_harden", nothing)
 
 

@@ -6,13 +6,13 @@ import trio
 
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.mds.leases.coherence import Admission, Coherence
-from shoalfs.mds.leases.grace import Grace
+from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
 from sim.hunt import hunt
 from sim.leases.coherence_world import simulate
+from sim.leases.lease_group import Group
 from sim.seeds import seeds
 
 SECONDS = 20.0
@@ -23,7 +23,6 @@ FOUND_BY = {
     "no_grace_after_a_new_leader": 5,
     "a_late_answer_is_kept": 4,
     "nothing_is_dropped_for_a_new_leader": 2,
-    "an_old_admission_is_good_under_the_next_leader": 64,
 }
 
 
@@ -120,13 +119,6 @@ def nothing_is_dropped_for_a_new_leader(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MetadataCache, "meet_new_leader", meet)
 
 
-def an_old_admission_is_good_under_the_next_leader(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Coherence, "is_over", property(lambda self: False))
-    patch.setattr(Admission, "is_valid", lambda self: True)
-    real = Grace.__init__  # it must be misled too, or an admission would ask it without end
-    patch.setattr(Grace, "__init__", lambda self, sessions, is_current: real(self, sessions, lambda: True))
-
-
 @pytest.mark.long
 @pytest.mark.release
 @pytest.mark.parametrize(
@@ -141,7 +133,6 @@ def an_old_admission_is_good_under_the_next_leader(patch: pytest.MonkeyPatch) ->
         names_are_not_recalled,
         a_lost_answer_is_not_doubted,
         nothing_is_dropped_for_a_new_leader,
-        an_old_admission_is_good_under_the_next_leader,
     ],
     ids=lambda plant: plant.__name__,
 )
@@ -156,3 +147,27 @@ def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
 def test_missed_recalls_that_are_not_repeated_are_found(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Recalls, "catch_up", lambda self, session: True)
     hunt("no catching up", lambda seed: simulate(seed, SECONDS, SILENCES), PLANTED_SEEDS, 2)
+
+
+@pytest.mark.long
+@pytest.mark.release
+def test_an_admission_that_outlasts_its_leadership_is_found(monkeypatch: pytest.MonkeyPatch):
+    """Some acknowledgements take a second, and the same node always wins, so mutations wait through elections."""
+    handle, elect, make = MetadataCache.handle_invalidate, Group.elect, Coherence.__init__
+
+    async def slowly(self, request):
+        reply = await handle(self, request)
+        await trio.sleep(1.0 if trio.current_time() % 0.2 < 0.1 else 0)
+        return reply
+
+    def always_current(self, nursery, sessions, is_current, *rest):
+        make(self, nursery, sessions, lambda: True, *rest)
+
+    def history(seed: int) -> None:
+        simulate(seed, SECONDS, ("leader",))
+
+    monkeypatch.setattr(MetadataCache, "handle_invalidate", slowly)
+    monkeypatch.setattr(Group, "elect", lambda self, node: elect(self, 1))
+    history(0)
+    monkeypatch.setattr(Coherence, "__init__", always_current)
+    hunt("an old admission", history, PLANTED_SEEDS, 1)

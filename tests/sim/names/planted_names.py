@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from harness.native.compiled_part import CompiledPart
-from shoalfs.fs.data.pending_writes import NOTHING, ClosedBytes
+from shoalfs.fs.data.pending_writes import ClosedBytes, Held
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
@@ -113,7 +113,7 @@ def times_are_told_before_the_commit_that_sets_them(patch: Patch) -> None:
 
 @mistake
 def files_in_chunks_are_told_of_without_them(patch: Patch) -> None:
-    patch.setattr(ClosedBytes, "held", lambda self: NOTHING._replace(data=self.data or b""))
+    patch.setattr(ClosedBytes, "held", lambda self: Held(self.data or b""))
 
 
 @mistake

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
+from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.pending.batches import Batches
 from shoalfs.fs.pending.cache_listener import CacheListener
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -127,6 +128,8 @@ def a_recall_of_a_file_does_not_wait_for_steps(patch: Patch) -> None:
 def a_release_overtakes_steps(patch: Patch) -> None:
     real = Commits._read_by
     patch.setattr(Commits, "_read_by", lambda self, what: () if isinstance(what, m.Release) else real(self, what))
+    send_all = ReleaseQueue.send_all
+    patch.setattr(ReleaseQueue, "send_all", lambda self, besides=(): send_all(self))
 
 
 @found_by(histories.steps_between_closed_files)

@@ -79,7 +79,8 @@ def acknowledged_before_the_sync(stack: ExitStack) -> None:
 @bug("raft-power", "state-power", hazard="1")
 def everything_appended_counts_as_durable(stack: ExitStack) -> None:
     """Acknowledgements and commits, votes excepted."""
-    stack.enter_context(patch.object(Journal, "durable_index", property(lambda self: self.last_index)))
+    appended = property(lambda self: self.last_index, lambda self, index: None)
+    stack.enter_context(patch.object(Journal, "durable_index", appended, create=True))
 
 
 @bug("slow disks", hazard="1", seeds=80)
