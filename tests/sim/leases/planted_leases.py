@@ -141,7 +141,21 @@ def written_back_is_said_before_it_is_done(patch: Patch) -> None:
 @mistake()
 def a_grant_that_comes_late_is_believed(patch: Patch) -> None:
     """Although it was called back while it was on its way."""
+    grants_come_late(patch)
     patch.setattr(Asking, "may_learn_write", lambda self, ino: True)
+
+
+def grants_come_late(patch: Patch) -> None:
+    """No mistake: a reply is usually processed before the next message, but nothing promises that."""
+    real = MetadataCache.read_in_session
+
+    async def read(self: Any, method: Any, request: Any) -> Any:
+        reply = await real(self, method, request)
+        if method is m.LEASE_WRITE:
+            await trio.sleep(0.05)
+        return reply
+
+    patch.setattr(MetadataCache, "read_in_session", read)
 
 
 @mistake("leader", "crash")

@@ -7,7 +7,7 @@ from sim.broken import Broken
 from sim.hunt import hunt
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
 from sim.leases.file_world import CAUSES, OrderedFileWorld, simulate_files
-from sim.leases.planted_leases import MISTAKES
+from sim.leases.planted_leases import MISTAKES, grants_come_late
 from sim.names.test_order_sim import commands_pass_the_queue, ready_entries_pass_waiting_ones
 from sim.seeds import seeds
 
@@ -16,7 +16,6 @@ PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 80
 FOUND_BY = {
     "readers_may_cache_what_somebody_writes": 114,
-    "a_grant_that_comes_late_is_believed": 8,
     "a_writer_that_is_silent_is_not_waited_for": 22,
     "appends_during_a_commit_count_as_committed": 1,
     "a_lost_session_is_no_matter_to_what_was_written": 2,
@@ -48,7 +47,7 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
     ready_entries_pass_waiting_ones(monkeypatch)
     commands_pass_the_queue(monkeypatch)
-    hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS)
+    hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS, 16)
 
 
 @pytest.mark.long
@@ -70,6 +69,13 @@ def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
         simulate_files(seed, PLANTED_SECONDS, causes, calm_s=1.0)
 
     hunt(name, history, 2 * PLANTED_SEEDS, FOUND_BY.get(name, 0))
+
+
+@pytest.mark.long
+@pytest.mark.release
+def test_recalls_may_overtake_grants(monkeypatch: pytest.MonkeyPatch):
+    grants_come_late(monkeypatch)
+    assert simulate_files(0, PLANTED_SECONDS, (), calm_s=1.0).counts["late"]
 
 
 def test_there_are_enough():
