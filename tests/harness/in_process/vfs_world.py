@@ -23,7 +23,7 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds.client.session import MdsClient, SessionStart
-from shoalfs.mds.messages import ROOT_CREDENTIALS
+from shoalfs.mds.messages import ROOT_CREDENTIALS, ClusterMap, TargetState
 from shoalfs.mds.server import MdsOptions
 from shoalfs.mds.server import run as run_mds
 from shoalfs.transport.carriers.addresses import Carriers
@@ -194,6 +194,12 @@ class World:
             nursery.cancel_scope.cancel()
 
 
+def _is_ready(cluster_map: ClusterMap, chunkservers: int) -> bool:
+    """A chunkserver registers after it has started, and a map that was restored has its groups before that."""
+    up = [target for target in cluster_map.targets if target.state == TargetState.UP]
+    return len(up) >= chunkservers and bool(cluster_map.groups)
+
+
 @asynccontextmanager
 async def world(
     path: Path,
@@ -213,7 +219,7 @@ async def world(
             await ready.start_chunkserver(path, number)
         async with ready.client() as client:
             with trio.fail_after(10):
-                while len((await client.session.refresh_map()).groups) == 0:
+                while not _is_ready(await client.session.refresh_map(), chunkservers):
                     await trio.sleep(0.05)
         yield ready
         nursery.cancel_scope.cancel()
