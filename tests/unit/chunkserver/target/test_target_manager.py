@@ -8,8 +8,9 @@ from random import Random
 import msgspec
 import pytest
 import trio
+import trio.testing
 
-from chunkserver_support import CLUSTER, hash_of
+from chunkserver_support import CLUSTER, HangingDisk, hash_of
 from harness.in_process.memory_disk import MemoryDisk
 from harness.in_process.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
@@ -279,25 +280,32 @@ async def test_a_directory_that_vanishes_costs_its_target_and_no_other(tmp_path)
 
 async def test_stopped_target_answers_waiting_calls_unless_cancelled(rig):
     rig.disk.kill()
-    async with open_target(rig.open) as target, trio.open_nursery() as nursery:
+    disk = rig.disk = HangingDisk(rig.disk)
+    async with open_target(rig.open) as target:
         target.enrol(1, 1)
-        told = []
+        refused_sizes = set()
 
         async def store(size: int) -> None:
             data = b"x" * size
             try:
                 await target.put(chunk=size, ino=1, offset_bytes=0, data=[data], chunk_hash=hash_of(data), durable=True)
             except TargetDown:
-                told.append(size)
+                refused_sizes.add(size)
 
-        for size in (10, 20, 2 * MIB // 10):
-            nursery.start_soon(store, size)
-        await trio.lowlevel.checkpoint()
-        await target.stop()
+        disk.hang()
         with trio.fail_after(10):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(store, 5)  # it has reached the disk when the target stops, so it is completed
+                while not disk.hung:
+                    await trio.sleep(0.01)
+                for size in (10, 20, MIB // 5):
+                    nursery.start_soon(store, size)
+                await trio.testing.wait_all_tasks_blocked()
+                nursery.start_soon(target.stop)
+                await trio.testing.wait_all_tasks_blocked()
+                disk.come_back()
             await store(30)
-            while len(told) < 4:
-                await trio.sleep(0.01)
+        assert refused_sizes == {10, 20, MIB // 5, 30}
         with trio.CancelScope() as scope:
             scope.cancel()
             await target.usage()
