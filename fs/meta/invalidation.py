@@ -102,6 +102,7 @@ class Recalls:
         on_open_file: Callable[[InodeId, Inode | None], None],
     ) -> None:
         self.check: Callable[[Invalidate | None], None] = lambda recalled: None  # see `fs/vfs/cache_check.py`
+        self.before_recall: Callable[[], None] = lambda: None  # see `fs/vfs/access_times.py`
         self._cache = cache
         self._handles = handles
         self._kernel = kernel
@@ -110,6 +111,7 @@ class Recalls:
 
     async def recall(self, request: Invalidate) -> list[Overtaken]:
         """Another client is about to change these."""
+        self.before_recall()
         before = {ino: self._cache.inode(ino) for ino in request.inodes}
         directories = {directory for directory, name in request.names if name != WHOLE_FILE}.union(request.directories)
         directories = {one for one in directories if one not in self._cache.shared.leased}

@@ -5,7 +5,8 @@ note a day, however often and on however many mounts it is read, and notes are s
 first read after each write. That would cost a note for each file of a new data set, and is left out.
 
 **Reads** are recorded when a file is opened, because the kernel reads from its page cache without a request. Every
-second the native extension is asked which files it has opened.
+second the native extension is asked which files it has opened. It is also asked before an access time can be set, here
+or on another mount: an earlier read must not replace that time.
 
 **Cached inodes** may have an access time that is weeks old, because the leader does not recall them for a new one. So
 every hour the mount invalidates inodes that, as far as it knows, were not read for a day.
@@ -66,6 +67,7 @@ class AccessTimes:
         self.unsent = self._unsent.keys()
         self._uncounted: set[InodeId] = set()
         self._cache_hits: set[InodeId] = set()
+        core.metadata.recalls.before_recall = self.opened_natively
 
     def opened(self, inode: m.Inode, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file. ``keeps_pages``: the kernel may read without a request. Then it does not
@@ -112,7 +114,8 @@ class AccessTimes:
         return [(entry[0], self.shown(entry[1]), *entry[2:]) for entry in entries]
 
     def set_by_hand(self, ino: InodeId) -> None:
-        """A program has set the access time."""
+        """A program sets the access time, which replaces that of all earlier reads."""
+        self.opened_natively()
         self._handles.invalidator.attributes(ino)
         self._unsent.pop(ino, None)
 

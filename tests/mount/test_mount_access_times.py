@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
-from shoalfs.fs.vfs.access_times import SEND_S
+from shoalfs.fs.vfs.access_times import ASK_S, SEND_S
 
 DAY_S = 86_400
 OLD_S = 90 * DAY_S
@@ -41,8 +41,12 @@ def test_a_cleaner_spares_what_is_read(mnt: Path):
 def test_a_time_that_is_set_after_a_read_stays(mnt: Path):
     make_old(mnt / "f")
     set_to = (mnt / "f").stat()
-    (mnt / "f").read_bytes()
+    for _ in range(5):  # the native extension answers the later opens
+        (mnt / "f").read_bytes()
+        time.sleep(0.1)
     os.utime(mnt / "f", ns=(set_to.st_atime_ns, set_to.st_mtime_ns))
+    assert (mnt / "f").stat().st_atime_ns == set_to.st_atime_ns
+    time.sleep(1.5 * ASK_S)
     assert (mnt / "f").stat().st_atime_ns == set_to.st_atime_ns
 
 

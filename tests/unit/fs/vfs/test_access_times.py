@@ -35,6 +35,14 @@ async def open_and_close(client, ino, flags=os.O_RDONLY):
     await client.close(number)
 
 
+async def open_natively(client, ino):
+    await open_and_close(client, ino, os.O_RDONLY | os.O_NOATIME)
+    await client.releases.send_all()
+    await client.releases.settle(ino)
+    assert client.compiled.open(ino) is not None
+    client.compiled.release(ino)
+
+
 async def seen(client, ino):
     return client.vfs.attributes.view(await client.vfs.attributes.getattr(ino))
 
@@ -90,18 +98,18 @@ async def test_once_a_day_on_however_many_mounts(cluster):
         assert (await one.session.read(m.GETATTR, m.GetAttr(old.ino))).body.inode == first
 
 
-async def test_a_time_that_is_set_after_the_read_stays(cluster):
+@pytest.mark.parametrize("read", [open_and_close, open_natively])
+@pytest.mark.parametrize("where", ["here", "elsewhere"])
+async def test_a_time_that_is_set_after_the_read_stays(cluster, read, where):
     async with cluster.client(notes_reads=True) as one, cluster.client(notes_reads=True) as two:
-        for setter in (one, two):
-            old = await aged(one)
-            await open_and_close(one, old.ino)
-            request = m.SetAttr(ROOT, old.ino, atime_ns=old.atime_ns - DAY_NS)
-            assert (
-                setter.vfs.attributes.view(await setter.vfs.attributes.setattr(request)).atime_ns
-                == old.atime_ns - DAY_NS
-            )
-            await one.vfs.attributes.access_times.send_all()
-            assert (await seen(one, old.ino)).atime_ns == old.atime_ns - DAY_NS
+        attributes = (one if where == "here" else two).vfs.attributes
+        old = await aged(one)
+        await read(one, old.ino)
+        set_ns = old.atime_ns - DAY_NS
+        assert attributes.view(await attributes.setattr(m.SetAttr(ROOT, old.ino, atime_ns=set_ns))).atime_ns == set_ns
+        assert (await seen(one, old.ino)).atime_ns == set_ns
+        await one.vfs.attributes.access_times.send_all()
+        assert (await seen(one, old.ino)).atime_ns == set_ns
 
 
 async def test_a_file_that_stays_open_is_in_use(cluster):
@@ -116,11 +124,7 @@ async def test_a_file_that_stays_open_is_in_use(cluster):
 async def test_files_that_the_compiled_part_opens_count(cluster):
     async with cluster.client(notes_reads=True) as client:
         old = await aged(client)
-        await open_and_close(client, old.ino, os.O_RDONLY | os.O_NOATIME)
-        await client.releases.send_all()
-        await client.releases.settle(old.ino)
-        assert client.compiled.open(old.ino) is not None
-        client.compiled.release(old.ino)
+        await open_natively(client, old.ino)
         await client.vfs.attributes.access_times.send_all()
         assert is_recent((await client.session.read(m.GETATTR, m.GetAttr(old.ino))).body.inode)
 
