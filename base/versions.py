@@ -43,6 +43,7 @@ CHANGE_LOG: Final = Feature("change-log", 13)
 CHANGE_TIMES: Final = Feature("change-times", 13)
 LIMITS: Final = Feature("limits", 13)
 CREATE_SIZES: Final = Feature("create-sizes", 13)
+ENTRY_ROWS: Final = Feature("entry-rows", 14)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -63,6 +64,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     CHANGE_TIMES,
     LIMITS,
     CREATE_SIZES,
+    ENTRY_ROWS,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused
