@@ -48,6 +48,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import incarnations
+from shoalfs.mds.raft.apply_pace import ENTRIES_TOGETHER_MAX, ApplyPace
 from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.elections import NOW_OR_NEVER, Elections
 from shoalfs.mds.raft.freshness import Freshness
@@ -64,6 +65,7 @@ from shoalfs.mds.raft.messages import (
     Body,
     Dismissed,
     PeerMessage,
+    SendNumber,
     StandNow,
     TermPassed,
     Vote,
@@ -105,6 +107,7 @@ class RaftMember:
 
     term: int
     is_leader: bool
+    pace: ApplyPace | None = None  # None: applying takes no time
 
     def __init__(
         self,
@@ -607,9 +610,13 @@ class RaftMember:
         return Members(1, named, members.next_node, incarnations.made_of(logs, restored_ns))
 
     def send_heartbeats(self) -> None:
-        """Called by the core."""
-        assert self._leading is not None
-        self._leading.send_heartbeats(self._now, self.commit_index)
+        """Called by the core, and while entries are applied. That of a follower answers no message, and acknowledges
+        no entry."""
+        if self.is_leader:
+            assert self._leading is not None
+            self._leading.send_heartbeats(self._now, self.commit_index)
+        elif (leader := self.leader) is not None:
+            self._emit(leader, Appended(self.term, SendNumber(0), True, 0), after=self._journal.hard_state_position)
 
     def _follow_members(self) -> None:
         voters, me = self.members.voters, self.members.get(self.node)
@@ -695,15 +702,31 @@ class RaftMember:
 
     # --- applying -------------------------------------------------------------------------------------------
     def apply_committed(self, applied_index: int, commit_index: int) -> int:
-        """Called by the core: apply what is committed and durable here. Returns the new applied index."""
+        """Called by the core: apply what is committed and durable here. Returns the new applied index.
+
+        A leader that serves reads applies all of it, so that no follower shows more. Others stop after a turn."""
         first, end = applied_index + 1, min(commit_index, self._journal.durable_index)
+        if first > end:
+            return applied_index
+        if (pace := self.pace) is not None:
+            pace.begin()
+        count_max = APPEND_ENTRIES_MAX if pace is None else ENTRIES_TOGETHER_MAX
         while first <= end:
-            entries = self._journal.slice(first, min(end - first + 1, APPEND_ENTRIES_MAX))
+            entries = self._journal.slice(first, min(end - first + 1, count_max))
             payloads = [(index, term, payload_of(command)) for command, index, term in entries]
             results = self._machine.apply(payloads, self._history.apply_through(entries[-1][1]))
             for (_, index, term), result in zip(entries, results, strict=True):
                 self._applied.append(Applied(index, term, result))
             first += len(entries)
+            if (
+                first <= end
+                and pace
+                and pace.is_turn_over()
+                and not (self.is_leader and first > self._core.no_op_index)
+            ):
+                break
+        if pace is not None and (deaf_s := pace.end()):
+            self._core.excuse(deaf_s)
         return first - 1
 
 

@@ -35,6 +35,7 @@ from shoalfs.base.limits import NODE_MAX, PROPOSALS_QUEUED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
+from shoalfs.mds.raft.apply_pace import ApplyPace
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.group_clock import GroupClock
 from shoalfs.mds.raft.interfaces import Proposed, StateMachine
@@ -47,6 +48,7 @@ from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.raft.replication import PROMOTE_LAG_ENTRIES_MAX
 from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
+from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.reactor import Trigger
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.runner import Parked, park, wake
@@ -56,6 +58,7 @@ log: Final = logging.getLogger("shoal.mds.raft")
 CONTACT_SECONDS: Final = 5.0  # a node that is cut off or behind for so long serves no reads: it may miss revocations
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
+_CATCHING_UP_TICK_SECONDS: Final = 0.001  # between two turns of applying
 _RESTING_TICK_SECONDS: Final = 0.05  # of a leader without proposals: it has no timer but that of its heartbeats
 _LONE_TICK_SECONDS: Final = 0.2  # of the only member of a group: it has no timer but that of its read lease
 _OVERDUE_SECONDS: Final = 0.03  # since a tick was due; far from an election
@@ -126,6 +129,7 @@ class RaftNode:
         self._group_clock = GroupClock()
         self._leads_since = -math.inf
         self._guard = RaftMember(node, members, journal, machine, times, self._clock(), random.random)
+        self.pace = self._guard.pace = ApplyPace(self._clock, times.heartbeat, partial(_beat, self._guard, self._send))
         self.moving: dict[NodeId, tuple[str, str]] = {}  # old and new addresses, until the members have the new one
         self._strangers: dict[NodeId, str] = {}  # addresses of nodes that only other members know as members yet
         self._waiting: dict[tuple[int, int], Proposed] = {}  # (index, term) -> its proposer
@@ -369,7 +373,9 @@ class RaftNode:
             self._guard.tick(now)
             self._settle()
             self._reports.look_behind()
-            if not self._leading_term or self._waiting:
+            if self._guard.applied_index < self._guard.commit_index:
+                pause_s = _CATCHING_UP_TICK_SECONDS
+            elif not self._leading_term or self._waiting:
                 pause_s = _TICK_SECONDS
             elif len(self.members.members) > 1 or self._journal.position > self._journal.durable_position:
                 pause_s = _RESTING_TICK_SECONDS
@@ -488,6 +494,14 @@ class RaftNode:
             log.info("node %d leads in term %d", self.node, self._leading_term)
         else:
             log.info("node %d no longer leads; term %d", self.node, self._guard.term)
+
+
+def _beat(guard: RaftMember, send: Callable[[], None]) -> None:
+    """In the middle of a step. Messages would otherwise wait for the end of the round."""
+    if guard.has_peers:
+        guard.send_heartbeats()
+        send()
+        reactor.current().poller.flush()
 
 
 def _status_of(peer: NodeId, follower: Follower, now: float, needs_snapshot: bool) -> FollowerStatus:

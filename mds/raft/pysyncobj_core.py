@@ -249,6 +249,12 @@ class Core(library.SyncObj):  # type: ignore[misc]
     def note_answer(self, peer: NodeId, now: float) -> None:
         self._SyncObj__lastResponseTime[self._node(peer)] = now
 
+    def excuse(self, deaf_s: float) -> None:
+        """This node has not listened for so long: that time does not count as silence of the others."""
+        self.election_deadline += deaf_s
+        for node in self._SyncObj__lastResponseTime:
+            self._SyncObj__lastResponseTime[node] += deaf_s
+
     # what replaces its private methods
     def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
         return self._journal.last_index

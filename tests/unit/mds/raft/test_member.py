@@ -13,6 +13,7 @@ from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.raft import member as guard_module
 from shoalfs.mds.raft import pysyncobj_core as raft_module
+from shoalfs.mds.raft.apply_pace import ApplyPace
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.membership import founders
@@ -587,3 +588,56 @@ def test_follower_that_hears_the_leader_but_stays_behind_serves_no_reads(group):
     assert reading() == {1, 2}
     group.pump()
     assert reading() == {1, 2, 3}
+
+
+# --- slow entries -----------------------------------------------------------------------------------------------------
+
+
+def apply_slowly(group, number, seconds, others, *, progresses=True):
+    """Each transaction of this node takes so long. The ``others`` live on; what they send it meanwhile is lost."""
+    node = group.nodes[number]
+    apply = node.machine.apply
+
+    def beat():
+        node.guard.send_heartbeats()
+        group.give(group.out(number), set(others))
+
+    def slowly(*arguments):
+        for _ in range(round(seconds / 0.05)):
+            group.tick(0.05, *others)
+            group.pump(*others)
+            if progresses:
+                node.guard.pace.progressed()
+        return apply(*arguments)
+
+    node.guard.pace, node.machine.apply = ApplyPace(lambda: group.now, TIMES.heartbeat, beat), slowly
+
+
+@pytest.mark.parametrize("progresses", [True, False])
+@pytest.mark.parametrize(("slow", "others"), [(1, (2, 3)), (2, (1,))], ids=["leader", "only follower"])
+def test_slow_entry_deposes_no_leader_unless_it_hangs(group, slow, others, progresses):
+    leader = group.elect()
+    term = leader.term
+    group.tick(0.11)
+    group.pump()
+    apply_slowly(group, slow, 3, others, progresses=progresses)
+    group.propose(b"slow")
+    for _ in range(3):
+        group.pump(slow, *others)
+        group.tick(0.11, slow, *others)
+    assert group.nodes[slow].machine.applied[1][2] == b"slow"
+    assert (leader.is_leader and leader.term == term) == progresses
+
+
+def test_follower_catches_up_in_turns(group):
+    leader, late = group.elect(), group.nodes[3].guard
+    for _ in range(20):
+        group.propose(b"entry")
+    group.pump()
+    apply_slowly(group, 3, 0.05, (1, 2))
+    group.tick(0.11)
+    group.pump()
+    assert late.applied_index < late.commit_index == leader.applied_index
+    for _ in range(10):
+        group.tick(0, 3)
+    assert late.applied_index == leader.applied_index
