@@ -31,7 +31,6 @@ CLONE_EXTENTS_MAX: Final = 1_024  # made by one command, so that cloning a huge 
 MERGED_EXTENTS_MAX: Final = 256  # merged by one command; with the hashes of 32 fragments each they take 150 KiB
 MERGED_BYTES_MAX: Final = 1 << 20  # small neighbouring extents are merged into one of at most this size
 CLONE_INLINE_BYTES_MAX: Final = 256 * KIB  # of inline extents, copied by one command
-EXTENT_ROWS_MAX: Final = 4_096  # removed by one command, so that truncating a huge file does not delay other commands
 REPLICAS_MAX: Final = 8  # of a chunk
 FRAGMENTS_MAX: Final = 32  # of a chunk, data and parity; each of its extents has a hash for each
 
@@ -68,7 +67,9 @@ REQUEST_TIMEOUT_MS_MAX: Final = 600_000
 
 # --- metadata service ------------------------------------------------------------------------------------------------
 ENTRY_BYTES_MAX: Final = 512 * KIB  # one Raft entry; pysyncobj's fragmentation starts above its 1 MiB batch size
-ENTRY_COMMANDS_MAX: Final = 1024
+ENTRY_COMMANDS_MAX: Final = 1024  # of one request
+ENTRY_ITEMS_MAX: Final = 256  # names, inodes, extents or chunks that one entry changes (`mds/ops/work.py`)
+STEP_ITEMS_MAX: Final = 128  # of one command whose work can be continued; a part of the log's format
 CHECKPOINT_LOG_BYTES: Final = 128 * MIB  # of new log; then the store makes a checkpoint, however recent the last one is
 LOG_BYTES_MAX: Final = 512 * MIB  # entries in memory: two checkpoints of the store (256 MiB); Overloaded beyond
 LOG_BEHIND_BYTES_MAX: Final = 64 * MIB  # log kept for members that are behind; a member further behind needs a snapshot
@@ -136,7 +137,6 @@ READDIR_NAMES_MAX: Final = 16_384  # in a page without attributes
 FETCH_BATCH_MAX: Final = 256  # files in one FETCH_FILES; large inline files take more than one answer
 FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer
 LISTING_BYTES_MAX: Final = 768 * KIB  # a page of a listing ends here, so that it fits CONTROL_BYTES_MAX
-REAP_EXTENTS_MAX: Final = 1_000  # removed by one command, so that deleting a huge file does not delay other commands
 HEARTBEAT_MS: Final = 1_000
 HEARTBEAT_MS_MAX: Final = 2_000  # that the leader of a large cluster may ask for
 TARGET_DOWN_MS: Final = 6_000  # six missed heartbeats, or three in a large cluster

@@ -47,6 +47,7 @@ from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT
 from shoalfs.mds.model.store_format import Layout, check_format, format_store, load_applied
 from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
+from shoalfs.mds.ops.work import items_of
 from shoalfs.mds.raft.admin import GroupService
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.incarnations import restored_ns
@@ -65,6 +66,7 @@ from shoalfs.mds.snapshot.install import LOG, STORE, finish
 from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.bounds import bounds_in
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process import thread_time
 from shoalfs.process.config import Config, MdsTable
@@ -294,8 +296,8 @@ async def _serve(
         snapshots = SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
         service.gate = CrowdGate(raft.is_overdue, MDS)
-        is_quick, is_full = partial(_registers_quickly, map_rows), lambda: store.room().is_full
-        batcher = GroupCommit(raft, raft.time_ns, is_full, lambda: machine.cluster_version, is_quick)
+        machine.on_progress = raft.pace.progressed
+        batcher = _group_commit(store, map_rows, machine, raft)
         state, comparers = _leader_state(options.table), Comparers(store, directory / STORE)
         metadata = MdsService(store, raft, batcher, state, _now_ms, comparers, raft.is_overdue)
         metadata.install(service)
@@ -391,6 +393,17 @@ def _raft_node(
         held_index=source.held_index,
         backlog=BacklogFiles(directory / BACKLOG, store.backlog_bytes_max),
         times=RaftTimes() if options.table.read_lease else RaftTimes(lease_share=0.0),
+    )
+
+
+def _group_commit(store: LmdbStore, map_rows: MapCache, machine: Machine, raft: RaftNode) -> GroupCommit:
+    return GroupCommit(
+        raft,
+        raft.time_ns,
+        lambda: store.room().is_full,
+        lambda: machine.cluster_version,
+        partial(_registers_quickly, map_rows),
+        lambda command: items_of(store.now, bounds_in(machine.cluster_version), command),
     )
 
 

@@ -31,6 +31,7 @@ from shoalfs.base.errors import DeadlineExceeded, Retry, SessionGone, ShoalError
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import (
     CHANGES_TOGETHER_MAX,
+    CHUNK_RANGE_MAX,
     INODE_RANGE_MAX,
     LEASE_TTLS,
     REQUEST_TIMEOUT_MS_MAX,
@@ -162,7 +163,9 @@ class SessionStart:
     is_hard: bool = False  # once it is open: see :class:`Outages`
 
 
-_RANGE = 1024  # chunk numbers reserved at a time
+# Chunk numbers that are reserved at first. Then twice as many each time, because one command removes all ranges of a
+# session at its end.
+_RANGE = 1024
 
 
 def boot_time() -> float:
@@ -180,6 +183,7 @@ class MdsClient:
         self._mutations = RequestBatcher(leader)
         self._places = WaitingPlaces(leader)
         self._client = client
+        self._range = _RANGE
         self._owner = owner
         self._previous, self._ledger = start.previous, start.ledger
         self._reopening = trio.Lock()
@@ -419,7 +423,8 @@ class MdsClient:
         while self._next_sequence == self._end_sequence:  # only then the lock: it lets one task pass in each round
             async with self._reserving:
                 if self._next_sequence == self._end_sequence:
-                    got = await self.mutate(Op.RESERVE_CHUNKS, ReserveChunks(_RANGE), PermittedChunks)
+                    got = await self.mutate(Op.RESERVE_CHUNKS, ReserveChunks(self._range), PermittedChunks)
+                    self._range = min(2 * self._range, CHUNK_RANGE_MAX)
                     self.permits.learn(got)
                     self._next_sequence = got.first_sequence
                     self._end_sequence = got.first_sequence + got.count

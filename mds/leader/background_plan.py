@@ -8,7 +8,8 @@ before it were proposed. The operation that applies a decision checks it again.
 """
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import islice
@@ -17,7 +18,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import DELETION_DELAY_MS, TRASH_LIST_MAX
+from shoalfs.base.limits import DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
 from shoalfs.base.method import Message
 from shoalfs.base.versions import SILENT_SESSIONS
 from shoalfs.mds import messages as m
@@ -26,10 +27,12 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.model import usage
+from shoalfs.mds.ops.work import items_of
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.bounds import Bounds, bounds_in
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
@@ -45,16 +48,16 @@ _MAP_REST_US_PER_TARGET: Final = 400
 _PLANNED_STEPS: Final = 500  # of the map's planner between two pauses: 2 to 6 ms
 _ORPHANS_PER_ROUND: Final = 4_000
 _MARKED_TOGETHER: Final = 500  # sessions in one pass
-_REAPED_TOGETHER: Final = 100  # in one entry, so that clients and Raft get their turns
+_ITEMS_PER_TASK: Final = 4_096  # in one pass (`mds/ops/work.py`), so that dead disks and sessions are noticed meanwhile
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
-_TRIMMED_PER_ROUND: Final = 16  # files, each EXTENT_ROWS_MAX extents at a time
-_TRIMS_PER_ROUND: Final = 8
-_CHUNKS_PER_COMMAND: Final = 500
+_TRIMMED_PER_ROUND: Final = 16  # files, in turns
+_CHUNKS_PER_COMMAND: Final = ENTRY_ITEMS_MAX
 _TALLY_REST_MS: Final = 60_000  # because removed files that are still open can grow
 # After the last close of a removed file, no client can begin to read it. Reads that are under way end, or get an error.
 _REMOVED_GRACE_MS: Final = 5_000
 _GARBAGE_ROWS: Final = 1_000  # read at a time, to find chunks that may be deleted
 _GARBAGE_READS: Final = 8  # in one pass
+_reaped: Final = msgspec.msgpack.Decoder(m.Reaped).decode
 
 
 class Proposal(NamedTuple):
@@ -83,6 +86,14 @@ def _with_pauses(planning: map_planner.Planning) -> Generator[Proposal, Sequence
         if steps >= _PLANNED_STEPS:
             steps = 0
             yield PAUSE
+
+
+def _bounds(txn: ReadTxn) -> Bounds:
+    return bounds_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def _purges(inos: Sequence[InodeId]) -> list[m.PurgeTrash]:
+    return [m.PurgeTrash(tuple(inos[at : at + STEP_ITEMS_MAX])) for at in range(0, len(inos), STEP_ITEMS_MAX)]
 
 
 class Readable(Protocol):
@@ -252,7 +263,7 @@ class BackgroundPlan:
         with self._store.read() as txn:
             due = trash.due(txn, self._clock.now_ns(), TRASH_LIST_MAX)
         if due:
-            yield Proposal(m.Op.PURGE_TRASH, [m.PurgeTrash(due)])
+            yield Proposal(m.Op.PURGE_TRASH, _purges(due))
 
     def yield_trash(self) -> Steps:
         """Without free space, purge the trash before its time (:mod:`shoalfs.mds.redundancy.trash_reclaim`)."""
@@ -278,7 +289,7 @@ class BackgroundPlan:
                 else f"targets are {state.nearly_full[0].percent} % full: {which} with chunks "
                 f"({step.freed_bytes >> 20} MiB on disks) are purged"
             )
-            yield Proposal(m.Op.PURGE_TRASH, [m.PurgeTrash(step.inos)], text, logging.WARNING)
+            yield Proposal(m.Op.PURGE_TRASH, _purges(step.inos), text, logging.WARNING)
 
     def reap_orphans(self) -> Steps:
         """Remove inodes without a name that no session has open. From this decision on, none may open them."""
@@ -289,8 +300,7 @@ class BackgroundPlan:
         # removed.
         due = self._closed_before
         self._closed_before = [i for i in orphans if not self._state.sessions.may_be_open(i)]
-        for at in range(0, len(due), _REAPED_TOGETHER):
-            yield from self._reap(due[at : at + _REAPED_TOGETHER])
+        yield from self._reap(deque(due))
         yield from self._count_open(after, set(orphans).difference(self._closed_before))
 
     def _count_open(self, after: int, opened: set[InodeId]) -> Steps:
@@ -303,52 +313,53 @@ class BackgroundPlan:
                 return
             self._open_since_ms |= {ino: before.get(ino, now_ms) for ino in opened}
             old = [ino for ino in sorted(opened) if now_ms - self._open_since_ms[ino] >= COUNT_OPEN_MS]
-            due = list(islice(scans.not_held(txn, old), _REAPED_TOGETHER))
+            due = list(islice(scans.not_held(txn, old), STEP_ITEMS_MAX))
         if due:
             yield Proposal(m.Op.COUNT_OPEN, [m.CountOpen(ino) for ino in due])
 
-    def _reap(self, seen: Sequence[InodeId]) -> Steps:
-        """Those that are still orphans, and not open."""
-        sessions = self._state.sessions
-        with self._store.read() as txn:
-            closed = [ino for ino in seen if scans.is_orphan(txn, ino) and not sessions.may_be_open(ino)]
-        self._state.reaping.update(closed)
-        try:
-            while closed:
-                outcomes = yield Proposal(m.Op.REAP, [m.Reap(ino) for ino in closed])
-                answers = [
-                    (ino, msgspec.msgpack.decode(outcome.body, type=m.Reaped).done)
-                    for ino, outcome in zip(closed, outcomes, strict=True)
-                    if not outcome.code
-                ]
-                self._drop_leases(ino for ino, done in answers if done)
-                closed = [ino for ino, done in answers if not done]
-        finally:
-            self._state.reaping.clear()
+    def _reap(self, due: deque[InodeId]) -> Steps:
+        """Files that are half removed stay in ``reaping`` from one pass to the next, and come first."""
+        reaping, items_left = self._state.reaping, _ITEMS_PER_TASK
+        while (reaping or due) and items_left > 0:
+            closed, items = self._next_reaped(due)
+            if not closed:
+                return
+            reaping.update(closed)
+            outcomes = yield Proposal(m.Op.REAP, [m.Reap(ino) for ino in closed])
+            items_left -= items
+            for ino, outcome in zip(closed, outcomes, strict=True):
+                if outcome.code or _reaped(outcome.body).done:
+                    reaping.discard(ino)
+                    if not outcome.code and self._state.coherence is not None:
+                        self._state.coherence.table.removed(ino)
 
-    def _drop_leases(self, removed: Iterable[InodeId]) -> None:
-        if self._state.coherence is not None:
-            for ino in removed:
-                self._state.coherence.table.removed(ino)
+    def _next_reaped(self, due: deque[InodeId]) -> tuple[list[InodeId], int]:
+        """Take a step's worth of those that are still orphans, and not open. Returns them, and their items."""
+        closed, items, reaping = list[InodeId](), 0, self._state.reaping
+        due.extendleft(sorted(reaping))
+        with self._store.read() as txn:
+            bounds = _bounds(txn)
+            while due and items < STEP_ITEMS_MAX:
+                ino = due.popleft()
+                if not scans.is_orphan(txn, ino) or self._state.sessions.may_be_open(ino):
+                    reaping.discard(ino)
+                elif ino not in closed:
+                    closed.append(ino)
+                    items += items_of(txn, bounds, m.command_of(m.Op.REAP, m.Reap(ino)))
+        return closed, items
 
     def trim_files(self) -> Steps:
-        """Remove extents that a truncation cut off, a few commands for each file and pass, so that a large file delays
-        no other task. Invalidate a file that is done, because it takes less space now."""
+        """Remove extents that a truncation cut off. Invalidate a file that is done, because it takes less space now."""
         with self._store.read() as txn:
-            files: Sequence[InodeId] = scans.cut_off(txn, _TRIMMED_PER_ROUND)
-        for _ in range(_TRIMS_PER_ROUND):
-            if not files:
-                return
-            outcomes = yield Proposal(m.Op.TRIM, [m.Trim(ino) for ino in files])
-            done = {
-                ino
-                for ino, outcome in zip(files, outcomes, strict=True)
-                if outcome.code or msgspec.msgpack.decode(outcome.body, type=m.Trimmed).done
-            }
-            for ino in done:
-                if self._state.coherence is not None:
-                    self._state.coherence.attributes_changed(ino)
-            files = [ino for ino in files if ino not in done]
+            files = deque(scans.cut_off(txn, _TRIMMED_PER_ROUND))
+            commands_left = _ITEMS_PER_TASK // _bounds(txn).cut_max if files else 0
+        while files and commands_left:
+            ino, commands_left = files.popleft(), commands_left - 1
+            (outcome,) = yield Proposal(m.Op.TRIM, [m.Trim(ino)])
+            if not (outcome.code or msgspec.msgpack.decode(outcome.body, type=m.Trimmed).done):
+                files.append(ino)
+            elif self._state.coherence is not None:
+                self._state.coherence.attributes_changed(ino)
 
     def collect_garbage(self) -> Steps:
         """Order the deletion of garbage whose grace period is over, or that an operator wants deleted at once, and of

@@ -2,7 +2,7 @@
 
 An entry costs one disk sync on each node and one store transaction, whatever the number of its operations. So batches
 grow under load, and an idle service adds no delay: there is no timer. Each entry gets the leader's time here, the only
-clock of the state machine.
+clock of the state machine. `mds/leader/command_queue.py` says how much an entry gets, and in which order.
 
 Registering a target can take milliseconds in a large cluster, and after a power cut thousands do it at once. So they
 wait in a queue of their own, of which each entry takes one, or several that are quick: clients do not wait behind them,
@@ -10,7 +10,7 @@ nor does Raft. With one for each entry, slow syncs would let all wait until thei
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -18,15 +18,16 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import NotLeader, Overloaded, PosixError, ShoalError
-from shoalfs.base.ids import SessionId
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
     COMMAND_BYTES_MAX,
     COMMAND_OVERHEAD_BYTES,
     ENTRY_BYTES_MAX,
-    ENTRY_COMMANDS_MAX,
+    ENTRY_ITEMS_MAX,
     PROPOSALS_QUEUED_MAX,
 )
 from shoalfs.base.versions import FIRST_VERSION
+from shoalfs.mds.leader.command_queue import CommandQueue, Waiting
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.raft.interfaces import ReplicatedLog
@@ -73,25 +74,7 @@ def _always() -> bool:
     return True
 
 
-class _Waiting(msgspec.Struct, eq=False):
-    session: SessionId
-    command: Command
-    size_bytes: int
-    submission: _Submission
-    position: int
-
-
-def take_batch(queue: deque[_Waiting]) -> list[_Waiting]:
-    """The next entry's commands, in order of arrival: at most ENTRY_COMMANDS_MAX and ENTRY_BYTES_MAX together."""
-    batch: list[_Waiting] = []
-    size_bytes = COMMAND_OVERHEAD_BYTES
-    while queue and len(batch) < ENTRY_COMMANDS_MAX:
-        if batch and size_bytes + queue[0].size_bytes > ENTRY_BYTES_MAX:
-            break
-        waiting = queue.popleft()
-        size_bytes += waiting.size_bytes
-        batch.append(waiting)
-    return batch
+_Waiting = Waiting[_Submission]
 
 
 class GroupCommit:
@@ -104,27 +87,32 @@ class GroupCommit:
         is_full: Callable[[], bool] = lambda: False,
         cluster_version: Callable[[], int] = lambda: FIRST_VERSION,
         is_quick: Callable[[Command], bool] = lambda _: False,
+        items_of: Callable[[Command], int] = lambda _: 1,
     ) -> None:
         self._log = log
         self.now_ns = now_ns
         self.is_full = is_full  # whether this node's store is; decides for all nodes while it leads
         self._cluster_version = cluster_version
         self._is_quick = is_quick  # of a registration
-        self._queue: deque[_Waiting] = deque()
+        self._items_of = items_of
+        self.on_tmpfile: Callable[[SessionId, Command, Outcome], None] = lambda *_: None
+        """Is called when a TMPFILE is applied before the rest of its request, so that it is not reaped meanwhile."""
+        self._queue = CommandQueue[_Submission]()
         self._registrations: deque[_Waiting] = deque()
         self._trigger = Trigger(self._propose_queued)  # so the commands of one round share an entry
         self._in_flight = 0
+        self._items_in_flight = 0
         self.entries = 0
         self.commands = 0
 
     @property
     def queued(self) -> int:
         """How many commands wait for an entry."""
-        return len(self._queue) + len(self._registrations)
+        return len(self._queue.small) + len(self._queue.large) + len(self._registrations)
 
     @property
     def is_idle(self) -> bool:
-        return not (self._in_flight or self._queue)
+        return not (self._in_flight or self._queue.small or self._queue.large)
 
     async def submit(self, session: SessionId, commands: Sequence[Command]) -> tuple[int, list[Outcome]]:
         """Have the commands committed and applied, in order.
@@ -161,10 +149,12 @@ class GroupCommit:
         done: Done,
         failed: Failed,
         is_valid: Callable[[], bool] = _always,
+        inodes: Iterable[InodeId] = (),
     ) -> None:
         """As :meth:`submit`, for at least one command, without waiting. ``done`` or ``failed`` is called once all have
         an outcome or have failed, in the step in which the last one was applied. ``is_valid`` is called just before
-        they are proposed; if it returns False, they fail with NotLeader.
+        they are proposed; if it returns False, they fail with NotLeader. They stay behind earlier commands of their
+        session, and behind those with one of these ``inodes``. Without a session, behind those of the same operation.
 
         Raises Overloaded when too many wait already, and PosixError(E2BIG); then none was queued.
         """
@@ -180,8 +170,11 @@ class GroupCommit:
             size_bytes = len(command.body) + COMMAND_OVERHEAD_BYTES
             if size_bytes > COMMAND_BYTES_MAX:
                 raise PosixError(_E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
-            waiting.append(_Waiting(session, command, size_bytes, submission, position))
-        (self._registrations if registers else self._queue).extend(waiting)
+            waiting.append(Waiting(session, command, size_bytes, self._items_of(command), submission, position))
+        if registers:
+            self._registrations.extend(waiting)
+        else:
+            self._queue.add(waiting, ((session, 0 if session else commands[0].op), *inodes))
         if self._in_flight < ENTRIES_IN_FLIGHT_MAX:
             self._trigger.fire()
 
@@ -190,10 +183,14 @@ class GroupCommit:
         await self._trigger.run()
 
     def _propose_queued(self) -> None:
-        while (self._queue or self._registrations) and self._in_flight < ENTRIES_IN_FLIGHT_MAX:
+        queue = self._queue
+        while (queue.small or queue.large or self._registrations) and self._in_flight < ENTRIES_IN_FLIGHT_MAX:
             if self._registrations:
-                self._queue.extendleft(reversed(self._next_registrations()))
-            self._propose(take_batch(self._queue))
+                queue.small.extendleft(reversed(self._next_registrations()))
+            # Behind an entry that is over the bound, the other place is kept for small requests.
+            if not (taken := queue.take(only_small=self._items_in_flight > ENTRY_ITEMS_MAX)):
+                return
+            self._propose(taken)
 
     def _next_registrations(self) -> list[_Waiting]:
         taken: list[_Waiting] = []
@@ -204,10 +201,11 @@ class GroupCommit:
         return taken
 
     def _propose(self, taken: list[_Waiting]) -> None:
-        batch, commands = [], []
+        batch, commands, items = [], [], 0
         for w in taken:
             if w.submission.is_valid():
                 batch.append(w)
+                items += w.items
                 commands.append((w.session, w.command))
             else:
                 w.submission.answer(w.position, 0, NotLeader())
@@ -216,14 +214,16 @@ class GroupCommit:
         entry = encode_entry(self.now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
         self._in_flight += 1
+        self._items_in_flight += items
         try:
-            self._log.begin_proposal(entry, partial(self._ended, batch))
+            self._log.begin_proposal(entry, partial(self._ended, batch, items))
         except ShoalError as error:
-            self._ended(batch, error)
+            self._ended(batch, items, error)
 
-    def _ended(self, batch: list[_Waiting], result: tuple[int, list[Outcome]] | ShoalError) -> None:
+    def _ended(self, batch: list[_Waiting], items: int, result: tuple[int, list[Outcome]] | ShoalError) -> None:
         self._in_flight -= 1
-        if self._queue or self._registrations:
+        self._items_in_flight -= items
+        if self._queue.small or self._queue.large or self._registrations:
             self._trigger.fire()
         if isinstance(result, ShoalError):
             for w in batch:
@@ -234,4 +234,6 @@ class GroupCommit:
         self.entries += 1
         self.commands += len(batch)
         for w, outcome in zip(batch, outcomes, strict=True):
+            if w.submission.missing > 1 and w.command.op == Op.TMPFILE and not outcome.code:
+                self.on_tmpfile(w.session, w.command, outcome)
             w.submission.answer(w.position, index, outcome)

@@ -144,7 +144,7 @@ async def _date(batcher: GroupCommit, is_current: Callable[[], bool], ino: Inode
         ended.set()
 
     command = m.command_of(m.Op.DATE_DIRECTORY, m.DateDirectory(ino))
-    batcher.begin(SessionId(0), [command], applied, lambda _: ended.set(), is_current)
+    batcher.begin(SessionId(0), [command], applied, lambda _: ended.set(), is_current, (ino,))
     await ended.wait()
 
 
@@ -174,6 +174,7 @@ class MdsService:
         self._txn = store.now
         self._log = log
         self._batcher = batcher
+        batcher.on_tmpfile = self._remember
         self._state = state
         self._now_ms = now_ms
         self._is_overdue = is_overdue  # whether Raft waits for this thread
@@ -542,7 +543,9 @@ class MdsService:
             done(error)
 
         try:
-            self._batcher.begin(request.session, request.commands, applied, failed, admission.is_valid)
+            self._batcher.begin(
+                request.session, request.commands, applied, failed, admission.is_valid, admission.inodes
+            )
         except ShoalError:
             admission.end(None)
             raise

@@ -118,6 +118,7 @@ class Admission(msgspec.Struct):
     _change: Change | None
     _commands: Sequence[m.Command]
     is_valid: Callable[[], bool]  # whether the leadership that admitted it still lasts, just before it is proposed
+    inodes: Iterable[InodeId] = ()  # that it changes, with the directories of its names
 
     def end(self, outcomes: Sequence[m.Outcome] | None) -> tuple[tuple[bool, ...], tuple[InodeId, ...]]:
         """The mutation was applied with these outcomes. None: it never will be, or this is unknown, and then another
@@ -505,7 +506,7 @@ class Coherence:
         except BaseException:
             self.end(change)
             raise
-        return Admission(self, change, commands, self.is_current)
+        return Admission(self, change, commands, self.is_current, touched.inodes.union(dict(touched.names)))
 
     def _in_the_way(self, session: SessionId, touched: WriteSet) -> Callable[[], Awaitable[None]] | None:
         """What the mutation has to wait for before it sets its marks."""

@@ -404,7 +404,7 @@ class Cloned(Message, frozen=True):
 
 
 class Trim(Message, frozen=True):
-    """Remove extents that a truncation cut off, at most EXTENT_ROWS_MAX at a time. Only the leader proposes this."""
+    """Remove extents that a truncation cut off, at most STEP_ITEMS_MAX at a time. Only the leader proposes this."""
 
     ino: InodeId
 
@@ -414,7 +414,7 @@ class Trimmed(Message, frozen=True):
 
 
 class Reap(Message, frozen=True):
-    """Remove an orphan's bytes, at most REAP_EXTENTS_MAX extents at a time. Only the leader proposes this."""
+    """Remove an orphan's bytes, at most STEP_ITEMS_MAX extents at a time. Only the leader proposes this."""
 
     ino: InodeId
 

@@ -5,7 +5,7 @@ Knows rows ``X``, ``K``, ``Z``, ``z`` and ``C``. Two rules:
 :class:`Edit` collects changes of reference counts in a :class:`ChunkDelta`, and applies them once at the end. So a
 chunk that is cut in two and kept does not become garbage in between.
 
-One command removes a bounded number of rows (``rows_max``, EXTENT_ROWS_MAX), however many a file has. The rest is left
+One command removes a bounded number of rows (`mds/store/bounds.py`), however many a file has. The rest is left
 for later:
 
 * Making a hole, and linking over existing extents, proceed from front to back and return how far they came. The client

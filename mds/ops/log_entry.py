@@ -20,7 +20,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 14     a commit may have the file's ctime; a step may set an extended attribute
 15     promised commits; steps that link chunks; no step after a refused one; marks of silent sessions
 16     limits; the change log; a shared directory keeps the mtime of its last change; a step may be a day old
-17     the work of a whole entry is bounded
+17     a command removes fewer extents and kept rows at a time
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

@@ -13,7 +13,7 @@ from the others (``stop``). A single node refuses the command and continues (``r
 """
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -29,7 +29,7 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
-from shoalfs.base.versions import PROMISES
+from shoalfs.base.versions import ENTRY_ROWS, PROMISES
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.change_log import Phase
 from shoalfs.mds.messages.membership import Members
@@ -42,7 +42,7 @@ from shoalfs.mds.ops.history import refusals
 from shoalfs.mds.ops.log_entry import decode_entry, rules_of
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED
+from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED, WIDE_BOUNDS
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.records import Applied, Recorded
 from shoalfs.mds.store.txn import Store
@@ -87,6 +87,7 @@ class Machine:
             self.history = History(all_snapshots(txn))  # as of the last applied entry
             self._logs_changes = load_state(txn).phase is not Phase.OFF
         self._places = dict[InodeId, Place]()
+        self.on_progress: Callable[[], None] = lambda: None  # is called often while many rows are applied
 
     @property
     def applied_index(self) -> int:
@@ -125,7 +126,7 @@ class Machine:
         outcomes: list[list[Outcome]] = []
         logs_changes, places, self._places = self._logs_changes, self._places, {}  # a failure drops the cache
         with self._store.write() as txn:
-            batch = WriteBatch(txn)
+            batch = WriteBatch(txn, self.on_progress)
             recorder.follow(batch, self.history)
             for index, term, data in entries:
                 assert index == applied.index + 1, (index, applied.index)
@@ -137,7 +138,7 @@ class Machine:
                         made = msgspec.structs.replace(made, cluster_version=version)
                         records.FORMAT.store(batch, keys.FORMAT, made)
                     now_ns = max(now_ns, entry.now_ns)
-                    bounds = BOUNDS if is_bounded else UNBOUNDED
+                    bounds = BOUNDS if version >= ENTRY_ROWS.version else WIDE_BOUNDS if is_bounded else UNBOUNDED
                     for position, (session, command) in enumerate(entry.commands):
                         place = (index, position)
                         if place in refused:

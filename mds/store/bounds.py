@@ -7,18 +7,38 @@ log entry, so the limits change only with the version of entries (:mod:`shoalfs.
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.base.limits import EXTENT_ROWS_MAX, EXTENTS_PER_FILE_MAX
+from shoalfs.base.limits import EXTENTS_PER_COMMIT_MAX, EXTENTS_PER_FILE_MAX, STEP_ITEMS_MAX
+from shoalfs.base.versions import ENTRY_ROWS
+
+_ANY: Final = 1 << 60
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Limits of one command. ``rows_max``: extents that it may remove. ``extents_max``: extents of a file; EFBIG
-    beyond."""
+    """Limits of one command."""
 
-    rows_max: int
-    extents_max: int
+    rows_max: int  # extents that it may replace with others, or with a hole
+    extents_max: int  # of a file; EFBIG beyond
+    cut_max: int  # extents that a truncation or TRIM may remove
+    reaped_max: int = 1_000  # extents of an orphan
+    swept_max: int = 400  # kept rows of a removed snapshot
+    stepped_max: int = _ANY  # STEPS ends when its commits have replaced so many extents
 
 
-BOUNDS: Final = Bounds(EXTENT_ROWS_MAX, EXTENTS_PER_FILE_MAX)
-UNBOUNDED: Final = Bounds(1 << 60, 1 << 60)
-"""For entries from before there were limits: all nodes must reach the same state from them, whatever their release."""
+BOUNDS: Final = Bounds(
+    rows_max=EXTENTS_PER_COMMIT_MAX,
+    extents_max=EXTENTS_PER_FILE_MAX,
+    cut_max=STEP_ITEMS_MAX,
+    reaped_max=STEP_ITEMS_MAX,
+    swept_max=STEP_ITEMS_MAX,
+    stepped_max=EXTENTS_PER_COMMIT_MAX,
+)
+WIDE_BOUNDS: Final = Bounds(4_096, EXTENTS_PER_FILE_MAX, 4_096)
+"""For entries of the versions 2 to 16."""
+UNBOUNDED: Final = Bounds(_ANY, _ANY, _ANY)
+"""For entries of version 1."""
+
+
+def bounds_in(cluster_version: int) -> Bounds:
+    """Those of the entries that a leader writes."""
+    return BOUNDS if cluster_version >= ENTRY_ROWS.version else WIDE_BOUNDS

@@ -6,12 +6,15 @@ Each sees what those before it have done, decoded and in memory; the store below
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final, Protocol
 
 from shoalfs.mds.store.keys import KEPT_TABLES
 from shoalfs.mds.store.txn import Txn
 
 ROWS_MAX: Final = 65_536  # kept in memory at a time, about 30 MB; then they are written and dropped
+_PROGRESS_READS: Final = 32  # each may wait for a disk
+_PROGRESS_WRITES: Final = 256
 
 
 class Watcher(Protocol):
@@ -28,13 +31,15 @@ class WriteBatch:
     when these are saved. Both are by table, the first byte of the keys: a range needs only its own table saved.
     """
 
-    def __init__(self, below: Txn) -> None:
+    def __init__(self, below: Txn, on_progress: Callable[[], None] = lambda: None) -> None:
+        self._on_progress = on_progress
         self.below = below
         self._rows: dict[bytes, bytes | None] = {}
         self.decoded = {} if below.decoded is None else below.decoded  # that one drops them if it is undone
         # With the function that encodes a decoded record.
         self._unsaved: defaultdict[int, dict[bytes, Callable[[Any], bytes] | None]] = defaultdict(dict)
         self.derived: defaultdict[int, dict[Any, Any]] = defaultdict(dict)
+        self._reads = 0
         self.writes = 0  # to check that refused operations wrote nothing
         self.watcher: Watcher | None = None
 
@@ -44,6 +49,9 @@ class WriteBatch:
         if key in self._rows:
             return self._rows[key]
         found = self._rows[key] = self.below.get(key)
+        self._reads += 1
+        if not self._reads % _PROGRESS_READS:
+            self._on_progress()
         return found
 
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -121,5 +129,11 @@ class WriteBatch:
             self.derived.pop(table, None)
         if values:
             rows.update(values)
-            self.below.write_many(values)
+            (self.below.write_many if len(values) <= _PROGRESS_WRITES else self._write_in_parts)(values)
             decoded.update(saved)  # the transaction below has seen only their bytes
+
+    def _write_in_parts(self, values: Mapping[bytes, bytes | None]) -> None:
+        pairs = iter(values.items())
+        while part := dict(islice(pairs, _PROGRESS_WRITES)):
+            self.below.write_many(part)
+            self._on_progress()

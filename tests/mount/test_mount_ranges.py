@@ -14,7 +14,7 @@ from harness.cluster import Cluster, wait_until
 from harness.posix import libc
 from harness.refusals import failing
 from harness.users import run_as
-from shoalfs.base.limits import EXTENT_ROWS_MAX
+from shoalfs.mds.store.bounds import WIDE_BOUNDS
 
 KEEP, PUNCH, ZERO = libc.FALLOC_FL_KEEP_SIZE, libc.FALLOC_FL_PUNCH_HOLE, libc.FALLOC_FL_ZERO_RANGE
 MIB = 1 << 20
@@ -47,7 +47,7 @@ def map_of(descriptor: int) -> list[tuple[int, int]]:
 # --- files of many pieces --------------------------------------------------------------------------------------------
 
 
-PIECES = EXTENT_ROWS_MAX + 500  # more than one command removes
+PIECES = WIDE_BOUNDS.rows_max + 500  # more than one command removes
 PITCH = 512
 
 

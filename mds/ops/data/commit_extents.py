@@ -171,7 +171,8 @@ def _has_room(
     if append:
         if not edit.uncover(max(extent.end_bytes for extent in placed)):
             return False
-        edit.rows_left = bounds.rows_max  # behind the end, extents can only replace others of this commit
+        # Behind the end, extents can only replace others of this commit. Each adds at most three rows.
+        edit.rows_left = max(bounds.rows_max, 3 * len(placed))
     return True
 
 

@@ -19,7 +19,7 @@ def trim(txn: Txn, context: Context, request: Trim) -> Trimmed:
     inode = records.INODE.load(txn, keys.inode(request.ino)) if 0 < request.ino <= keys.U64_MAX else None
     if inode is None or inode.cut_off_bytes == NOT_CUT_OFF:
         return Trimmed(done=True)
-    edit = extents.Edit(txn, inode, context.bounds.rows_max)
+    edit = extents.Edit(txn, inode, context.bounds.cut_max)
     done = edit.uncover(FILE_SIZE_BYTES_MAX)
     fields = edit.settle(context.now_ns)
     inodes.store(txn, msgspec.structs.replace(inode, version=inode.version + 1, **fields))

@@ -24,8 +24,6 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
-SWEPT_ROWS_MAX: Final = 400
-
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.+@-]*")
 _TOKEN_BYTES_MAX: Final = 16
 # A backup program skips a file by its inode number and times. So the snapshots for the backups of one directory reuse
@@ -89,7 +87,7 @@ def sweep_snapshot(txn: Txn, context: Context, request: m.SweepSnapshot) -> m.Sw
         return m.Swept(done=True)
     if snapshot.state is not m.SnapshotState.REMOVED:
         raise PosixError(errno.EBUSY, f"snapshot {snapshot.name} was not removed")
-    count, watcher = min(SWEPT_ROWS_MAX, context.bounds.rows_max), recorder.recorder_of(txn)
+    count, watcher = context.bounds.swept_max, recorder.recorder_of(txn)
     found = [keys.name_of(key) for key, _ in islice(txn.range(*keys.under(b"B", label)), count + 1)]
     for key in found[:count]:
         watcher.release(txn, key, label, context.now_ns)

@@ -9,7 +9,6 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import REAP_EXTENTS_MAX
 from shoalfs.mds.messages import Inode, Reap, Reaped
 from shoalfs.mds.model import extents, inline, trash, usage
 from shoalfs.mds.model import inode as inodes
@@ -23,7 +22,7 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
     inode = _orphan(txn, request.ino)
     if inode is None:
         return Reaped(done=True)
-    edit = extents.Edit(txn, inode, REAP_EXTENTS_MAX)
+    edit = extents.Edit(txn, inode, context.bounds.reaped_max)
     is_empty = edit.remove_some()
     fields = edit.settle(context.now_ns, removed=True)
     if not is_empty:

@@ -15,9 +15,11 @@ from shoalfs.mds.messages import NOW, Entry, Inode, SetAttr, Storage
 from shoalfs.mds.messages.inheritance import acl_after_chmod
 from shoalfs.mds.model import extents, inline, killpriv, permission, quota
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS
+from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.context import Context
-from shoalfs.mds.store.txn import Txn
+from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
@@ -133,6 +135,11 @@ def _times_after(request: SetAttr, now_ns: int) -> dict[str, int]:
     return {name: now_ns if t == NOW else t for name, t in wanted.items() if t is not None}
 
 
+def truncated_max(txn: ReadTxn, bounds: Bounds) -> int:
+    """Extents that are left for TRIM still count towards quotas, so with quotas more are removed at once."""
+    return bounds.rows_max if has_quotas(txn) else bounds.cut_max
+
+
 def _resize(txn: Txn, inode: Inode, size_bytes: int, context: Context) -> dict[str, int]:
     """Remove what lies past the new size. Returns the fields of the inode that change with it."""
     if inode.storage is Storage.INLINE:
@@ -141,6 +148,6 @@ def _resize(txn: Txn, inode: Inode, size_bytes: int, context: Context) -> dict[s
         return {"size_bytes": size_bytes, "used_bytes": min(len(before), size_bytes)}
     if size_bytes >= inode.size_bytes:
         return {"size_bytes": size_bytes}
-    edit = extents.Edit(txn, inode, context.bounds.rows_max)
+    edit = extents.Edit(txn, inode, truncated_max(txn, context.bounds))
     edit.cut_off(size_bytes)
     return {"size_bytes": size_bytes} | edit.settle(context.now_ns)

@@ -8,6 +8,7 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 * What follows a refused step is not tried, because a program may have removed the original of a copy that was refused,
   or marked it as done. Nor is what follows a commit that is done only in part. Before cluster version 12 a run of new
   files is tried to its end.
+* Nor are the steps tried that follow once commits have replaced many extents (`mds/store/bounds.py`).
 """
 
 import errno
@@ -62,10 +63,11 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     has_name: dict[InodeId, bool] = {}  # of each inode that was changed
     made: dict[InodeId, bool] = {}  # whether each is a directory
     size_bytes, was_refused, files_go_on = 0, False, not PROMISES.is_in(context.cluster_version)
-    run = FileRun(txn, context)
+    run, replaced = FileRun(txn, context), 0
     for step in request.steps:
         if size_bytes > STEP_OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
             break
+        extents = _extents_with(txn, step, run) if step.op == _COMMIT_EXTENTS else 0
         outcome = _try(txn, context, step, run, has_name)
         outcomes.append(outcome)
         size_bytes += len(outcome.body) + len(outcome.text.encode())
@@ -73,8 +75,11 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
             was_refused = True
             if step.op != _CREATE or not files_go_on:
                 break
-        elif step.op == _COMMIT_EXTENTS and _committed(outcome.body).left:
-            break
+        elif step.op == _COMMIT_EXTENTS:
+            committed = _committed(outcome.body)
+            replaced += max(0, extents - committed.inode.extents)
+            if committed.left or replaced >= context.bounds.stepped_max:
+                break
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]
     run.save()
@@ -84,6 +89,15 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
         removed=tuple(filterfalse(has_name.get, has_name)),
         made=tuple(compress(made.items(), map(has_name.get, made))),
     )
+
+
+def _extents_with(txn: ReadTxn, step: m.Step, run: FileRun) -> int:
+    """How many extents the file would have if this commit replaced none."""
+    run.save()
+    try:
+        return len(request_of(step).extents) + load(txn, step.ino).extents
+    except ShoalError:
+        return 0  # the step itself meets the same error
 
 
 def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[InodeId, bool]) -> m.Outcome:

@@ -4,6 +4,7 @@ once."""
 import io
 from contextlib import contextmanager
 from itertools import count
+from unittest.mock import patch
 
 import msgspec
 
@@ -39,11 +40,9 @@ def command(request, *, op=None, slot=0, seq=1):
 @contextmanager
 def bounded(rows_max, extents_max=EXTENTS_PER_FILE_MAX):
     """As if commands were bounded so."""
-    before, state_machine.BOUNDS = state_machine.BOUNDS, Bounds(rows_max, extents_max)
-    try:
+    bounds = Bounds(rows_max, extents_max, rows_max, swept_max=rows_max)
+    with patch.multiple(state_machine, BOUNDS=bounds, WIDE_BOUNDS=bounds):
         yield
-    finally:
-        state_machine.BOUNDS = before
 
 
 class Metadata:

@@ -9,7 +9,7 @@ import trio.testing
 
 from shoalfs.base.errors import Overloaded, PeerUnreachable, PosixError
 from shoalfs.base.ids import SessionId
-from shoalfs.base.limits import COMMAND_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
+from shoalfs.base.limits import COMMAND_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_ITEMS_MAX
 from shoalfs.mds.leader.group_commit import ENTRIES_IN_FLIGHT_MAX, REGISTRATIONS_QUEUED_MAX, GroupCommit
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import decode_entry
@@ -110,9 +110,31 @@ async def test_an_entry_is_bounded_in_commands(held):
     log, batcher = held
     for _ in range(10):
         log.gate.release()
-    _, outcomes = await batcher.submit(SESSION, [command(n % 256) for n in range(ENTRY_COMMANDS_MAX + 5)])
-    assert len(outcomes) == ENTRY_COMMANDS_MAX + 5
-    assert [len(entry) for entry in log.entries] == [ENTRY_COMMANDS_MAX, 5]
+    _, outcomes = await batcher.submit(SESSION, [command(n % 256) for n in range(ENTRY_ITEMS_MAX + 5)])
+    assert len(outcomes) == ENTRY_ITEMS_MAX + 5
+    assert [len(entry) for entry in log.entries] == [ENTRY_ITEMS_MAX, 5]
+
+
+async def test_behind_an_oversized_entry_a_place_is_kept(nursery):
+    log = HeldLog(nursery)
+    batcher = GroupCommit(log, lambda: 42, items_of=lambda one: one.slot)
+    nursery.start_soon(batcher.run)
+    for session, items in enumerate((1_000, 1_001, 1), 1):
+        batcher.begin(session, [command(items)], lambda *_: None, pytest.fail)
+        await trio.testing.wait_all_tasks_blocked()
+    log.gate.release()
+    await trio.testing.wait_all_tasks_blocked()
+    assert log.entries == [[command(1_000)], [command(1)], [command(1_001)]]
+
+
+async def test_tmpfile_is_reported_before_the_rest_of_its_request(held):
+    (log, batcher), reported = held, []
+    batcher.on_tmpfile = lambda session, *_: reported.append(session)
+    tmpfile = msgspec.structs.replace(command(0), op=Op.TMPFILE)
+    batcher.begin(SESSION, [tmpfile, *[command(1)] * ENTRY_ITEMS_MAX], pytest.fail, pytest.fail)
+    log.gate.release()
+    await trio.testing.wait_all_tasks_blocked()
+    assert reported == [SESSION]
 
 
 async def test_an_entry_is_bounded_in_bytes(held):

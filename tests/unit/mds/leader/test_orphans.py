@@ -3,6 +3,7 @@
 from harness.in_process.invented import InventedCluster
 from harness.in_process.metadata import ROOT, Metadata, command
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader import background_plan
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import scans
 
@@ -36,6 +37,21 @@ def test_each_pass_removes_thousands_in_small_entries():
     before = cluster.machine.applied_index
     assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(3)] == [0, 4_000, 4_000]
     assert cluster.machine.applied_index - before >= 8_000 // 200
+
+
+def test_large_orphan_takes_several_passes_and_cannot_be_opened(monkeypatch):
+    monkeypatch.setattr(background_plan, "_ITEMS_PER_TASK", 1)
+    cluster = InventedCluster((), ())
+    md = Metadata(cluster.store)
+    md.add_targets()
+    ino, chunk = md.do(m.Tmpfile(ROOT, 1, 0o600, False)).inode.ino, md.chunk()
+    for first in (0, 2_000):
+        md.commit(ino, *(md.extent(chunk, first + at, 1) for at in range(1_000)))
+    cluster.machine = Machine(cluster.store, OnDamage.STOP)
+    assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 1]
+    assert cluster.state.reaping == {ino}
+    assert cluster.decide(cluster.rounds.reap_orphans()) == 1
+    assert (orphans(cluster), cluster.state.reaping) == ([], set())
 
 
 def test_orphan_that_is_opened_during_a_pass_stays():

@@ -8,10 +8,11 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys
+from shoalfs.mds.store.bounds import WIDE_BOUNDS
 
 E = errno
 HASH = b"h" * 16
@@ -385,7 +386,7 @@ def test_a_chunk_whose_count_is_lost_stops_nobody(md, ino):
 
 
 def test_reaping_is_bounded(md, ino):
-    count = REAP_EXTENTS_MAX + 10
+    count = WIDE_BOUNDS.reaped_max + 10
     sequence = md.do(m.ReserveChunks(count)).first_sequence
     chunks = [chunk_id(1, sequence + i) for i in range(count)]
     for start in range(0, count, 500):

@@ -11,9 +11,9 @@ from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import ROOT, Metadata, bounded, command, contents
 from shoalfs.base.errors import PosixError, StorageFailed
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.limits import EXTENT_ROWS_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX
+from shoalfs.base.limits import EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, STEP_ITEMS_MAX
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader.background_plan import _TRIMS_PER_ROUND, BackgroundPlan, Clock
+from shoalfs.mds.leader.background_plan import _ITEMS_PER_TASK, BackgroundPlan, Clock
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.model import store_format
@@ -22,6 +22,7 @@ from shoalfs.mds.ops.log_entry import encode_entry, rules_of
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.bounds import WIDE_BOUNDS
 
 HOLE = m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE
 
@@ -100,7 +101,7 @@ def test_neighbours_in_one_chunk_become_one_extent(md):
 def test_a_file_has_no_more_extents_than_it_may(md):
     ino = scattered(md, b"f", 4)
     source = scattered(md, b"g", 4)
-    with bounded(EXTENT_ROWS_MAX, extents_max=5):
+    with bounded(WIDE_BOUNDS.rows_max, extents_max=5):
         md.write(ino, 100, 10)
         chunk = md.chunk()
         before = contents(md.store)
@@ -134,12 +135,12 @@ def test_what_was_cut_off_makes_room_first(md):
 
 
 def test_a_cut_is_seen_at_once_and_removed_a_piece_at_a_time(md):
-    count = EXTENT_ROWS_MAX * 2 + 100
+    count = WIDE_BOUNDS.rows_max * 2 + 100
     ino = scattered(md, b"f", count)
     inode = md.do(m.SetAttr(ROOT, ino, size_bytes=21)).inode
     assert inode.size_bytes == 21
     assert len(extents(md, ino)) == 11
-    assert len(rows(md, b"X")) == inode.extents == count - EXTENT_ROWS_MAX
+    assert len(rows(md, b"X")) == inode.extents == count - WIDE_BOUNDS.rows_max
     assert [key for key, _ in rows(md, b"C")] == [keys.cut_off(ino)]
     md.do(m.SetAttr(ROOT, ino, size_bytes=1 << 30))
     assert len(extents(md, ino)) == 11, "growing brings nothing back"
@@ -165,7 +166,7 @@ def test_trimming_moves_no_times_and_no_data_version(md):
 
 
 def test_a_removed_file_takes_what_was_cut_off_with_it(md):
-    ino = scattered(md, b"f", REAP_EXTENTS_MAX + 500)
+    ino = scattered(md, b"f", WIDE_BOUNDS.reaped_max + 500)
     with bounded(10):
         md.do(m.SetAttr(ROOT, ino, size_bytes=400))
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
@@ -235,14 +236,14 @@ def one_round(md, rounds):
 
 
 def test_leader_removes_truncated_extents_in_bounded_rounds(md):
-    long, short, kept = (scattered(md, name, count) for name, count in ((b"long", 60), (b"short", 6), (b"kept", 6)))
+    long, short, kept = (scattered(md, name, count) for name, count in ((b"long", 90), (b"short", 6), (b"kept", 6)))
     with bounded(2):
         for ino in (long, short):
             md.do(m.SetAttr(ROOT, ino, size_bytes=1))
         state = LeaderState(SessionTable(20_000))
         state.coherence = told = Told()
         rounds = BackgroundPlan(md.store, state, Clock(lambda: 0, lambda: md.now_ns), grace_ms=1, out_ms=1)
-        assert one_round(md, rounds) == _TRIMS_PER_ROUND + 2
+        assert one_round(md, rounds) == _ITEMS_PER_TASK // STEP_ITEMS_MAX
         assert told.inodes == [short]
         assert md.findings() == []
         while one_round(md, rounds):
