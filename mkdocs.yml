@@ -80,6 +80,7 @@ nav:
       - Sharing: internals/sharing.md
       - Readers: internals/readers.md
       - Snapshots: internals/snapshots.md
+      - Space: internals/space.md
       - Native extension: internals/native.md
       - Replicated log: internals/raft.md
       - Chunk store: internals/chunk_store.md

@@ -65,6 +65,7 @@ from shoalfs.mds.snapshot import fetch
 from shoalfs.mds.snapshot.install import LOG, STORE, finish
 from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
+from shoalfs.mds.space.service import SpaceService
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import bounds_in
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -292,8 +293,7 @@ async def _serve(
     async with open_network(carriers, hello) as network, AsyncExitStack() as stack:
         # One damaged record must not stop the only node. In a group it stops the node, so that no node differs.
         map_rows = MapCache(store)
-        machine = Machine(map_rows, OnDamage.REFUSE)
-        snapshots = SnapshotSource(store)
+        machine, snapshots = Machine(map_rows, OnDamage.REFUSE), SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
         service.gate = CrowdGate(raft.is_overdue, MDS)
         machine.on_progress = raft.pace.progressed
@@ -315,6 +315,7 @@ async def _serve(
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
         changes = ChangeService(store, state, batcher, metadata.leading, raft.term_as_leader, service)
+        space = SpaceService(store, state, Clock(_now_ms, raft.time_ns), metadata.leading, raft.term_as_leader, service)
         grants = GrantService(store, batcher, state, metadata, service)
         shares = FairShares(service, state, batcher, options.busy_s)
         plan = _background_plan(store, state, raft, options.table)
@@ -325,7 +326,7 @@ async def _serve(
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
-            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes):
+            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes, space):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
             nursery.start_soon(checkpoints.run, store, journal)

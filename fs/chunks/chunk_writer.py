@@ -1,7 +1,7 @@
 """ChunkWriter: stores payloads as chunks on chunkservers and collects the receipts.
 
 If a group does not store a payload, or one of its targets is full, it is stored in another group as another chunk. The
-failed attempt may leave a chunk that no file uses: the metadata service deletes it when the session ends or reports it.
+failed attempt may leave a chunk that no file uses: it is reported to the leader, which deletes it.
 So that those stay few, a target that was full gets a chunk before the others of its group do. If
 no other group avoids the targets that have failed, the same chunk is sent again, and only to those.
 
@@ -55,7 +55,9 @@ from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.partial_chunk import PartialChunk
 from shoalfs.fs.chunks.placement import Placement
+from shoalfs.fs.chunks.refused_chunks import Discards
 from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
+from shoalfs.fs.chunks.room_waits import RoomWaits
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.fs.chunks.sync_round import sync_once
 from shoalfs.fs.chunks.write_load import LOOK_S, Owed, WriteLoad
@@ -141,6 +143,8 @@ class ChunkWriter:
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
         self._is_promised = False
+        self.room = RoomWaits(metadata, self._full.clear)
+        self.discards = Discards(metadata)  # the owner runs it
         self._placement = Placement(metadata.map)
         self._loads: defaultdict[PoolId, WriteLoad] = defaultdict(WriteLoad)
         self._batch_parts: dict[PoolId, BatchParts] = {}
@@ -150,6 +154,7 @@ class ChunkWriter:
         """A writer of promised bytes (`fs/data/reservation.py`). For it a target is full only with its reserve."""
         writer = copy.copy(self)
         writer._is_promised, writer._full, writer._was_full = True, FailedTargets(), set()
+        writer.room = RoomWaits(self._metadata, writer._full.clear)
         return writer
 
     @property
@@ -217,7 +222,8 @@ class ChunkWriter:
         inode, offset_bytes, payload, _ = write
         index, session, attempts = offset_bytes // inode.chunk_bytes, self._metadata.session, 0
         errors: list[ShoalError] = []
-        with Backoff(self._metadata) as pauses:
+        with Backoff(self._metadata) as pauses, self.discards.afterwards() as unused:
+            unused.update(receipt.chunk for receipt in (begun.receipts if begun else ()))
             while attempts < STORE_ATTEMPTS_MAX:
                 if not (waits or self.can_store(inode.pool)):
                     raise TargetDown(f"pool {inode.pool} lacks servers")
@@ -242,8 +248,10 @@ class ChunkWriter:
                     if _is_stored(receipts, errors, need):
                         self._outages.pop(inode.pool, None)
                         self._keep(chunk, offset_bytes, pieces)
+                        unused.discard(chunk)
                         return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
                     begun = begun._replace(receipts=receipts, errors=errors)
+                    unused.update(receipt.chunk for receipt in receipts)
                 attempts = 0 if await self._recover(inode.pool, errors, pauses) else attempts + 1
                 if not attempts and self._metadata.session != session:
                     raise SessionGone

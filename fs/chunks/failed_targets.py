@@ -24,6 +24,9 @@ class FailedTargets:
     def add(self, target: Target) -> None:
         self._failures[target.id] = (target.epoch, trio.current_time() + TARGET_AVOID_MS / 1000)
 
+    def clear(self) -> None:
+        self._failures = {}
+
     def now(self, find: Callable[[TargetId], Target | None]) -> Collection[TargetId]:
         """The targets to avoid. ``find`` returns a target of the cluster map: with a newer epoch, it has registered
         since."""

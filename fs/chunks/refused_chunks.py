@@ -2,7 +2,8 @@
 bytes are given up. Otherwise it would take space on the targets until the session ends."""
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Never, Protocol
 
 import trio
@@ -60,7 +61,7 @@ def _digest(payload: Sequence[memoryview]) -> bytes:
 
 
 class Discards:
-    """Releases chunks in the background. :meth:`run` must be running."""
+    """Releases chunks that no commit will link, whatever the reason, in the background. :meth:`run` must be running."""
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
@@ -69,7 +70,20 @@ class Discards:
 
     def add(self, chunks: Iterable[ChunkId]) -> None:
         self._chunks += chunks
-        self._work.set()
+        if self._chunks:
+            self._work.set()
+
+    def add_units(self, units: Iterable[Storable]) -> None:
+        self.add(unit.stored.chunk for unit in units if unit.stored is not None)
+
+    @contextmanager
+    def afterwards(self) -> Iterator[set[ChunkId]]:
+        """Releases what is in the set when the block ends, in any way."""
+        chunks: set[ChunkId] = set()
+        try:
+            yield chunks
+        finally:
+            self.add(chunks)
 
     async def run(self) -> Never:
         while True:
@@ -83,4 +97,4 @@ async def discard(metadata: Metadata, chunks: Sequence[ChunkId]) -> None:
         for at in range(0, len(chunks), CHUNK_LIST_MAX):
             await metadata.mutate(Op.DISCARD_CHUNKS, DiscardChunks(tuple(chunks[at : at + CHUNK_LIST_MAX])), Nothing)
     except ShoalError as error:
-        log.warning("chunks that a quota has refused stay until this session ends: %s", error)
+        log.warning("chunks that no file uses stay until this session ends: %s", error)

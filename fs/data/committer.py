@@ -134,17 +134,20 @@ class Committer:
             landed.set()
 
     async def _store(self, offset_bytes: int, payload: Sequence[memoryview]) -> Stored:
-        """The reserves are used only once the reservation has ended, so that no more is accepted than they hold."""
+        """The reserves are used only once the reservation has ended, so that no more is accepted than they hold.
+        Promised bytes go there without a wait: recalls, and removals that would free space, queue behind them."""
         inode = self._contents.inode
+        store = partial(self._writer.store, inode, offset_bytes, payload, durable=True)
         try:
-            stored = await self._writer.store(inode, offset_bytes, payload, durable=True)
+            stored = await store()
         except ShoalError as error:
             if error.errno != errno.ENOSPC:
                 raise
             self._reservation.refused(inode.pool)
-            if not self.is_promised:
-                raise
-            return await self._writer.in_reserves.store(inode, offset_bytes, payload, durable=True)
+            if self.is_promised:
+                store = partial(self._writer.in_reserves.store, inode, offset_bytes, payload, durable=True)
+                return await self._writer.in_reserves.room.run(inode.pool, sum(map(len, payload)), store)
+            stored = await self._writer.room.retry(inode.pool, sum(map(len, payload)), error, store)
         self._reservation.stored(inode.pool)
         return stored
 
@@ -155,7 +158,10 @@ class Committer:
         await self._store_all([*closed.units])
 
     async def _give_up_refused(self, units: Iterable[Unit]) -> None:
-        give_up_refused(units, {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets})
+        epochs = {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets}
+        chunks = {unit: unit.stored.chunk for unit in units if unit.stored is not None}
+        give_up_refused(chunks, epochs)
+        self._writer.discards.add(chunk for unit, chunk in chunks.items() if unit.stored is None)
 
     def store_later(self, unit: Unit, queue: StoreQueue, ended: Callable[[Exception | None], None]) -> None:
         """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
@@ -164,8 +170,12 @@ class Committer:
         def done(result: "Stored | Exception | None") -> None:
             del self._in_flight[unit]
             landed.set()
-            if isinstance(result, Exception):
+            if isinstance(result, ShoalError) and result.errno == errno.ENOSPC and self._metadata.room.makes_room:
+                self._reservation.refused(self._contents.inode.pool)  # the commit waits for room
+            elif isinstance(result, Exception):
                 ended(result)
+            elif result is not None and not self._backlog.has(unit):
+                self._writer.discards.add([result.chunk])
             elif result is not None:
                 self._backlog.streamed(unit, result)
                 ended(None)
@@ -278,6 +288,7 @@ class Committer:
             if unit in self._in_flight and (not unit.parts or self._fits_inline(self._backlog.end_bytes)):
                 await self._in_flight[unit].wait()
         if empty := [unit for unit in units if not unit.parts]:
+            self._writer.discards.add_units(empty)
             self._backlog.drop(empty)
             units = tuple(unit for unit in units if unit.parts)
         if self.truncation is not None and not (units and self._fits_inline(self._backlog.end_bytes)):
@@ -324,6 +335,7 @@ class Committer:
         reply = await self._send(Op.COMMIT_INLINE, request)
         self._contents.committed_inline(reply, patches, replaces=request.replaces)
         self.truncation = None
+        self._writer.discards.add_units(units)
         self._backlog.drop(units)
 
     async def _land(self, commit: Awaitable[T]) -> T:
@@ -483,6 +495,8 @@ async def sync_units(writer: ChunkWriter, units: Iterable[Unit]) -> None:
         ):
             if unit.stored is before:  # a batch of closed files may have been quicker
                 unit.stored = synced
+                if synced is None:
+                    writer.discards.add([before.chunk])
 
 
 def divide(extents: Sequence[Extent], reply: Committed) -> tuple[tuple[Extent, ...], tuple[Extent, ...]]:

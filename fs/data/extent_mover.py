@@ -237,6 +237,8 @@ class ExtentMover:
             return await self._replace(run, one._replace(receipts=receipts[one.chunk]))
 
         outcomes = await settle_all([partial(replace, run, one) for run, one in zip(batch, stored, strict=True)])
+        failed = (one for one, outcome in zip(stored, outcomes, strict=True) if isinstance(outcome, ShoalError))
+        self._writer.discards.add(one.chunk for one in failed if isinstance(one, Stored))
         control.linked(sum(outcome for outcome in outcomes if isinstance(outcome, int)))
         return outcomes
 

@@ -119,6 +119,7 @@ class FileData(FileView):
         )
         super().__init__(contents, backlog, committer)
         self.opener = self._committer.opener
+        self.room = services.writer.room
         self.wait_streamed = committer.wait_streamed
         self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._services = services
@@ -453,6 +454,7 @@ class FileData(FileView):
     def created_empty(self, inode: Inode) -> None:
         """It was created without its content, perhaps in another pool than that of its chunks."""
         self._contents.learn(inode, b"")
+        self._services.writer.discards.add_units(self.backlog.units)
         for unit in self.backlog.units:
             unit.stored = None
 
@@ -610,6 +612,8 @@ class FileData(FileView):
             self._hole.clear()
         if self._dirty.cost_bytes:
             self._dirty.truncate(0)
+        if self.backlog and not self._closes:
+            self._services.writer.discards.add_units(self.backlog.units)
         self.backlog.drop(self.backlog.units)
         self.recharge()
 

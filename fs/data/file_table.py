@@ -24,7 +24,6 @@ from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
 from shoalfs.fs.chunks.read_engine import ReadEngine
-from shoalfs.fs.chunks.refused_chunks import Discards
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.chunks.slow_targets import SlowTargets
 from shoalfs.fs.data.committer import sync_units
@@ -70,7 +69,6 @@ class FileTable:
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
-        self._discards = Discards(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
         self._is_open = is_open
         self._inline_bytes = 0  # of all files here
@@ -102,7 +100,7 @@ class FileTable:
             read_ahead=self.readahead.note,
             merge=self._merger.ask,
             watch_tail=self._merger.watch_tail,
-            discard=self._discards.add,
+            discard=writer.discards.add,
         )
         self.reader.limit_gets(budget.gets)
         self.slow_targets = SlowTargets(metadata, [self.writer.take_done, engine.take_done])
@@ -242,7 +240,7 @@ class FileTable:
             nursery.start_soon(self.readahead.run)
             nursery.start_soon(self._merger.run)
             nursery.start_soon(self._bad_replicas.run)
-            nursery.start_soon(self._discards.run)
+            nursery.start_soon(self.writer.discards.run)
             nursery.start_soon(self._forget_files)
             nursery.start_soon(self.engine.run)
 

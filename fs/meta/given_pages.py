@@ -19,6 +19,7 @@ from itertools import count
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from shoalfs.base.buffers import Buffer
+from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.base.range_map import Piece, RangeMap
 from shoalfs.fs.data.extent_map import Hole, Span, cut
@@ -55,6 +56,7 @@ class GivenPages:
         self._spans = RangeMap[_Record[Span]]()
         self._copies = RangeMap[_Record[Copy]]()
         self._serials = count()
+        self.holds_garbage = False  # the leader waits to delete chunks that records refer to
 
     # --- recording ---------------------------------------------------------------------------------------------------
 
@@ -157,6 +159,11 @@ class GivenPages:
     def in_chunks(self) -> list[Range]:
         """The ranges of the records that refer to chunks."""
         return _joined(one[:2] for one in self._spans.pieces(*_ALL) if isinstance(one.value.content, Extent))
+
+    def chunks(self) -> set[ChunkId]:
+        """Those that records refer to, or that the next ones may."""
+        spans = (*(one.value.content for one in self._spans.pieces(*_ALL)), *self.file.known_extents)
+        return {span.chunk for span in spans if isinstance(span, Extent)}
 
     def mark(self) -> int:
         """For :meth:`forget_before`."""

@@ -5,11 +5,11 @@ the kernel releases only after it has written all pages back.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.given_pages import GivenPages
 
@@ -20,6 +20,7 @@ class Mappings:
     client has no kernel, or cannot recognise its WRITEs of pages."""
 
     on_recorded: Callable[[int], None] | None = None
+    on_garbage: Callable[[], None] = lambda: None  # see ``GivenPages.holds_garbage``
     given: dict[InodeId, GivenPages] = field(default_factory=dict)  # of the files in ``_handles``
     fenced: dict[int, InodeId] = field(default_factory=dict)  # those handles that a lost lock has fenced, by number
     _handles: Counter[InodeId] = field(default_factory=Counter)  # for reading and writing. Invariant: no zero entries
@@ -41,6 +42,17 @@ class Mappings:
             del self._handles[ino]
             self._cached.discard(ino)
             self.given.pop(ino, None)
+
+    def needed_among(self, garbage: Collection[ChunkId]) -> set[ChunkId]:
+        """Those without which stores to mapped pages might be lost. Their records are replaced soon."""
+        needed, offered = set[ChunkId](), set(garbage)
+        for given in self.given.values():
+            if found := given.chunks() & offered:
+                given.holds_garbage = True
+                needed |= found
+        if needed:
+            self.on_garbage()
+        return needed
 
     def is_mappable(self, ino: InodeId) -> bool:
         return ino in self._handles

@@ -19,6 +19,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, open_session
 from shoalfs.mds.messages.change_log import LIST_UNFINISHED
+from shoalfs.mds.messages.space import LIST_NEEDED
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.service import Call, Service
@@ -57,6 +58,7 @@ class Dispatcher:
         self.service.add(m.WRITE_BACK, self._write_back)
         self.service.add(m.LIST_WRITTEN, self._list_written)
         self.service.add(LIST_UNFINISHED, self._list_unfinished)
+        self.service.add(LIST_NEEDED, self._list_needed)
         self.owner = SessionOwner(
             opens=handles.reported,
             writes=lambda: self.parts.pending.leased_inodes() if self.parts else (),
@@ -87,6 +89,10 @@ class Dispatcher:
     async def _write_back(self, call: Call, request: m.WriteBack, payload: memoryview) -> m.WrittenBack:
         await self._ledger.wait_restored()
         return await self.parts.pending.handle_write_back(request) if self.parts else m.WrittenBack(done=True)
+
+    async def _list_needed(self, call: Call, request: m.ChunkList, payload: memoryview) -> m.ChunkList:
+        await self._ledger.wait_restored()
+        return m.ChunkList(tuple(self._handles.mappings.needed_among(request.chunks)))
 
     async def _list_written(self, call: Call, request: m.InodeList, payload: memoryview) -> m.InodeList:
         """Report to the leader which of these files are open for writing here."""

@@ -3,6 +3,7 @@
 import errno
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
@@ -45,13 +46,17 @@ class FileRanges:
             end_bytes = offset_bytes + length_bytes
             if self._sizes and self._sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
                 return
-            usage = await self._usage(handle.file.ino)
-            if usage.capacity_bytes and length_bytes > usage.free_bytes:
-                raise PosixError(errno.ENOSPC)
+            check = partial(self._require_free, handle.file.ino, length_bytes)
+            await handle.file.room.run(handle.file.committed_inode.pool, length_bytes, check)
         handle.check_locks()
         await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode, handle.file.opener.uid))
         if mode & _HOLE and (given := self._handles.mappings.given.get(handle.file.ino)) is not None:
             given.note_span(Hole(offset_bytes, offset_bytes + length_bytes))  # the kernel zeroes parts of pages
+
+    async def _require_free(self, ino: InodeId, size_bytes: int) -> None:
+        usage = await self._usage(ino)
+        if usage.capacity_bytes and size_bytes > usage.free_bytes:
+            raise PosixError(errno.ENOSPC)
 
     async def seek(self, number: int, offset_bytes: int, whence: int) -> int:
         """As lseek(2) with SEEK_DATA or SEEK_HOLE; the kernel handles the other values. It does not write

@@ -4,7 +4,7 @@ Copies of written bytes become references once they are committed. What cannot, 
 file, is freed by having the kernel drop the file's pages.
 
 Merging and moving replace chunks without a recall, and the old ones are deleted after the grace period. So references
-are fetched again well within that.
+are fetched again well within that, and at once if the leader wants to delete their chunks earlier.
 """
 
 import logging
@@ -42,6 +42,10 @@ class PageRecords:
         self._renew_s = WeakKeyDictionary[GivenPages, float]()
         self._busy: set[GivenPages] = set()
         handles.mappings.on_recorded = self._recorded
+        handles.mappings.on_garbage = self._wake
+
+    def _wake(self) -> None:
+        self._grown.set()
 
     def _recorded(self, size_bytes: int) -> None:
         self._new_bytes += size_bytes
@@ -63,7 +67,7 @@ class PageRecords:
         for given in sorted(kept, key=kept.__getitem__, reverse=True):
             # Extents of others may have been cached here for long before the open.
             first_s = now_s + (LOOK_S if given.file.foreign_changes else RENEW_S)
-            is_due = now_s >= self._renew_s.setdefault(given, first_s)
+            is_due = now_s >= self._renew_s.setdefault(given, first_s) or given.holds_garbage
             if (excess_bytes > 0 or is_due) and given not in self._busy:
                 self._busy.add(given)
                 nursery.start_soon(self._try, self._drop if excess_bytes > 0 else self._renew, given)
@@ -86,7 +90,8 @@ class PageRecords:
             given.forget_before(mark)
 
     async def _renew(self, given: GivenPages) -> None:
-        if ranges := given.in_chunks():
+        if (ranges := given.in_chunks()) or given.holds_garbage:
+            given.holds_garbage = False
             given.file.forget()
         for start, end in ranges:
             await given.file.committed.extents(start, end)

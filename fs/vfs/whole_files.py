@@ -120,7 +120,16 @@ class WholeFiles:
         """Each request with extents in place of its bytes. The inode gives number, pool and chunk size."""
         units = [(layout, request, _units(request.data, layout.chunk_bytes)) for layout, request in files]
         writes = [Write(layout, unit.offset_bytes, unit.payload) for layout, _, own in units for unit in own]
-        results = iter(await self._core.files.writer.store_many(writes))
+        writer = self._core.files.writer
+        stored = await writer.store_many(writes)
+        for at, (write, result) in enumerate(zip(writes, stored, strict=True)):
+            if isinstance(result, ShoalError):
+                store = partial(writer.store, *write[:3], durable=True)
+                try:
+                    stored[at] = await writer.room.retry(write.inode.pool, sum(map(len, write.payload)), result, store)
+                except ShoalError as error:
+                    stored[at] = error
+        results = iter(stored)
         return [_linked(request, {unit: next(results) for unit in own}) for _, request, own in units]
 
     async def _send(self, requests: Sequence[m.Create]) -> list[m.Inode | ShoalError]:

@@ -271,23 +271,34 @@ class BackgroundPlan:
         with self._store.read() as txn:
             index = state.map_index(txn)
             state.trash_tally.look(txn, now_ms, TRASH_TALLIED_MAX, _TALLY_REST_MS)
-            if now_ms < self._yield_at_ms:
+            wanted_bytes, state.pressure.trash_wanted_bytes = state.pressure.trash_wanted_bytes, 0
+            if now_ms < self._yield_at_ms and not wanted_bytes:
                 return
             self._yield_at_ms = now_ms + TRASH_YIELD_MS
             state.nearly_full = trash_reclaim.nearly_full(index, state.targets)
             is_full = self._is_full()
-            if not (state.nearly_full or is_full) or not scans.counts(txn).trashed:
+            if not (state.nearly_full or is_full or wanted_bytes) or not (trashed := scans.counts(txn).trashed):
                 self._yield_after = 0, 0
                 return
-            step = trash_reclaim.next_step(txn, index, state.targets, self._yield_after, is_store_full=is_full)
+            step = trash_reclaim.next_step(
+                txn,
+                index,
+                state.targets,
+                self._yield_after,
+                is_store_full=is_full,
+                wanted_bytes=wanted_bytes,
+                freed_chunks=len(state.garbage.freed),
+            )
+        if wanted_bytes:
+            state.pressure.spent_trash = 0 if step.inos or step.after != (0, 0) else trashed
         self._yield_after = step.after
         if step.inos:
             which = f"the {len(step.inos)} oldest removed files"
+            why = f"targets are {state.nearly_full[0].percent} % full" if state.nearly_full else "a writer needs space"
             text = (
                 f"the metadata store is full: {which} are purged"
                 if is_full
-                else f"targets are {state.nearly_full[0].percent} % full: {which} with chunks "
-                f"({step.freed_bytes >> 20} MiB on disks) are purged"
+                else f"{why}: {which} with chunks ({step.freed_bytes >> 20} MiB on disks) are purged"
             )
             yield Proposal(m.Op.PURGE_TRASH, _purges(step.inos), text, logging.WARNING)
 
@@ -368,6 +379,7 @@ class BackgroundPlan:
         with self._store.read() as txn:
             if not strays and not scans.counts(txn).garbage_chunks:
                 garbage.delay_reason = ""
+                garbage.freed.clear()
                 return
             index, targets = self._state.map_index(txn), self._state.targets
             if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):

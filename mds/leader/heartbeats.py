@@ -86,6 +86,8 @@ class Heartbeats:
             orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
         has_orders = any(one.delete or one.copy or not one.known for one in orders)
         pause_ms = peer_pace.heartbeat_pause_ms(now_ms, index.servers, has_orders=has_orders)
+        if state.pressure.is_on(now_ms):
+            pause_ms = pause_ms or peer_pace.pressed_pause_ms(index.servers)
         return m.HeartbeatReply(index.epoch, tuple(orders), pause_ms)
 
     def _hear(
@@ -110,6 +112,8 @@ class Heartbeats:
         garbage = state.garbage.orders(target)
         if garbage or not state.evictions.waiting(target):
             return garbage
+        if state.pressure.is_on(now_ms):
+            state.evictions.end_grace(target, now_ms)
         return state.evictions.orders(txn, index, target, now_ms, partial(is_whole, index, state.repairs, self.answers))
 
     # --- inventories -------------------------------------------------------------------------------------------------

@@ -28,6 +28,11 @@ def heartbeat_pause_ms(now_ms: int, servers: int, *, has_orders: bool) -> int:
     return _to_slot(now_ms, HEARTBEAT_MS if has_orders else heartbeat_period_ms(servers), servers)
 
 
+def pressed_pause_ms(servers: int) -> int:
+    """Between the heartbeats of few servers, while writers wait for deletions: each takes two heartbeats."""
+    return max(2 * SLOT_MS, HEARTBEAT_MS * servers // FEW_PEERS_MAX)
+
+
 def renewal_period_ms(sessions: int, ttl_ms: int) -> int:
     """At most half of the time for which a mount may use its leases: the other half is how long it can do without the
     leader, and has room for a renewal that is lost."""

@@ -455,6 +455,7 @@ class MdsService:
         room = msgspec.structs.replace(
             self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms()),
             is_store_full=self._batcher.is_full(),
+            makes_room=True,
             has_quotas=may_have_quotas(txn),
             takes_promises=self._state.setting(txn, reads.takes_promises),
             takes_sizes=self._state.setting(txn, reads.takes_sizes),
@@ -638,7 +639,7 @@ class MdsService:
             inline_files=counts.inline_files,
             inline_bytes=counts.inline_bytes,
             orphans=counts.orphans,
-            garbage_chunks=counts.garbage_chunks,
+            garbage_chunks=max(0, counts.garbage_chunks - len(self._state.garbage.freed)),
             counters=counters,
             repair=self._heartbeats.repair_status(index),
             scrubs=self._heartbeats.scrubs(index),

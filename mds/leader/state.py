@@ -28,6 +28,7 @@ from shoalfs.mds.model.history.view import with_snapshots
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
+from shoalfs.mds.redundancy.space_pressure import Pressure
 from shoalfs.mds.redundancy.target_table import GarbageWindow, TargetTable
 from shoalfs.mds.redundancy.trash_reclaim import Tally
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -59,6 +60,7 @@ class LeaderState:
     # From the last pass of background tasks: targets that are down, and pools that are nearly full.
     absences: tuple[Absence, ...] = ()
     nearly_full: tuple[NearlyFull, ...] = ()
+    pressure: Pressure = field(default_factory=Pressure)
     trash_tally: Tally = field(default_factory=Tally)
     # The entries or files in one reply to a bulk read, as FairShares sets it; 0: as many as fit.
     batch_cost_max: int = 0
@@ -120,6 +122,7 @@ class LeaderState:
         self.schedule_failures.clear()
         self.absences = self.nearly_full = ()
         self.trash_tally = Tally()
+        self.pressure = Pressure()
         self.coherence = coherence
         self.term = term
 

@@ -84,6 +84,7 @@ class Room(Message, frozen=True):
     extra: int = 0  # a further share for this session; RESERVE_PARTS would be as much as all equal shares together
     roomy_pools: tuple[PoolId, ...] = ()  # those in which it applies
     takes_sizes: bool = False  # the cluster knows ``NewAttributes.size_bytes``
+    makes_room: bool = False  # the leader knows MAKE_ROOM
 
 
 class Renewed(Message, frozen=True):

@@ -55,6 +55,10 @@ class MisplacedReplicas:
                 goes.append(chunk)
         return tuple(goes)
 
+    def end_grace(self, target: TargetId, now_ms: int) -> None:
+        """Writers wait for space. A reader with an old map fetches the new one."""
+        self._seen[target] = dict.fromkeys(self._seen.get(target, ()), now_ms - self._grace_ms)
+
     def confirm(self, target: TargetId, deleted: Iterable[ChunkId]) -> None:
         seen = self._seen.get(target, {})
         for chunk in deleted:

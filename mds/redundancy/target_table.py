@@ -5,8 +5,8 @@ chunks) is replicated state, and changes only through the log.
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping
-from itertools import filterfalse, islice, takewhile
+from collections.abc import Callable, Iterable, Mapping
+from itertools import chain, filterfalse, islice, takewhile
 
 import msgspec
 
@@ -17,6 +17,7 @@ from shoalfs.mds.messages import ABSENCE_REPORT_MS, BEING_OPENED, Pool, ScrubRep
 from shoalfs.mds.messages.pool_space import Space, space_of
 
 GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet confirmed, which takes two heartbeats
+FREED_MAX = 500_000  # further chunks that are deleted ahead of their rows still count as garbage
 _REWIND_CHUNKS_MAX = 1_000  # so few are looked at again in each pass
 _REWIND_MS = 30_000
 _SUMMED_PER_MS = 4  # targets: a sum over all is used for so long that making it takes a hundredth of the time
@@ -161,6 +162,8 @@ class GarbageWindow:
         self._waiting: dict[ChunkId, set[TargetId]] = {}
         self._by_target: dict[TargetId, dict[ChunkId, None]] = {}
         self._done: dict[ChunkId, None] = {}  # deleted on all targets, but still in the list of garbage
+        self._ahead: dict[TargetId, dict[ChunkId, None]] = {}  # see :meth:`add_ahead`; no empty entries
+        self.freed: set[ChunkId] = set()  # those chunks, until their rows are removed
         self._early: deque[tuple[int, int]] = deque()  # (when, how many)
         self.looked_through = 0, 0  # (time, chunk) of the last garbage that was considered for early deletion
         self.due_through = 0, 0  # the same for garbage whose grace period is over
@@ -175,6 +178,8 @@ class GarbageWindow:
         self._waiting.clear()
         self._by_target.clear()
         self._done.clear()
+        self._ahead.clear()
+        self.freed.clear()
 
     def room(self) -> int:
         return GARBAGE_WINDOW_MAX - len(self._waiting) - len(self._done)
@@ -204,6 +209,23 @@ class GarbageWindow:
             for target in holders:
                 self._by_target.setdefault(target, {})[chunk] = None
 
+    def room_ahead(self) -> int:
+        return max(0, GARBAGE_WINDOW_MAX - sum(map(len, self._ahead.values())))
+
+    def add_ahead(self, chunk: ChunkId, targets: Iterable[TargetId]) -> None:
+        """Order these targets to delete a garbage chunk whose row stays (`mds/space/early_deletion.py`)."""
+        for target in targets:
+            self._ahead.setdefault(target, {})[chunk] = None
+        if len(self.freed) < FREED_MAX:
+            self.freed.add(chunk)
+
+    def cancel_ahead(self, is_absent: Callable[[TargetId], bool]) -> list[TargetId]:
+        """Withdraw such orders from absent targets, and return these."""
+        absent = list(filter(is_absent, self._ahead))
+        for target in absent:
+            del self._ahead[target]
+        return absent
+
     def note_early(self, now_ms: int, count: int) -> None:
         """Record that ``count`` chunks were added before their grace period was over."""
         if count:
@@ -217,16 +239,19 @@ class GarbageWindow:
 
     @property
     def has_orders(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._waiting or self._ahead)
 
     def orders(self, target: TargetId) -> tuple[ChunkId, ...]:
         """What the target must delete now; repeated until it confirms."""
-        pending = self._by_target.get(target)
-        return tuple(islice(pending, ORDERS_PER_HEARTBEAT_MAX)) if pending else ()
+        ahead, pending = self._ahead.get(target, ()), self._by_target.get(target, ())
+        if not (ahead or pending):
+            return ()
+        return tuple(dict.fromkeys(islice(chain(ahead, pending), ORDERS_PER_HEARTBEAT_MAX)))
 
     def confirm(self, target: TargetId, deleted: Iterable[ChunkId]) -> None:
-        pending = self._by_target.get(target, {})
+        ahead, pending = self._ahead.get(target, {}), self._by_target.get(target, {})
         for chunk in deleted:
+            ahead.pop(chunk, None)
             if chunk in pending:
                 del pending[chunk]
                 holders = self._waiting[chunk]
@@ -234,6 +259,8 @@ class GarbageWindow:
                 if not holders:
                     del self._waiting[chunk]
                     self._done[chunk] = None
+        if not ahead:
+            self._ahead.pop(target, None)
 
     def let_go(self, index: MapIndex) -> None:
         """Targets that are out, or not in the map any more, need not confirm any longer."""
@@ -247,4 +274,5 @@ class GarbageWindow:
         done = tuple(islice(self._done, count))
         for chunk in done:
             del self._done[chunk]
+        self.freed.difference_update(done)
         return done

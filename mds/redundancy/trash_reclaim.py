@@ -55,11 +55,19 @@ def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
 
 
 def next_step(
-    txn: ReadTxn, index: MapIndex, targets: TargetTable, after: tuple[int, int], *, is_store_full: bool = False
+    txn: ReadTxn,
+    index: MapIndex,
+    targets: TargetTable,
+    after: tuple[int, int],
+    *,
+    is_store_full: bool = False,
+    wanted_bytes: int = 0,
+    freed_chunks: int = 0,
 ) -> Step:
     """The oldest removed files with chunks after ``after``, as many as it takes to bring the targets to
     TRASH_YIELDED_PERCENT; if the metadata store is full, as many entries of all kinds as may go at a time. Call this
-    only in one of these cases. Empty while deletion is suspended."""
+    only in one of these cases. Empty while deletion is suspended. ``wanted_bytes``: at least so much, for a writer
+    that waits. ``freed_chunks``: garbage that takes no space any more."""
     if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
         return Step((), 0, (0, 0))
     usages = [usage for _, usage in _usages(index, targets)]
@@ -69,8 +77,9 @@ def next_step(
     # Garbage counts with the mean size of a chunk, because its size is not recorded. Chunks that were merged into
     # others are small and very many, and do not count.
     counts = scans.counts(txn)
-    waiting = (counts.garbage_chunks - counts.merged_garbage) * members // max(1, groups)
+    waiting = max(0, counts.garbage_chunks - max(counts.merged_garbage, freed_chunks)) * members // max(1, groups)
     wanted -= waiting * sum(usage.used_bytes for usage in usages) // max(1, copies)
+    wanted = max(wanted, wanted_bytes)
     inos: list[InodeId] = []
     freed = looked_at = 0
     for looked_at, (place, inode) in enumerate(_from(txn, after), start=1):

@@ -111,6 +111,7 @@ class Merger:
         inode, offset = self._contents.inode, pieces[0].offset_bytes
         length = sum(map(len, payload))
         assert length == pieces[-1].end_bytes - offset, pieces
+        stored = None
         try:
             stored = await self._writer.store(inode, offset, payload, durable=True)
             extent = Extent(offset, length, stored.chunk, 0, length, stored.chunk_hash, stored.fragments)
@@ -118,6 +119,7 @@ class Merger:
             reply = await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
         except ShoalError:
             self._contents.forget()
+            self._writer.discards.add([stored.chunk] if stored else ())
             raise
         self._writer.committed(stored)
         self._contents.merged(reply, pieces, extent)

@@ -1,4 +1,4 @@
-"""DISCARD_CHUNKS: make chunks garbage that the session has stored and will not commit, because a quota refused them.
+"""DISCARD_CHUNKS: make chunks garbage that the session has stored and will not commit.
 
 Otherwise they would take space outside of any quota for as long as the session lives.
 """

@@ -149,8 +149,8 @@ class World:
             await run_mds(self.mds_options, self.carriers, task_status=task_status)
         self.mds_ended.set()
 
-    async def start_chunkserver(self, path: Path, number: int) -> None:
-        target = TargetOptions(str(path / f"target{number}"))
+    async def start_chunkserver(self, path: Path, number: int, size_bytes: int | None = None) -> None:
+        target = TargetOptions(str(path / f"target{number}"), size_bytes)
         options = ServerOptions(f"node{number}", f"memory:chunks{number}", (target,), (MDS,))
         await self.nursery.start(run_chunkserver, options, self.carriers)
 
@@ -208,6 +208,7 @@ async def world(
     replicas: int = 2,
     session_ttl_ms: int = SESSION_TTL_MS,
     is_ordered: bool = True,
+    target_bytes: int | None = None,
 ) -> AsyncIterator[World]:
     """One metadata node and chunkservers with one target each, below ``path``."""
     carriers = Carriers(MemoryFabric())
@@ -216,7 +217,7 @@ async def world(
         ready = World(carriers, options, nursery, is_ordered)
         await ready.start_mds()
         for number in range(chunkservers):
-            await ready.start_chunkserver(path, number)
+            await ready.start_chunkserver(path, number, target_bytes)
         async with ready.client() as client:
             with trio.fail_after(10):
                 while not _is_ready(await client.session.refresh_map(), chunkservers):

@@ -254,6 +254,7 @@ class Service:
     def __init__(self, cluster_map: m.ClusterMap, servers: Servers) -> None:
         self.map = cluster_map
         self.servers = servers
+        self.discarded: set[int] = set()
         self.files: dict[InodeId, File] = {}
         self.reserved: dict[int, SessionId] = {}
         self.sequence = 0
@@ -425,6 +426,9 @@ class Client:
         self._service.calls[op] += 1
         if self.gone or session not in (0, self.session):
             raise SessionGone
+        if op is m.Op.DISCARD_CHUNKS:
+            self._service.discarded.update(request.chunks)
+            return reply()
         error = self._service.before(op, request)
         if error is not None:
             raise error

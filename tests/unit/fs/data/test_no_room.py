@@ -179,3 +179,18 @@ async def test_write_fails_if_a_copy_has_room_nowhere(autojump_clock) -> None:
     world.servers.on_put = lambda target, chunk: None
     await trio.sleep(10)
     await file.flush(durable=True)
+
+
+@pytest.mark.parametrize("way", ["truncated", "removed"])
+async def test_streamed_chunks_that_no_commit_links_are_released(autojump_clock, way) -> None:
+    world = World()
+    async with world.running() as mount:
+        file = await new_file(world, mount)
+        await file.write(0, noise(3 * CHUNK))
+        await trio.sleep(1)
+        if way == "removed":
+            mount.removed(file.ino)
+        else:
+            await file.setattr(SetAttr(WHO, file.ino, size_bytes=0))
+        await trio.sleep(10)
+        assert len(world.service.discarded) == 3

@@ -1,0 +1,93 @@
+"""RoomWaits: lets writers wait in a full pool for as long as the leader is freeing space (`mds/space/reclaim.py`)."""
+
+import errno
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, TypeVar
+
+import trio
+
+from shoalfs.base.errors import SessionGone, ShoalError, UnknownMethod
+from shoalfs.base.ids import PoolId
+from shoalfs.fs.base.interfaces import Metadata
+from shoalfs.mds.messages.space import MAKE_ROOM, MakeRoom, RoomOutlook
+
+SETTLE_S: Final = 3.0  # until the leader has heard of full targets, of closed files, and of a client that has died
+STARVED_S: Final = 120.0  # other writers may take all that is freed, for ever
+
+_POLL_S: Final = 0.1
+_FORGOTTEN_S: Final = 10.0
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Shortage:
+    """Of one pool. It outlasts a wait, so that in a pool which stays full only the first writer waits."""
+
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    outlook: RoomOutlook = field(default_factory=lambda: RoomOutlook(0, is_freeing=False))
+    asked_s: float = -inf
+    freeing_s: float = -inf  # when space was last being freed
+    served_s: float = -inf  # when a writer that waited last got some
+
+
+class RoomWaits:
+    """``forget_full`` makes the next attempt try the targets that were full."""
+
+    def __init__(self, metadata: Metadata, forget_full: Callable[[], None]) -> None:
+        self._metadata = metadata
+        self._forget_full = forget_full
+        self._shortages = defaultdict[PoolId, _Shortage](_Shortage)
+
+    async def run(self, pool: PoolId, size_bytes: int, attempt: Callable[[], Awaitable[T]]) -> T:
+        """As :meth:`retry`, with the first attempt."""
+        try:
+            return await attempt()
+        except ShoalError as error:
+            return await self.retry(pool, size_bytes, error, attempt)
+
+    async def retry(self, pool: PoolId, size_bytes: int, refusal: ShoalError, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an attempt that has ended with ``refusal``, if that is ENOSPC, whenever there may be room for so many
+        bytes. Raises its last error, or SessionGone."""
+        if refusal.errno != errno.ENOSPC or not self._metadata.room.makes_room:
+            raise refusal
+        shortage, request = self._shortages[pool], MakeRoom(self._metadata.session, pool, size_bytes)
+        with self._metadata.outages.waiting(f"space to be freed in pool {pool}"):
+            while True:
+                is_last = not await self._has_hope(shortage, request)
+                if self._metadata.session != request.session:
+                    raise SessionGone
+                if shortage.outlook.available_bytes >= size_bytes:
+                    self._forget_full()
+                    try:
+                        result = await attempt()
+                    except ShoalError as error:
+                        if error.errno != errno.ENOSPC:
+                            raise
+                    else:
+                        shortage.served_s = shortage.freeing_s = trio.current_time()
+                        return result
+                if is_last:
+                    raise refusal
+                await trio.sleep_until(shortage.asked_s + _POLL_S)
+
+    async def _has_hope(self, shortage: _Shortage, request: MakeRoom) -> bool:
+        """Get a new outlook. Writers that wait together share a request."""
+        began_s = trio.current_time()
+        async with shortage.lock:
+            if shortage.asked_s <= began_s:
+                try:
+                    shortage.outlook = (await self._metadata.read(MAKE_ROOM, request)).body
+                except UnknownMethod:  # a node of the release before has become the leader
+                    return False
+                before_s, shortage.asked_s = shortage.asked_s, trio.current_time()
+                if shortage.asked_s > before_s + _FORGOTTEN_S:
+                    shortage.served_s = shortage.freeing_s = shortage.asked_s
+                elif shortage.outlook.is_freeing:
+                    shortage.freeing_s = shortage.asked_s
+                else:
+                    shortage.served_s = shortage.asked_s  # nothing is freed that others could take
+        return shortage.asked_s < min(shortage.freeing_s + SETTLE_S, shortage.served_s + STARVED_S)

@@ -1,0 +1,1 @@
+"""Freeing space for writers, choosing files to compact, and counting what uses a pool."""
