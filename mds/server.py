@@ -86,7 +86,7 @@ log = logging.getLogger("shoal.mds.server")
 
 CLUSTER_ID_BYTES: Final = 16
 BACKLOG: Final = "backlog"  # old entries of the log, for members that are behind
-DUMPING: Final = "dumping"  # a dump that an operator reads
+DUMPING: Final = "dumping"  # a dump that an operator reads, and scratch files of all dumps
 CHECKING: Final = "checking"  # scratch files of checks
 _MEET_S: Final = 5.0
 
@@ -306,7 +306,7 @@ async def _serve(
         GroupService(raft, cluster_id, lambda: machine.cluster_version).install(service)
         dumps = DumpServer(store, Path(options.data_dir, DUMPING))
         dumps.install(service, metadata.leading)
-        backups = Backups(store, options.table)
+        backups = Backups(store, options.table, directory / DUMPING)
         backups.install(service)
         checkers = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         checkers.install(service, metadata.leading)

@@ -1,43 +1,102 @@
-"""Writes a dump into a file, in a thread, while the service goes on working.
+"""Writes a dump into a file while the service goes on working.
 
-One read transaction holds one state of the store. Its pages are not used again meanwhile, so the data file may grow by
-what changes in that time.
+A large store takes hours. So another process encodes the rows (`mds/backup/dump_worker.py`), and a thread only copies
+its output. As for a check, an undo log keeps the state that it reads, so the store's file does not grow.
 """
 
+import os
+import secrets
+import select
+import shutil
+import subprocess
+import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, TypeVar
 
-from shoalfs.mds.backup import dump_format
-from shoalfs.mds.model.store_format import load_applied
+import msgspec
+import trio
+
+from shoalfs.base.errors import StorageFailed
+from shoalfs.base.limits import DUMP_PIECE_BYTES, MIB
+from shoalfs.mds.backup.dump_format import Header
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.records import Applied
+from shoalfs.mds.store.undo_log import UndoLog
 
 _DATE: Final = "%Y%m%dT%H%M%SZ"
-_AT_ONCE_BYTES: Final = 64 << 10  # about 2 ms of work, then an equal pause, in which the service works
+_LOOK_MS: Final = 200
+_SYNCED_BYTES: Final = 8 * MIB  # gigabytes at once would delay the log's syncs, and take the store's memory
+
+T = TypeVar("T")
 
 
-def write(store: LmdbStore, file: BinaryIO, is_wanted: Callable[[], bool] = lambda: True) -> Applied | None:
-    """Returns the last entry in the dump; None if ``is_wanted`` became false. The file is flushed and not synced.
-    Raises OSError, StorageFailed, and DamagedRecord at a row that cannot be read."""
-    with store.read() as txn:
-        applied = load_applied(txn)
-        pending = bytearray()
-        began = time.monotonic()
-        for line in dump_format.lines(txn):
-            pending += line
-            if len(pending) >= _AT_ONCE_BYTES:
-                file.write(pending)
-                file.flush()
-                pending.clear()
-                if not is_wanted():
+@dataclass(frozen=True)
+class Source:
+    """One state of a store."""
+
+    store: LmdbStore
+    undo_log: UndoLog
+
+    def write(self, file: BinaryIO, is_wanted: Callable[[], bool]) -> int | None:
+        """Once, in a thread. Returns the last entry in the dump; None if ``is_wanted`` became false. The file is
+        flushed, and its end is not synced. Raises OSError, and StorageFailed, also at a row that cannot be read."""
+        scratch, store = self.undo_log.directory, os.path.dirname(self.store.data_path)
+        command = [sys.executable, "-m", "shoalfs.mds.backup.dump_worker", store, str(scratch)]
+        with (
+            (scratch / "errors").open("w+", errors="replace") as errors,
+            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as process,
+        ):
+            assert process.stdout is not None
+            try:
+                if (head := self._copy(process.stdout.fileno(), file, is_wanted)) is None:
                     return None
-                time.sleep(min(0.05, time.monotonic() - began))
-                began = time.monotonic()
-        file.write(pending)
-        file.flush()
-    return applied
+                if code := process.wait():
+                    errors.seek(0)
+                    ended = f"the process that writes the dump ended with {code}: see the system's log"
+                    raise StorageFailed([ended, *errors.read().splitlines()][-1])
+            finally:
+                process.kill()
+        return msgspec.json.decode(head.partition(b"\n")[0], type=Header).index
+
+    def _copy(self, pipe: int, file: BinaryIO, is_wanted: Callable[[], bool]) -> bytes | None:
+        """Returns the first bytes, with a whole line."""
+        head, unsynced_bytes, readable = b"", 0, select.poll()
+        readable.register(pipe, select.POLLIN)
+        while is_wanted():
+            piece = os.read(pipe, DUMP_PIECE_BYTES) if readable.poll(_LOOK_MS) else None
+            if failure := self.undo_log.failure:  # this piece may be of a mixture of states
+                raise StorageFailed(f"cannot keep the state that is dumped: {failure}: free some disk space")
+            if piece is None:
+                continue
+            if not piece:
+                return head
+            head += b"" if b"\n" in head else piece
+            file.write(piece)
+            file.flush()
+            if (unsynced_bytes := unsynced_bytes + len(piece)) >= _SYNCED_BYTES:
+                os.fdatasync(file)
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                unsynced_bytes = 0
+        return None
+
+
+async def in_thread(store: LmdbStore, scratch: Path, work: Callable[[Source], T]) -> T:
+    """Call ``work`` with the present state, which is kept in a new directory below ``scratch`` meanwhile. Raises
+    OSError, StorageFailed, and what ``work`` raises."""
+    store.commit()  # the process must see all that was acknowledged
+    undo_log = UndoLog(scratch / secrets.token_hex(8), store.lacks_disk)
+    store.undo_logs.append(undo_log)
+    try:
+        return await trio.to_thread.run_sync(work, Source(store, undo_log))
+    finally:
+        store.undo_logs.remove(undo_log)
+        undo_log.close()
+        store.forget_dead_readers()
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(partial(shutil.rmtree, undo_log.directory, ignore_errors=True))
 
 
 def name(cluster_id: bytes, index: int, now_s: float) -> str:

@@ -1,8 +1,8 @@
 """Sends dumps to operators: `shoal dump`.
 
-The leader writes the dump into a file, in a thread, and sends what is there so far, piece by piece. There is one dump
-at a time, removed once its last piece was read, or when no request came for the time of a lease. Nothing is synced, and
-the directory is emptied at every start.
+The leader writes the dump into a file, and sends what is there so far, piece by piece. There is one dump
+at a time, removed once its last piece was read, or when no request came for the time of a lease. The
+directory is emptied at every start.
 """
 
 import errno
@@ -11,6 +11,7 @@ import os
 import shutil
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -43,7 +44,7 @@ class _Dump:
 
 
 class DumpServer:
-    """Answers OPEN_DUMP and READ_DUMP; ``run`` must be running. ``directory`` is for its use alone."""
+    """Answers OPEN_DUMP and READ_DUMP; ``run`` must be running. ``directory`` is emptied first."""
 
     def __init__(self, store: LmdbStore, directory: Path) -> None:
         shutil.rmtree(directory, ignore_errors=True)
@@ -95,7 +96,7 @@ class DumpServer:
     async def _make(self, made: _Dump) -> None:
         """Write a dump. If that fails, its reader gets an error, and the node goes on."""
         try:
-            await trio.to_thread.run_sync(self._write, made)
+            await dump_file.in_thread(self._store, self._directory, partial(self._write, made))
         except (OSError, StorageFailed, DamagedRecord) as error:
             made.failure = f"the dump failed: {error}"
         finally:
@@ -104,9 +105,9 @@ class DumpServer:
             made.is_done = True
             made.ended.set()
 
-    def _write(self, made: _Dump) -> None:
+    def _write(self, made: _Dump, source: dump_file.Source) -> None:
         with made.path.open("wb") as file:
-            dump_file.write(self._store, file, lambda: made.is_wanted)
+            source.write(file, lambda: made.is_wanted)
 
     async def _read(self, call: Call, request: ReadDump, payload: memoryview) -> tuple[DumpPiece, bytes]:
         made = self._dump
@@ -130,7 +131,8 @@ class DumpServer:
         if self._dump is made:
             self._dump = None
         await made.ended.wait()
-        made.path.unlink(missing_ok=True)
+        with trio.CancelScope(shield=True):
+            await trio.Path(made.path).unlink(missing_ok=True)  # gigabytes take a while
 
 
 def _piece(path: Path, offset_bytes: int) -> bytes:

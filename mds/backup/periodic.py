@@ -13,7 +13,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -38,9 +38,11 @@ T = TypeVar("T")
 
 
 class Backups:
-    """The regular dumps of one node. Without a ``backup_dir`` there are none."""
+    """The regular dumps of one node. Without a ``backup_dir`` there are none. ``scratch``: a directory on the
+    node's own disk that is emptied at each start."""
 
-    def __init__(self, store: LmdbStore, table: MdsTable) -> None:
+    def __init__(self, store: LmdbStore, table: MdsTable, scratch: Path) -> None:
+        self._scratch = scratch
         self._store = store
         self._table = table
         self._newest_ns = 0
@@ -71,10 +73,11 @@ class Backups:
         interval_s, retry_s = self._table.backup_interval_ms / 1000, _RETRY_S
         while True:
             try:
-                self._newest_ns = await self._attempt(partial(_newest_ns, self._store, directory))
+                self._newest_ns = await self._attempt(trio.to_thread.run_sync(_newest_ns, self._store, directory))
                 age_s = max(0.0, time.time() - self._newest_ns / 1e9)
                 await trio.sleep(0 if self._failure else max(0.0, interval_s - age_s))
-                path = await self._attempt(partial(make, self._store, directory, self._table.backup_keep, is_wanted))
+                work = partial(make, directory=directory, keep=self._table.backup_keep, is_wanted=is_wanted)
+                path = await self._attempt(dump_file.in_thread(self._store, self._scratch, work))
             except (OSError, StorageFailed, DamagedRecord) as error:
                 self._failure = str(getattr(error, "strerror", None) or error)
                 retry_s = min(retry_s, interval_s)
@@ -85,11 +88,11 @@ class Backups:
                 self._newest_ns, self._failure, retry_s = time.time_ns(), "", _RETRY_S
                 log.info("backup %s is written", path)
 
-    async def _attempt(self, work: Callable[[], T]) -> T:
-        """In a thread. A directory on another machine may hang."""
+    async def _attempt(self, work: Awaitable[T]) -> T:
+        """A directory on another machine may hang."""
         self._late_at = time.monotonic() + max(_LATE_S, 2 * self._table.backup_interval_ms / 1000)
         try:
-            return await trio.to_thread.run_sync(work)
+            return await work
         finally:
             self._late_at = math.inf
 
@@ -115,17 +118,19 @@ def _cluster_id(store: LmdbStore) -> bytes:
         return records.FORMAT.require(txn, keys.FORMAT).cluster_id
 
 
-def make(store: LmdbStore, directory: Path, keep: int, is_wanted: Callable[[], bool] = lambda: True) -> Path | None:
+def make(
+    source: dump_file.Source, directory: Path, keep: int, is_wanted: Callable[[], bool] = lambda: True
+) -> Path | None:
     """Write one backup now; slow, for a thread. None: ``is_wanted`` became false. Raises OSError, StorageFailed,
     DamagedRecord. Old backups are removed only after that."""
     os.makedirs(directory, mode=0o700, exist_ok=True)
-    cluster_id = _cluster_id(store)
+    cluster_id = _cluster_id(source.store)
     (directory / _PART_OF_0_1).unlink(missing_ok=True)
     with new_file(directory, "backup") as new:
-        applied = dump_file.write(store, new.file, is_wanted)
-        if applied is None:
+        index = source.write(new.file, is_wanted)
+        if index is None:
             return None
-        path = directory / dump_file.name(cluster_id, applied.index, time.time())
+        path = directory / dump_file.name(cluster_id, index, time.time())
         new.finish(path)
     for old in dump_file.kept(directory, cluster_id)[:-keep]:
         if old != path:

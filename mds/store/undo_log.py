@@ -11,6 +11,8 @@ The log is a directory of files ``0``, ``1`` ..., which the reader removes when 
 length in 8 bytes, then a map in msgpack from key to value, or to nil. Nothing is synced: it ends with both processes.
 """
 
+import errno
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -48,9 +50,11 @@ class RecordingTxn:
 
 class UndoLog:
     """Writes into a new ``directory``. Raises OSError only when it is made: a reader must not stop the store. Once
-    ``failure`` is set the log lacks changes, and nothing that was read with it since may be used."""
+    ``failure`` is set the log lacks changes, and nothing that was read with it since may be used. A long log fails
+    when the store ``lacks_disk``."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, lacks_disk: Callable[[], bool] = lambda: False) -> None:
+        self._lacks_disk = lacks_disk
         directory.mkdir(mode=0o700)
         self.directory: Final = directory
         self.failure = ""
@@ -66,6 +70,8 @@ class UndoLog:
         self.written_bytes += len(rest)
         try:
             if self._file.tell() >= FILE_BYTES:
+                if self._lacks_disk():
+                    raise OSError(errno.ENOSPC, "the disk is nearly full")
                 self._file.close()
                 self._number += 1
                 self._file = (self.directory / str(self._number)).open("xb", buffering=0)

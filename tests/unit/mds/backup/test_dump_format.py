@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from harness.in_process.memory_carrier import MemoryFabric
-from harness.in_process.metadata import ROOT, Metadata, bounded, contents
+from harness.in_process.metadata import CLUSTER, LAYOUT, POOLS, ROOT, Metadata, bounded, contents
 from harness.in_process.node_options import node_options
 from shoalfs.base.errors import DamagedRecord, NotAllowed, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, NodeId
@@ -18,11 +18,12 @@ from shoalfs.cli.commands.dump import fetch
 from shoalfs.host.connection import Operator
 from shoalfs.mds import messages
 from shoalfs.mds import messages as m
-from shoalfs.mds.backup import dump_format, periodic, restore
+from shoalfs.mds.backup import dump_file, dump_format, periodic, restore
 from shoalfs.mds.check.namespace import check
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.grants import Allow, ChangeGrants, Grant
 from shoalfs.mds.messages.membership import Member
+from shoalfs.mds.model.store_format import format_store
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.server import run
@@ -244,14 +245,13 @@ async def test_dump_of_a_running_node_starts_a_new_one(tmp_path):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_with_a_damaged_row_says_so_and_lives(tmp_path, monkeypatch):
+async def test_a_node_with_a_damaged_row_says_so_and_lives(tmp_path):
     carriers = Carriers(MemoryFabric())
-
-    def fails(_):
-        yield b"some of it\n"
-        raise DamagedRecord("the metadata record I 5 does not match its checksum", b"I")
-
-    monkeypatch.setattr(dump_format, "lines", fails)
+    store = LmdbStore.open(str(tmp_path / "store"))
+    format_store(store, CLUSTER, POOLS, LAYOUT)
+    with store.write() as txn:
+        txn.put(keys.inode(5), b"no inode")
+    store.close()
     async with trio.open_nursery() as nursery:
         await nursery.start(run, node_options(str(tmp_path), "memory:mds"), carriers)
         async with open_network(carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")) as network:
@@ -272,22 +272,26 @@ async def test_a_client_may_not_dump(tmp_path):
         nursery.cancel_scope.cancel()
 
 
-def test_backups_are_limited_and_a_failed_one_removes_none(tmp_path):
+async def test_backups_are_limited_and_a_failed_one_removes_none(tmp_path):
     store = LmdbStore.open(str(tmp_path / "store"))
     md = Metadata(store)
+
+    async def make(keep):
+        return await dump_file.in_thread(store, tmp_path, lambda source: periodic.make(source, tmp_path / "kept", keep))
+
     try:
         paths = []
-        for number in range(4):
+        for number in range(3):
             md.mkdir(b"d%d" % number)
-            paths.append(periodic.make(store, tmp_path / "kept", 2))
+            paths.append(await make(2))
         assert sorted((tmp_path / "kept").iterdir()) == sorted(paths[-2:])
         with paths[-1].open("rb") as file:
             header, _, _ = next(islice(dump_format.rows(file), 1))
             assert header.index == md.machine.applied_index
-        assert periodic.make(store, tmp_path / "kept", 1, lambda: True) is not None
+        assert await make(1) is not None
         (tmp_path / "kept").joinpath("backup.part").mkdir()
         with pytest.raises(OSError, match="directory"):
-            periodic.make(store, tmp_path / "kept", 1)
+            await make(1)
         assert len(list((tmp_path / "kept").glob("*.jsonl"))) == 1
     finally:
         store.close()

@@ -29,7 +29,7 @@ async def test_failure_is_reported_until_a_dump_succeeds(tmp_path):
     store, place = LmdbStore.open(str(tmp_path / "store")), tmp_path / "dumps"
     Metadata(store)
     place.touch()
-    dumps = periodic.Backups(store, MdsTable(backup_dir=str(place), backup_interval_ms=50, backup_keep=2))
+    dumps = periodic.Backups(store, MdsTable(backup_dir=str(place), backup_interval_ms=50, backup_keep=2), tmp_path)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(dumps.run)
