@@ -5,6 +5,9 @@ The cluster is founded, loses its power, is mounted, rests, and loses its leader
 the leader's thread in percent of that time, in all and by kind. What no kind has is receiving, sending and Raft.
 "Asked": status, df and lookups. In brackets: the longest single call, or turn of the loop, in ms. MiB: the leader's
 memory, without the pages of its store. This is done at a tenth of the size, and at all of it.
+
+With --day, the stages are the routine work of a large job (tests/harness/scale/day.py), on a store that is larger than
+the nodes' memory. The last column has the waits of a quiet client in ms: the median, the 99th percentile, the longest.
 """
 
 import argparse
@@ -17,11 +20,24 @@ from pathlib import Path
 
 import trio
 
+from harness.scale import shards
+from harness.scale.day import Day
 from harness.scale.node import KINDS
 from harness.scale.peers import DISKS_PER_SERVER
-from harness.scale.story import HOLD_S, Size, Stage, tell
+from harness.scale.story import HOLD_S, Size, Stage, Story, tell
 
-OPTIONAL = ("founding", "mounting", "rest", "failover", "dead_disk", "dead_server", "rack_returns", "second_pool")
+OPTIONAL = (
+    "dump",
+    "fsck",
+    "founding",
+    "mounting",
+    "rest",
+    "failover",
+    "dead_disk",
+    "dead_server",
+    "rack_returns",
+    "second_pool",
+)
 STARTS = ("founding", "power cut", "mounting")
 # This process has the connections of all peers. A look at all their objects would stop the heartbeats for seconds.
 COLLECTOR_THRESHOLDS = 50_000, 5, 1_000
@@ -35,7 +51,9 @@ def show(stage: Stage) -> None:
 
     kinds = "".join(cell(told["spent_s"].get(kind, 0), kind) for kind in KINDS)
     head = f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{told['memory_bytes'] >> 20:6}"
-    print(f"{head}{cell(told['busy_s'], 'turns')}{kinds}", flush=True)
+    waits = sorted(stage.waits_s)
+    quiet = "".join(f"{1000 * waits[round((len(waits) - 1) * share)]:6.0f}" for share in (0.5, 0.99, 1) if waits)
+    print(f"{head}{cell(told['busy_s'], 'turns')}{kinds}{quiet}", flush=True)
 
 
 def sum_up(stages: list[Stage]) -> None:
@@ -47,6 +65,13 @@ def sum_up(stages: list[Stage]) -> None:
     ):
         if worst := max(among, key=figure, default=None):
             print(f"{what}: {figure(worst):.1f} {aim.split()[1]} in {worst.name}; the aim is below {aim}")
+    print(f"the store has {stages[-1].store_bytes >> 20} MiB")
+    if routine := [stage for stage in running if stage.waits_s and stage.name != "failover"]:
+        wait_s, name = max((max(stage.waits_s), stage.name) for stage in routine)
+        terms = sum(stage.terms for stage in routine)
+        print(
+            f"routine work: {terms} elections; longest wait {1000 * wait_s:.0f} ms in {name}; the aim is below 250 ms"
+        )
     if held := [stage for stage in stages if stage.name == "hold"]:
         first, last = (stage.measured["memory_bytes"] >> 20 for stage in (held[0], held[-1]))
         held_s, terms = sum(stage.measured["wall_s"] for stage in held), sum(stage.terms for stage in held)
@@ -81,22 +106,35 @@ def main() -> None:
     parser.add_argument("--hold", type=float, default=0, metavar="SECONDS", help=f"then, with a line every {HOLD_S} s")
     parser.add_argument("--directory", type=Path, help="for the nodes' stores and logs")
     parser.add_argument("--keep", action="store_true", help="a filled store in the directory, for the next run")
+    parser.add_argument("--day", action="store_true", help="the day of a large job, in place of --files")
+    parser.add_argument("--chunks", type=int, default=10_000_000, help="in the store when the day begins")
+    parser.add_argument("--ranks", type=int, default=256, help=f"of its checkpoints, of {shards.EXTENTS} chunks each")
+    parser.add_argument("--memory", type=int, default=1_024, metavar="MIB", help="of a node in the day; 0: no limit")
     options = parser.parse_args()
+    if options.day:
+        options.files, options.skip = options.chunks // shards.EXTENTS, [*options.skip, "founding"]
     if options.keep and not (options.directory and "founding" in options.skip):
         parser.error("--keep needs --directory and --skip founding")
     if options.keep and (options.directory / "running").exists():
         parser.error(f"{options.directory / 'running'} exists: remove it, unless another run uses it")
+    kind = Day if options.day else Story
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
     for percent in options.percent:
         servers, mounts, files = (n * percent // 100 for n in (options.servers, options.mounts, options.files))
         if servers < 6 or not files:
             parser.error("the stages need 6 servers and a file")
         print(f"\n{servers * DISKS_PER_SERVER} disks, {mounts} mounts, {files} files, {options.nodes} nodes")
-        print(f"{'':13}{'s':>6}{'terms':>6}{'MiB':>6}" + "".join(f"{kind:>12}" for kind in ("all", *KINDS)), flush=True)
-        kept = options.directory / f"filled-{servers}-{files}-{options.nodes}" if options.keep else None
+        print(f"{'':13}{'s':>6}{'terms':>6}{'MiB':>6}" + "".join(f"{one:>12}" for one in ("all", *KINDS)), flush=True)
+        kept = (
+            options.directory / f"{kind.__name__.lower()}-{servers}-{files}-{options.nodes}" if options.keep else None
+        )
         told = {"patience_s": options.patience, "skipped": tuple(options.skip), "hold_s": options.hold, "kept": kept}
+        if options.day:
+            told |= {"ranks": max(1, options.ranks * percent // 100), "memory_bytes": options.memory << 20}
+            if files <= 2 * told["ranks"]:
+                parser.error("the day needs more --chunks than two checkpoints have")
         with directory_of_run(options.directory, is_fixed=options.keep) as directory:
-            sum_up(trio.run(tell, directory, Size(servers, mounts, files, options.nodes, **told), show))
+            sum_up(trio.run(tell, directory, Size(servers, mounts, files, options.nodes, **told), show, kind))
 
 
 if __name__ == "__main__":

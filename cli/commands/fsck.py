@@ -78,6 +78,7 @@ R = TypeVar("R")
 FINDINGS_MAX: Final = 10_000  # kept and shown; further ones are only counted
 ATTEMPT_MS: Final = 60_000  # a page takes a second; a directory of millions of entries is one step
 _TIMES_MAX: Final = 3
+_CLASSIFIED_TOGETHER: Final = 1_000  # the leader does nothing else meanwhile
 _DEEP_CHUNKS: Final = 32  # per request when all bytes are read: 2 GiB at the largest chunks, within the time limit
 
 
@@ -370,7 +371,7 @@ async def _check_bucket(targets: _Targets, target: Target, report: Report, grace
 async def _classify(operator: Operator, chunks: Sequence[ChunkId]) -> list[int]:
     """How the metadata classify ``chunks``, in their order."""
     classes: list[int] = []
-    for batch in _batches(chunks, CHUNK_LIST_MAX):
+    for batch in _batches(chunks, _CLASSIFIED_TOGETHER):
         classes += (await operator.leader.call(CLASSIFY_CHUNKS, ClassifyChunks(tuple(batch)))).body.classes
     return classes
 

@@ -128,7 +128,8 @@ class Server:
             state.end_copy(disk.uuid, chunk, copied=True, failures=())
         for uuid, disk in disks.items():
             if doomed := state.begin_deleting(uuid):
-                disk.chunks = array("Q", sorted(set(disk.chunks).difference(doomed)))
+                for chunk in filter(disk.has, doomed):
+                    del disk.chunks[bisect.bisect_left(disk.chunks, chunk)]
                 state.end_deleting(uuid, doomed)
 
 

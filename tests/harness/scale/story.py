@@ -10,12 +10,13 @@ import subprocess
 import sys
 from array import array
 from collections import Counter
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
 
+from harness.machine import cgroup
 from harness.scale import files
 from harness.scale.peers import DISKS_PER_SERVER, Mount, Server, mutate
 from shoalfs.mds import messages as m
@@ -26,12 +27,13 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.ops.cluster.register_target import register_target
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.context import Context
-from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.lmdb_store import DATA_FILE, LmdbStore
 from shoalfs.mds.store.write_batch import WriteBatch
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
+CLUSTER = b"\x5c" * 16
 REPLICAS = 3
 MOUNTS_PER_S = 100
 HOLD_S = 60  # between two reports
@@ -49,6 +51,8 @@ class Size:
     skipped: tuple = ()  # names of stages
     hold_s: float = 0  # after the last stage
     kept: Path | None = None  # a filled store, for later runs of this size in the same directory, without a founding
+    ranks: int = 0  # shards of a checkpoint (day.py)
+    memory_bytes: int = 0  # of each node, with its helper processes and page cache; 0: no limit
 
 
 @dataclass(frozen=True)
@@ -58,29 +62,31 @@ class Stage:
     name: str
     terms: int
     measured: dict
+    waits_s: list = field(repr=False)  # of the quiet client
+    store_bytes: int
 
 
-class Node:
-    def __init__(self, directory, number, members):
-        self.data = directory / str(number)
-        self.log = directory / f"{number}.log"
-        self._options = {"data_dir": str(self.data), "listen": members[number], "node": number, "peers": members}
-        self._options |= {"cluster_id": "5c" * 16, "replicas": REPLICAS, "min_ack": 2}
-        self.process = None
+class Reporter:
+    """A program of this folder that prints its measurements on request."""
+
+    def __init__(self, program, arguments, log):
+        self._command, self.log = [sys.executable, Path(__file__).with_name(program), *arguments], log
+        self.process = self.cgroup = None
 
     async def start(self):
-        command = [sys.executable, Path(__file__).with_name("node.py"), json.dumps(self._options)]
         with self.log.open("ab") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
             # In a session of its own, as a daemon is: Linux shares the processors out by sessions.
-            self.process = await trio.lowlevel.open_process(command, start_new_session=True, **pipes)
+            self.process = await trio.lowlevel.open_process(self._command, start_new_session=True, **pipes)
+        if self.cgroup is not None:
+            (self.cgroup.path / "cgroup.procs").write_text(str(self.process.pid))
         await self._line()
 
     async def _line(self):
         line = b""
         while not line.endswith(b"\n"):
             more = await self.process.stdout.receive_some()
-            assert more, f"a node has ended: {self.log.read_text()[-2000:]}"
+            assert more, f"{self._command[1].name} has ended: {self.log.read_text()[-2000:]}"
             line += more
         return line
 
@@ -98,6 +104,19 @@ class Node:
             self.process = None
 
 
+class Node(Reporter):
+    def __init__(self, directory, number, members):
+        self.data = directory / str(number)
+        options = {"data_dir": str(self.data), "listen": members[number], "node": number, "peers": members}
+        options |= {"cluster_id": CLUSTER.hex(), "replicas": REPLICAS, "min_ack": 2}
+        super().__init__("node.py", [json.dumps(options)], directory / f"{number}.log")
+
+    def drop_cached_store(self):
+        """Pages that this process has written would not count towards the node's memory."""
+        with (self.data / STORE / DATA_FILE).open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def _copy_synced(source, destination):
     """Gigabytes that the kernel writes later would delay the syncs of the nodes' logs."""
     with open(shutil.copy2(source, destination), "rb") as copy:
@@ -113,7 +132,7 @@ class Story:
         self.mounts = []
         self.leader = LeaderFinder(network, self.addresses)
         self.dead = set()  # targets
-        self.status = None
+        self.status = self.quiet = None
         self.epoch = 0  # of the map, before the last disks went down
 
     def stages(self):
@@ -122,6 +141,12 @@ class Story:
         stages += [self.dead_disk, self.dead_server, self.rack_returns, self.second_pool]
         stages += [self.hold] * math.ceil(self.size.hold_s / HOLD_S)
         return [stage for stage in stages if stage.__name__ not in self.size.skipped]
+
+    def fill(self, store, groups):
+        files.fill(store, groups, self.size.files)
+
+    def chunks_of(self, group, groups):
+        return files.chunks_of(group, groups, self.size.files)
 
     # --- stages ------------------------------------------------------------------------------------------------------
 
@@ -139,11 +164,13 @@ class Story:
                 await node.start()  # formats its store
             await node.kill()
         index = self._fill_stores()
+        for node in self.nodes.values() if self.size.memory_bytes else ():
+            node.drop_cached_store()
         ids = {target.uuid: target.id for target in index.targets.values()}
         for disk in self._disks():
             disk.id, disk.chunks = ids[disk.uuid], array("Q")
             for group in index.member_of(disk.id):
-                disk.chunks.extend(files.chunks_of(group, len(index.groups), self.size.files))
+                disk.chunks.extend(self.chunks_of(group, len(index.groups)))
         await self._start_all()
         await self._whole()
         assert not self.status.repair.copied_chunks, "chunks were copied because of a restart"
@@ -218,7 +245,7 @@ class Story:
             self._found_in(store)
         with store.read() as txn:
             groups = map_store.load_groups(txn)
-        files.fill(store, len(groups), self.size.files)
+        self.fill(store, len(groups))
 
     def _found_in(self, store):
         """Instead of the first stage: the servers register in turns, one disk each."""
@@ -244,8 +271,10 @@ class Story:
         await self._whole()
         index, disks_by_id = MapIndex(self.status.map), {disk.id: disk for disk in self._disks()}
         for group in index.groups.values():
-            chunks = files.chunks_of(group.id, len(index.groups), self.size.files) if group.epoch > self.epoch else ()
+            chunks = self.chunks_of(group.id, len(index.groups)) if group.epoch > self.epoch else ()
             assert all(disks_by_id[t].has(chunk) for t in group.targets for chunk in chunks), f"{group} lacks copies"
+            if chunks:
+                await trio.lowlevel.checkpoint()  # for the heartbeats
 
     async def _down(self, disks):
         self.epoch, wanted = self.status.map.epoch, {disk.id for disk in disks}
@@ -284,7 +313,7 @@ class Story:
         return {what: count for what, count in found.items() if count}
 
 
-async def tell(directory, size, on_stage=lambda stage: None):
+async def tell(directory, size, on_stage=lambda stage: None, kind=Story):
     """Returns all stages. Raises AssertionError, also in a group."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -293,17 +322,25 @@ async def tell(directory, size, on_stage=lambda stage: None):
         open_network(Carriers.standard(None), Hello(role=m.ADMIN, name="story")) as network,
         trio.open_nursery() as nursery,
     ):
-        story = Story(directory, size, nursery, network)
+        story, limits = kind(directory, size, nursery, network), ExitStack()
         try:
+            for number, node in story.nodes.items() if size.memory_bytes else ():
+                node.cgroup = limits.enter_context(cgroup.made("memory", f"-{number}"))
+                assert node.cgroup, "cannot limit the memory of the nodes: run as root, or without a limit"
+                node.cgroup.limit(size.memory_bytes)
             for stage in story.stages():
                 await stage()
                 measured = {number: await node.measured() for number, node in story.nodes.items()}
                 raft = story.status.raft
-                done.append(Stage(stage.__name__.replace("_", " "), raft.term - term, measured[raft.leader]))
+                name, waits_s = stage.__name__.replace("_", " "), await story.quiet.measured() if story.quiet else []
+                done.append(
+                    Stage(name, raft.term - term, measured[raft.leader], waits_s, story.status.store.used_bytes)
+                )
                 term = raft.term
                 on_stage(done[-1])
         finally:
-            for node in story.nodes.values():
-                await node.kill()
+            for process in filter(None, [story.quiet, *story.nodes.values()]):
+                await process.kill()
+            limits.close()
         nursery.cancel_scope.cancel()
     return done
