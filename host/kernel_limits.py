@@ -20,10 +20,7 @@ LIMITS: Final = (
     Limit("6.6", "statx has no birth time, and a shared mapping of a file opened with O_APPEND gives ENODEV"),
     NO_HOLDER,
     Limit("6.12", "each mounted data set takes a loop device"),
-    Limit(
-        "6.16",
-        "the kernel caches names for 250 ms only, and removing or renaming a name in use elsewhere may wait as long",
-    ),
+    Limit("6.16", "an `entry_timeout_ms` above 250 counts as 250"),
     Limit("6.18", "with `ro,nolock`, a file that is removed elsewhere keeps its space until the kernel needs memory"),
 )
 

@@ -238,9 +238,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """Addresses of metadata nodes. One reachable node is enough to discover the others."""
     attr_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
     """How long the kernel may cache attributes. It never caches them beyond the mount's lease. 0: no caching."""
-    entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
-    """How long the kernel may cache directory entries. Before Linux 6.16 it is at most 250. Up to 250, filesystems
-    that are mounted inside this mount stay in place (docs/reference/posix.md)."""
+    entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] | None = None
+    """How long the kernel may cache directory entries. Not set: 250. More needs Linux 6.16 and saves lookups, but the
+    kernel then detaches what is mounted inside this mount, also in containers (docs/reference/posix.md)."""
     outage_limit_ms: Annotated[int, Meta(ge=0)] = 0
     """A call that has waited this long for servers that are away fails with EIO, and may still be applied when they are
     back. Data that write(2) has accepted is kept. 0: calls wait without a limit, as on a hard NFS mount."""

@@ -16,7 +16,7 @@ class Fallback(NamedTuple):
 
 def fallbacks() -> Iterator[Fallback]:
     if os.stat("/proc/self/ns/pid").st_ino != _FIRST_PID_NAMESPACE:
-        cost = "programs outside of this one cost a mount more requests: for each file, and before Linux 6.16 each name"
+        cost = "programs outside of this one cost a mount more requests: for each file and each name"
         yield Fallback("PID namespace", cost, "mount on the host, or start the container with --pid=host")
     if os.geteuid():
         yield Fallback("readahead", "only root can raise it to 1 MiB: large reads take more CPU time", "mount as root")

@@ -4,9 +4,9 @@ Two rules prevent deadlocks (docs/internals/leases.md has the argument):
 
 * Nothing here takes the lock of a directory. ``FUSE_NOTIFY_INVAL_ENTRY`` would: a program that creates a file holds
   that lock while it waits for this mount, this mount waits for the leader, the leader for another mount, and that one
-  for a program in the same situation. So names are invalidated by ``FUSE_NOTIFY_INC_EPOCH`` (Linux 6.16), which takes
-  no lock. The kernel then looks up every name again, and the mount answers from memory. On an older kernel
-  :attr:`KernelCache.keeps_names` is False, and names expire instead (`fs/meta/expiring_names.py`).
+  for a program in the same situation. So names expire instead (`fs/meta/expiring_names.py`). Only with
+  :attr:`KernelCache.keeps_names` are they invalidated, by ``FUSE_NOTIFY_INC_EPOCH`` (Linux 6.16). That takes no lock,
+  but the kernel drops every name, and detaches whatever is mounted on one.
 * Pages may be locked until this mount has answered a request. So separate threads drop them, and no request that holds
   a page waits for these threads. An acknowledgement waits for them only for a limited time.
 
@@ -89,6 +89,7 @@ class KernelCache:
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
+        self.has_epochs = False  # known from INIT, because trying one would detach mounts
         self.spare: Callable[[int, bool], None] = lambda node, begins: None  # see :meth:`Metering.spare`
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
@@ -140,11 +141,16 @@ class KernelCache:
 
     def is_recent(self) -> bool:
         """No flag shows evict_ctr (fs/fuse/inode.c) or what a direct write drops, but epochs came after both."""
-        return self.keeps_names
+        return self.has_epochs or self.keeps_names
 
     def forget_names(self) -> None:
         """Make the kernel look up every name again before its next use. Takes no lock."""
-        if self.keeps_names and self._fd >= 0:
+        if self.keeps_names:
+            self.begin_epoch()
+
+    def begin_epoch(self) -> None:
+        """As :meth:`forget_names`, also for names that another process has given to the kernel."""
+        if self.is_recent() and self._fd >= 0:
             try:
                 self._notify(_INC_EPOCH)
             except OSError as error:

@@ -31,7 +31,7 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.chunks.read_engine import ReadEngine
-from shoalfs.fs.fuse import abort_helper, metrics, outage_log, profile_socket, request_loop, takeover
+from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -49,13 +49,12 @@ from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
-from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
+from shoalfs.fs.fuse.readdirplus import DirectoryPages
 from shoalfs.fs.fuse.root_inode import Root, find_root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.journal import journal_bytes_for
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import InitFlags
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
@@ -91,7 +90,6 @@ _ABORTED: Final = (
 )
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
-_EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged in time
 _DEFAULT_RECEIVERS_MAX = 8
 
 
@@ -341,7 +339,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 if held is None:
                     locks = FileLocks(core.session.locks, vfs.files)
                 else:
-                    takeover.attach(held, kernel, partial(_allow_names, mount, core))
+                    takeover.attach(held, kernel, partial(name_caching.begin, options.table, kernel, core, held))
                     locks = held.restore(parts, nursery)
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
@@ -383,7 +381,7 @@ def _handlers(
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
-    timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
+    timeouts = name_caching.timeouts(options.table)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     operations = Operations(vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always)
@@ -439,8 +437,9 @@ async def _answer_kernel(
         async def begun() -> None:
             await operations.begun.wait()
             _check_extension(options.mountpoint)
-            _allow_names(mount, core, root)
-            _allow_caching(options, kernel)
+            name_caching.begin(options.table, kernel, core, held, root, operations.init_body)
+            entry_s, attr_s = name_caching.timeouts(options.table)
+            loader.shim.keep_names(entry_s if kernel.keeps_names else 0.0, attr_s)
             loader.shim.use_threads(options.receivers)
             if resumed is not None:
                 resumed.switch()
@@ -622,23 +621,6 @@ def _check_extension(mountpoint: str) -> None:
             f"mount: {mountpoint}: pyfuse3 calls another libfuse than the native extension: "
             "install both again, with pip's --force-reinstall --no-cache-dir"
         )
-
-
-def _allow_names(mount: _Mount, core: Core, root: Root) -> None:
-    """Short timeouts are waited out on any kernel, because an invalidation detaches the mounts inside this one."""
-    table, kernel, expiring = mount.options.table, mount.kernel, core.metadata.replies.names
-    if table.entry_timeout_ms > TIMEOUT_MS_MAX:
-        kernel.allow_names()
-    if table.entry_timeout_ms and not kernel.keeps_names:
-        timeout_ms = min(table.entry_timeout_ms, TIMEOUT_MS_MAX, core.session.ttl_ms * _EXPIRY_TTLS)
-        expiring.start(timeout_ms / 1000, root.node, is_inherited=mount.before is not None)
-    if not kernel.keeps_names:
-        log.info("the kernel caches names for %g ms", expiring.timeout_s * 1000)
-
-
-def _allow_caching(options: MountOptions, kernel: KernelCache) -> None:
-    entry_timeout_ms = options.table.entry_timeout_ms if kernel.keeps_names else 0
-    loader.shim.keep_names(entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
 
 
 def _set_read_ahead(mountpoint: str) -> None:

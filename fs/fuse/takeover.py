@@ -57,12 +57,12 @@ def began(held: Succession, mounted: Mounted, device: int) -> None:
     held.began(mounted, device)
 
 
-def attach(held: Succession, kernel: KernelCache, allow_names: Callable[[Root], None]) -> None:
+def attach(held: Succession, kernel: KernelCache, allow_names: Callable[[Root, bytes], None]) -> None:
     """A successor gets recalls of what the kernel has cached before it serves."""
     if held.mounted is not None:
         assert held.inheritance.device is not None
         kernel.attach(held.inheritance.device, Root(held.mounted.root).node)
-        allow_names(Root(held.mounted.root))
+        allow_names(Root(held.mounted.root), held.mounted.init)
 
 
 class Resumed:

@@ -14,9 +14,10 @@ from typing import Any, Final, Generic, TypeVar
 import lmdb
 import msgspec
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 """Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them,
-3 no sizes in its journal, and no holes or renames in the copies of new files."""
+3 no sizes in its journal, and no holes or renames in the copies of new files, 4 does not record whether the
+kernel's names expire."""
 
 K = TypeVar("K")
 V = TypeVar("V")

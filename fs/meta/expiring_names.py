@@ -1,7 +1,7 @@
 """ExpiringNames: lets a kernel cache names that the mount cannot invalidate, for so short a time that a recall waits.
 
-Before Linux 6.16 the only invalidation of a name takes its directory's lock, which could deadlock, and detaches what is
-mounted below the name. Waiting needs neither the lock nor the kernel. To keep it rare:
+An invalidation detaches what is mounted below the name. Before Linux 6.16 it also takes the directory's lock, which
+could deadlock. Waiting needs neither the lock nor the kernel. To keep it rare:
 
 * only names that exist are cached, and only from lookups and listings. So no create waits;
 * a recall waits only if the kernel has lately got one of its names (`fs/native/cache/expiring.h`);

@@ -1,7 +1,7 @@
 """MovedNames: names that the kernel caches without a lease on their directory, because a rename has put them there.
 
 The kernel moves an entry with its timeout, also from a rank's own directory into a shared one. Ending that entry would
-make it look up all names again, or take 250 ms before Linux 6.16. But no other client can change the name without a
+take 250 ms, or make the kernel look up all names again. But no other client can change the name without a
 recall of its inode. So the entry is ended only if such a recall comes.
 """
 

@@ -1,6 +1,6 @@
 """RepeatedAnswers: lets the native extension repeat the last reply to the kernel about a name or an inode.
 
-A kernel before Linux 6.16 may cache names only briefly (`fs/meta/expiring_names.py`), so it looks them up again and
+By default the kernel may cache names only briefly (`fs/meta/expiring_names.py`), so it looks them up again and
 again. What it could cache otherwise, the native extension caches in its place (`fs/native/cache/names.h`). The table
 in docs/internals/native.md says when that ends. A file is not offered while it is open: so it has no uncommitted bytes,
 and the leader knows it.

@@ -56,10 +56,10 @@ def source(mnt):
 
 
 @pytest.fixture
-def steady_source(cluster, source):
-    """In a mount that keeps the mounts inside of it on any kernel."""
-    yield cluster.mount("steady", "entry_timeout_ms=0") / source.relative_to(cluster.point)
-    cluster.umount("steady")
+def detaching(cluster, source):
+    """The source on a mount that invalidates names, if the kernel can."""
+    yield cluster.mount("detaching", "entry_timeout_ms=300000") / source.relative_to(cluster.point)
+    cluster.umount("detaching")
 
 
 def copy(cluster, way, source, target):
@@ -119,8 +119,7 @@ def test_mapped_file_is_not_published(cluster, mnt, source):
 
 
 @as_root
-def test_mount_below_the_source_is_copied_or_refused(cluster, steady_source):
-    source, mnt = steady_source, steady_source.parent
+def test_mount_below_the_source_is_copied_or_refused(cluster, mnt, source):
     (source / "part").mkdir()
     (source / "part/hidden").write_bytes(b"1")
     with tmpfs_on(source / "part"):
@@ -135,7 +134,8 @@ def test_mount_below_the_source_is_copied_or_refused(cluster, steady_source):
 
 @as_root
 @pytest.mark.parametrize("way", ["sync", "dataset"])
-def test_copy_fails_if_the_kernel_detaches_a_mount_in_it(cluster, mnt, source, way):
+def test_copy_fails_if_the_kernel_detaches_a_mount_in_it(cluster, detaching, way):
+    source, mnt = detaching, detaching.parent
     (source / "part").mkdir()
     (source / "part/hidden").write_bytes(b"1")
     os.listdir(mnt)

@@ -1,4 +1,4 @@
-"""Names that the kernel caches although the mount cannot invalidate them, as before Linux 6.16.
+"""Names that the kernel caches although the mount does not invalidate them, which is the default.
 
 Each change meets a directory of its own, because the first recall pauses the caching there.
 """
@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from harness.faults.held import Held, needs_resend
 from harness.workloads import races
 from mount.test_mount_uncached_names import looked_up_natively
 
-EXPIRING = "entry_timeout_ms=250,receivers=8"
+EXPIRING = "receivers=8"
 CHANGES = {
     "unlink": lambda top: (top / "f").unlink(),
     "rename": lambda top: (top / "f").rename(top / "g"),
@@ -94,6 +95,21 @@ def test_inner_mount_outlasts_recalls(cluster: Cluster, mnt: Path, expiring: Pat
         assert os.listdir(expiring / "d") == ["kept"]
     finally:
         subprocess.run(["umount", expiring / "d"], check=True)
+
+
+@needs_resend
+def test_container_keeps_its_volume_through_recalls_and_a_takeover(cluster: Cluster, mnt: Path):
+    fill(mnt / "image")
+    fill(mnt / "data")
+    script = 'mount --bind "$0/data" "$0/image/d" && ls -m "$0/image/d" && read -r _ && echo 1 >"$0/image/d/result"'
+    with Held(cluster) as held:
+        command = ["unshare", "--mount", "sh", "-c", script, held.point / mnt.name]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job:
+            assert job.stdout.readline() == b"d, e, f\n"
+            (mnt / "data/f").rename(mnt / "data/g")
+            held.kill()
+            job.communicate(b"\n")
+    assert (os.listdir(mnt / "image/d"), (mnt / "data/result").read_text()) == ([], "1\n")
 
 
 @pytest.mark.parametrize("words", [[], ["starved"]])

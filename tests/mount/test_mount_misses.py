@@ -52,7 +52,7 @@ def stop(cluster: Cluster, name: str, stack: ExitStack) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [pytest.param("", marks=pytest.mark.essential), "entry-timeout-ms=250", "ro,nolock"]
+    "options", [pytest.param("", marks=pytest.mark.essential), "entry-timeout-ms=300000", "ro,nolock"]
 )
 def test_misses_need_no_python_and_changes_are_seen(cluster: Cluster, mnt: Path, options: str):
     fill(cluster, mnt.name)

@@ -14,7 +14,7 @@ SURROUNDINGS = {
     "eight receivers": ("receivers=8,close=ordered", False, []),
     "PID namespace": ("receivers=8", True, ["starved"]),
     "no cached names": ("receivers=8,entry_timeout_ms=0", False, []),
-    "expiring names": ("receivers=8,entry_timeout_ms=250", False, ["starved"]),
+    "long timeouts": ("receivers=8,entry_timeout_ms=300000", False, ["starved"]),
     "no cached attributes": ("receivers=8,close=ordered,attr_timeout_ms=0", False, ["exact", "Log", "Directory"]),
     "no opens": ("ro,nolock", False, []),
 }
@@ -45,7 +45,7 @@ def test_long_races(cluster, mnt, surroundings):
 
 
 @pytest.mark.parametrize(
-    "surroundings", [pytest.param("eight receivers", marks=pytest.mark.essential), "PID namespace", "expiring names"]
+    "surroundings", [pytest.param("eight receivers", marks=pytest.mark.essential), "PID namespace", "long timeouts"]
 )
 def test_races_of_writers_on_both_mounts(cluster, mnt, surroundings):
     options, own_pids, words = SURROUNDINGS[surroundings]
@@ -61,7 +61,7 @@ def test_tar_finds_no_change_right_after_ranks_have_saved(mnt, there, tmp_path):
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-@pytest.mark.parametrize("options", ["receivers=4", "entry_timeout_ms=250"])
+@pytest.mark.parametrize("options", ["receivers=4", "entry_timeout_ms=300000"])
 def test_paths_through_a_shared_subdir_mount_show_each_change(cluster, mnt, options):
     top = cluster.mount("shared-root", f"subdir=/{mnt.name},{options}")
     try:

@@ -47,11 +47,12 @@ def seen(path: Path) -> tuple[object, ...] | None:
 
 
 @pytest.mark.skipif(LINUX < (6, 16), reason="NOT TESTED: this kernel cannot invalidate names")
-def test_a_kernel_that_can_cache_names_does(cluster: Cluster, mnt: Path):
+def test_long_timeout_caches_missing_names_too(cluster: Cluster, mnt: Path):
     (mnt / "f").touch()
-    there = cluster.mount("cached") / mnt.name / "f"
+    there = cluster.mount("cached", "entry_timeout_ms=300000") / mnt.name / "f"
     for _ in range(500):
         there.stat()
+        assert not there.with_name("missing").exists()
     cluster.umount("cached")
     assert looked_up_natively(cluster, "cached") < 100
 

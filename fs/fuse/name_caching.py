@@ -1,0 +1,49 @@
+"""Chooses how the names that the kernel caches come to an end: they expire, or the mount invalidates them.
+
+An invalidation detaches every mount inside this one, in all mount namespaces. The mount cannot know that there is
+none: it does not see all namespaces, and a container may start at any moment. So names expire, unless the user has
+asked for a timeout that is too long for a recall to wait out.
+"""
+
+import logging
+import struct
+from typing import Final
+
+from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.readdirplus import Timeouts
+from shoalfs.fs.fuse.root_inode import Root
+from shoalfs.fs.handover.succession import Succession
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX
+from shoalfs.process.config import MountTable
+
+log = logging.getLogger("shoal.fs.kernel_cache")
+
+_EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged in time
+_PROTOCOL: Final = struct.Struct("=II")  # the beginning of struct fuse_init_in: major and minor version
+_WITH_EPOCHS: Final = (7, 44)  # Linux 6.16
+_EXPIRY_S_MAX: Final = TIMEOUT_MS_MAX / 1000
+
+
+def timeouts(table: MountTable) -> Timeouts:
+    entry_s = _EXPIRY_S_MAX if table.entry_timeout_ms is None else table.entry_timeout_ms / 1000
+    return Timeouts(entry_s, table.attr_timeout_ms / 1000)
+
+
+def begin(table: MountTable, kernel: KernelCache, core: Core, held: Succession | None, root: Root, init: bytes) -> None:
+    """``init``: the body of FUSE_INIT, which has been answered. May be called again."""
+    entry_s, expiring = timeouts(table).entry_s, core.metadata.replies.names
+    is_inherited = held is not None and held.mounted is not None
+    kernel.has_epochs = _PROTOCOL.unpack_from(init) >= _WITH_EPOCHS
+    if entry_s > _EXPIRY_S_MAX:
+        kernel.allow_names()
+    if held is not None:
+        # Releases before 0.8.0 record nothing, and give long timeouts unless one is set.
+        if is_inherited and held.keeps_names.read().get(0, table.entry_timeout_ms is None):
+            kernel.begin_epoch()
+        held.keeps_names.put_now({0: kernel.keeps_names})
+    if not kernel.keeps_names:
+        if entry_s:
+            timeout_s = min(entry_s, _EXPIRY_S_MAX, core.session.ttl_ms / 1000 * _EXPIRY_TTLS)
+            expiring.start(timeout_s, root.node, is_inherited=is_inherited)
+        log.info("the kernel caches names for %g ms", expiring.timeout_s * 1000)

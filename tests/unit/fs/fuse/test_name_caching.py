@@ -1,0 +1,46 @@
+"""When a process of a mount begins an epoch, which detaches the mounts inside it."""
+
+import os
+import struct
+from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from shoalfs.fs.fuse import name_caching
+from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.root_inode import Root
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.process.config import MountTable
+from shoalfs.process.system import memory_file
+
+LONG = 300_000
+
+
+@pytest.fixture
+def held():
+    with open(memory_file("records")) as memory, closing(Records(memory.fileno())) as records:
+        yield SimpleNamespace(mounted=None, keeps_names=Table(records, "names", int, bool))
+
+
+def begins_epoch(held, timeout_ms, minor=44):
+    kernel, core = KernelCache(), Mock(**{"session.ttl_ms": 20_000, "metadata.replies.names.timeout_s": 0})
+    with open(memory_file("device")) as device:
+        kernel.attach(device.fileno(), int)
+        init = struct.pack("=II", 7, minor)
+        name_caching.begin(MountTable(entry_timeout_ms=timeout_ms), kernel, core, held, Root(), init)
+        held.mounted = object()
+        assert (kernel.is_recent(), kernel.keeps_names) == (minor >= 44, timeout_ms == LONG)
+        return os.fstat(device.fileno()).st_size > 0
+
+
+def test_successor_invalidates_only_names_with_long_timeouts(held):
+    found = [begins_epoch(held, timeout_ms) for timeout_ms in (None, None, LONG, 250, None)]
+    assert found == [False, False, True, True, False]
+
+
+@pytest.mark.parametrize(("timeout_ms", "minor", "expected"), [(None, 44, True), (250, 44, False), (None, 43, False)])
+def test_successor_of_a_release_without_the_record_goes_by_its_default(held, timeout_ms, minor, expected):
+    held.mounted = object()
+    assert [begins_epoch(held, timeout_ms, minor) for _ in range(2)] == [expected, False]
