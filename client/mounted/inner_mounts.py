@@ -23,5 +23,5 @@ class InnerMounts:
     def check(self) -> None:
         """Raises OSError unless all are still there."""
         if gone := set(self._inner).difference(mountinfo.mounts()):
-            remedy = "mount shoalfs with -o entry-timeout-ms=0, mount this again, and repeat the command"
+            remedy = "mount shoalfs with -o entry-timeout-ms=250, mount this again, and repeat the command"
             raise OSError(errno.ESTALE, f"unmounted during the copy: {remedy}", min(mount.point for mount in gone))

@@ -69,7 +69,7 @@ class Run:
             result.read_tests(self._junit)
         else:
             result.notes = re.findall(r"^.*NOT (?:TESTED|RUN): (.*)", self.log.read_text(errors="replace"), re.M)
-        if code == 0 or (code == _NO_TESTS and step.markers.startswith("not (")):  # all its tests are quick ones
+        if code == 0 or (code == _NO_TESTS and step.markers.startswith(("not (", "release"))):  # other runs have them
             result.outcome = OK
         elif self._is_stopped:
             result.outcome = STOPPED
@@ -102,6 +102,9 @@ def _why_no_mounts() -> str:
 
 
 def _may_start(step: Step, running: list[Run]) -> bool:
+    busy = [one for one in (step, *(run.step for run in running)) if not one.takes_idle_time]
+    if len(busy) > 1 and any(one.is_alone for one in busy):
+        return False
     if step.needs_fuse and step.command is None and any(run.step.is_urgent for run in running):
         return False
     beside = sum(run.step.workers for run in running if run.step.yields == step.yields)

@@ -16,7 +16,8 @@ WITH_MOUNTS = ("mount", "access", "chaos")
 class Step:
     """``command`` None: pytest, on the tier of this name and the tests that ``markers`` choose. ``workers``: processes
     that work at once. ``yields``: it has no real time limits, so it runs at a low priority beside the others.
-    ``is_urgent``: it misses its time limits unless it has a core to itself, and so would tests of mounts beside it."""
+    ``is_urgent``: it misses its time limits unless it has a core to itself, and so would tests of mounts beside it.
+    ``is_alone``: load changes its results, so no step runs beside it, except those that get only idle time."""
 
     name: str
     command: tuple[str, ...] | None = None
@@ -25,7 +26,12 @@ class Step:
     yields: bool = False
     niceness: int = 5  # if it yields: a quarter of a core beside a busy program; at 19 it gets only idle time
     is_urgent: bool = False
+    is_alone: bool = False
     needs_fuse: bool = False
+
+    @property
+    def takes_idle_time(self) -> bool:
+        return self.yields and self.niceness == 19
 
 
 STATIC = (
@@ -38,21 +44,20 @@ STATIC = (
 )
 ONLY_IN_ALL = {
     "c-lint": Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True, niceness=19),
+    "calls": Step("calls", markers="not release", is_alone=True, needs_fuse=True),
     "rdma": Step("rdma", ("tests/rdma/run",), is_urgent=True),
     "package": Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
-    "clients": Step("clients", workers=2, needs_fuse=True),
+    "clients": Step("clients", markers="not release", workers=2, needs_fuse=True),
     "system": Step("system", markers="not release", workers=2, needs_fuse=True),
 }
 RELEASE = Step("release", ("tests/package/release", sys.executable), needs_fuse=True)
 """Not part of `all`. Nor are the tests that are marked `release`."""
-WITH_RELEASE = ("mount", "system", "sim")
-"""The tiers that have such tests."""
 
 
 def tier(name: str, part: str) -> Step:
     """``part``: "quick", "rest" or "all"."""
     quick = "essential" if name in WITH_MOUNTS else "not long"
-    markers = {"quick": quick, "rest": f"not ({quick}) and not release", "all": "not release"}[part]
+    markers = {"quick": f"{quick} and ", "rest": f"not ({quick}) and ", "all": ""}[part] + "not release"
     if name in WITH_MOUNTS:
         # Tests of chaos mostly wait. Those of access fill the place that other steps leave.
         workers = 1 if part == "quick" else {"mount": 3, "chaos": 4, "access": 1}[name]
@@ -68,6 +73,7 @@ def steps_of(part: str) -> list[Step]:
     if part == "quick":
         return [tiers["unit"], *STATIC, *(tiers[name] for name in (*WITH_MOUNTS, "conformance", "property", "sim"))]
     order = [
+        "calls",
         "rdma",
         "unit",
         "package",
@@ -89,6 +95,8 @@ def chosen(words: list[str]) -> list[Step]:
     if not words or words in (["all"], ["rest"]):
         return steps_of(words[0] if words else "quick")
     known = {step.name: replace(step, markers="") for step in (*steps_of("all"), RELEASE)}
+    steps = [known[word] for word in dict.fromkeys(words)]
     if RELEASE.name in words:
-        known |= {name: replace(known[name], markers="release") for name in WITH_RELEASE if name not in words}
-    return [known[word] for word in dict.fromkeys([*words, *WITH_RELEASE * (RELEASE.name in words)])]
+        others = [step for step in known.values() if step.command is None and step.name not in words]
+        steps += [replace(step, markers="release", is_alone=False) for step in others]
+    return steps

@@ -13,6 +13,7 @@ from sim.data import data_moves, data_run
 from sim.data.data_spaces import PARTS, explore_part
 from sim.data.data_world import DataWorld
 from sim.data.planted_data import BUGS
+from sim.hunt import searches_for
 from sim.raft.planted import planted
 
 
@@ -58,8 +59,7 @@ def found(name: str) -> tuple[int, str]:
     raise AssertionError(f"{name} is not found in {count} explorations and histories")
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(*(bug.plant for bug in BUGS.values()))
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
     count, what = found(name)

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from sim.broken import Broken
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.kernel.planted_races import MISTAKES
 from sim.kernel.race_world import RACES, Call, check_register, simulate_race
 from sim.seeds import seeds
@@ -20,8 +20,7 @@ def test_racing_calls_are_linearizable(race: str, seed: int):
     assert race == "new_files" or counts["checked"] > 20, counts
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(*(plant for plant, *_ in MISTAKES.values()))
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_race_is_found(name: str):
     """Their first seeds are those of histories in which each close and change of names waits for the leader."""

@@ -218,7 +218,7 @@ class World:
             async with trio.open_nursery() as work:
                 for _ in range(3):
                     work.start_soon(self._break_things, kinds)
-                work.start_soon(end_after, seconds, work.cancel_scope)
+                work.start_soon(end_after, seconds, work.cancel_scope, kinds, self.counts)
                 for mount in self.mounts:
                     for _ in range(3):
                         work.start_soon(self._use, mount)

@@ -192,7 +192,7 @@ class FileWorld:
             for mount, waiting in zip(self.mounts, self.ready, strict=True):
                 mount.start_programs(waiting)
             async with trio.open_nursery() as trouble:
-                trouble.start_soon(end_after, seconds, trouble.cancel_scope)
+                trouble.start_soon(end_after, seconds, trouble.cancel_scope, kinds, self.counts)
                 if self.forgets_conflicts:
                     trouble.start_soon(self._forget_conflicts)
                 if kinds:

@@ -2,8 +2,8 @@
 on each node the real service with its leases, its batcher, its duties and its state machine. Virtual time."""
 
 import random
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -166,8 +166,12 @@ async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_stat
 
 
 # --- a history ---
-async def end_after(seconds: float, scope: trio.CancelScope) -> None:
+async def end_after(seconds: float, scope: trio.CancelScope, kinds: Sequence[str], counts: Counter[str]) -> None:
+    """A history that is meant to have faults of these kinds goes on until it has met one."""
+    faults = set(kinds) - {"none"}
     await trio.sleep(seconds)
+    while faults and not any(counts[kind] for kind in faults):
+        await trio.sleep(seconds / 2)
     scope.cancel()
 
 

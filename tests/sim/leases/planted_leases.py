@@ -234,11 +234,11 @@ def _remembered(real: Any) -> Any:
     """Answers of the leader are used again for half a second, whatever it said of leases."""
 
     async def getattr_(self: Any, ino: Any) -> Any:
-        known = self.__dict__.setdefault("_remembered", {}).get(ino)
+        known = self.__dict__.setdefault("planted_answers", {}).get(ino)
         if known is not None and trio.current_time() < known[0] + 0.5:
             return known[1]
         inode = await real(self, ino)
-        self._remembered[ino] = (trio.current_time(), inode)
+        self.planted_answers[ino] = (trio.current_time(), inode)
         return inode
 
     return getattr_

@@ -12,7 +12,7 @@ from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.ops import invalidation
 from sim.broken import Broken
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.leases.checkpoint_world import (
     CHECKPOINT_CAUSES,
     CheckpointCall,
@@ -91,8 +91,7 @@ MISTAKES = {
 """The faults among which each is looked for, and which history finds it."""
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(*MISTAKES)
 @pytest.mark.parametrize("plant", MISTAKES)
 def test_a_planted_mistake_is_found(plant: Any, monkeypatch: Patch):
     plant(monkeypatch)

@@ -10,7 +10,7 @@ from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.leases.coherence_world import simulate
 from sim.leases.lease_group import Group
 from sim.seeds import seeds
@@ -119,49 +119,55 @@ def nothing_is_dropped_for_a_new_leader(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MetadataCache, "meet_new_leader", meet)
 
 
-@pytest.mark.long
-@pytest.mark.release
-@pytest.mark.parametrize(
-    "plant",
-    [
-        acknowledged_before_it_is_dropped,
-        leased_while_it_is_being_changed,
-        no_grace_after_a_new_leader,
-        a_late_answer_is_kept,
-        a_silent_session_is_not_waited_for,
-        the_kernel_keeps_for_minutes,
-        names_are_not_recalled,
-        a_lost_answer_is_not_doubted,
-        nothing_is_dropped_for_a_new_leader,
-    ],
-    ids=lambda plant: plant.__name__,
-)
+MISTAKES = [
+    acknowledged_before_it_is_dropped,
+    leased_while_it_is_being_changed,
+    no_grace_after_a_new_leader,
+    a_late_answer_is_kept,
+    a_silent_session_is_not_waited_for,
+    the_kernel_keeps_for_minutes,
+    names_are_not_recalled,
+    a_lost_answer_is_not_doubted,
+    nothing_is_dropped_for_a_new_leader,
+]
+
+
+@searches_for(*MISTAKES)
+@pytest.mark.parametrize("plant", MISTAKES)
 def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)
     name = plant.__name__
     hunt(name, lambda seed: simulate(seed, SECONDS, EVERYTHING), PLANTED_SEEDS, FOUND_BY.get(name, 0))
 
 
-@pytest.mark.long
-@pytest.mark.release
+def missed_recalls_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Recalls, "catch_up", lambda self, session: True)
+
+
+@searches_for(missed_recalls_are_not_repeated)
 def test_missed_recalls_that_are_not_repeated_are_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Recalls, "catch_up", lambda self, session: True)
+    missed_recalls_are_not_repeated(monkeypatch)
     hunt("no catching up", lambda seed: simulate(seed, SECONDS, SILENCES), PLANTED_SEEDS, 2)
 
 
-@pytest.mark.long
-@pytest.mark.release
+def an_admission_outlasts_its_leadership(patch: pytest.MonkeyPatch) -> None:
+    make = Coherence.__init__
+
+    def always_current(self, nursery, sessions, is_current, *rest):
+        make(self, nursery, sessions, lambda: True, *rest)
+
+    patch.setattr(Coherence, "__init__", always_current)
+
+
+@searches_for(an_admission_outlasts_its_leadership)
 def test_an_admission_that_outlasts_its_leadership_is_found(monkeypatch: pytest.MonkeyPatch):
     """Some acknowledgements take a second, and the same node always wins, so mutations wait through elections."""
-    handle, elect, make = MetadataCache.handle_invalidate, Group.elect, Coherence.__init__
+    handle, elect = MetadataCache.handle_invalidate, Group.elect
 
     async def slowly(self, request):
         reply = await handle(self, request)
         await trio.sleep(1.0 if trio.current_time() % 0.2 < 0.1 else 0)
         return reply
-
-    def always_current(self, nursery, sessions, is_current, *rest):
-        make(self, nursery, sessions, lambda: True, *rest)
 
     def history(seed: int) -> None:
         simulate(seed, SECONDS, ("leader",))
@@ -169,5 +175,5 @@ def test_an_admission_that_outlasts_its_leadership_is_found(monkeypatch: pytest.
     monkeypatch.setattr(MetadataCache, "handle_invalidate", slowly)
     monkeypatch.setattr(Group, "elect", lambda self, node: elect(self, 1))
     history(0)
-    monkeypatch.setattr(Coherence, "__init__", always_current)
+    an_admission_outlasts_its_leadership(monkeypatch)
     hunt("an old admission", history, PLANTED_SEEDS, 1)

@@ -14,7 +14,7 @@ from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.service import LeaderLocks
 from shoalfs.mds.query import scans
 from sim.broken import Broken
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.leases.file_mount import LOG, Running
 from sim.leases.file_world import CAUSES, TTL_S, FileWorld, play, simulate_files
 from sim.seeds import seeds
@@ -247,8 +247,7 @@ def a_silent_session_loses_its_locks_and_lives_on(patch):
     patch.setattr(SessionTable, "lapse", lapse)
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(a_silent_session_loses_its_locks_and_lives_on)
 def test_a_lock_that_is_granted_beside_a_silent_holder_is_found(monkeypatch):
     a_silent_session_loses_its_locks_and_lives_on(monkeypatch)
     hunt("silent holder", lock_history, 25)

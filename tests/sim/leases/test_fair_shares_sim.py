@@ -21,7 +21,7 @@ class Saturated(FairShares):
         await trio.sleep(0.004)
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=0))
+@pytest.mark.parametrize("seed", seeds(3, quick=0, in_ci=2))
 @pytest.mark.parametrize("simulate", [simulate_files, simulate_steps])
 def test_promises_hold_at_a_saturated_leader(simulate, seed, monkeypatch):
     services = []
@@ -38,5 +38,5 @@ def test_promises_hold_at_a_saturated_leader(simulate, seed, monkeypatch):
                 await super().run()
 
     monkeypatch.setattr(lease_group, "MdsService", SharingService)
-    simulate(seed, 6.0, CAUSES if seed else ())
+    simulate(seed, 6.0, () if seed == 1 else CAUSES)
     assert sum(service.counters["requests_held"] for service in services) > 50

@@ -4,7 +4,7 @@ docs/internals/leases.md promises; and the checkers that say so find planted mis
 import pytest
 
 from sim.broken import Broken
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
 from sim.leases.file_world import CAUSES, OrderedFileWorld, simulate_files
 from sim.leases.planted_leases import MISTAKES, grants_come_late
@@ -42,8 +42,7 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
     assert counts["closed as a step"], counts
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(ready_entries_pass_waiting_ones, commands_pass_the_queue)
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
     ready_entries_pass_waiting_ones(monkeypatch)
     commands_pass_the_queue(monkeypatch)
@@ -58,8 +57,7 @@ def test_without_faults_nothing_fails_and_nothing_is_excused():
     assert set(world.counts) <= told, world.counts
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(*(plant for plant, *_ in MISTAKES.values()))
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     plant, causes = MISTAKES[name]
@@ -71,8 +69,7 @@ def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     hunt(name, history, 2 * PLANTED_SEEDS, FOUND_BY.get(name, 0))
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(grants_come_late)
 def test_recalls_may_overtake_grants(monkeypatch: pytest.MonkeyPatch):
     grants_come_late(monkeypatch)
     assert simulate_files(0, PLANTED_SECONDS, (), calm_s=1.0).counts["late"]

@@ -11,7 +11,7 @@ from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.directory_leases import DirectoryLeases
 from shoalfs.mds.readers import service
-from sim.hunt import hunt
+from sim.hunt import hunt, replacing, searches_for
 from sim.leases.reader_world import simulate
 from sim.seeds import seeds
 from sim.shared.ranks import DATA, run_job
@@ -78,8 +78,7 @@ def test_a_repeated_create_recalls_what_readers_have_served_meanwhile(monkeypatc
     run_job(3, script)
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(**{name: replacing(*patch) for name, patch in MISTAKES.items()})
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name, monkeypatch):
     monkeypatch.setattr(*MISTAKES[name])

@@ -11,7 +11,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.store import keys, records
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.leases.file_mount import LOG, FileMount
 from sim.leases.file_world import CAUSES, FileWorld
 from sim.leases.lease_group import NODES, run_history
@@ -82,8 +82,7 @@ def an_append_goes_where_its_mount_saw_the_end(patch: pytest.MonkeyPatch) -> Non
     patch.setattr(Committer, "_link", placed)
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(a_merge_joins_the_pieces_backwards, an_append_goes_where_its_mount_saw_the_end)
 @pytest.mark.parametrize("plant", [a_merge_joins_the_pieces_backwards, an_append_goes_where_its_mount_saw_the_end])
 def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)

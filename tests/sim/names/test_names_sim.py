@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from sim.broken import Broken
-from sim.hunt import hunt
+from sim.hunt import hunt, searches_for
 from sim.leases.file_world import CAUSES, play
 from sim.names.directed_names import DIRECTED, WORLDS
 from sim.names.name_histories import NameCall, check_names
@@ -66,8 +66,7 @@ def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, m
         play(world, DIRECTED[name], seed)
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(**MISTAKES)
 @pytest.mark.parametrize("name", [name for name in MISTAKES if name not in DIRECTED])
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     MISTAKES[name](monkeypatch)

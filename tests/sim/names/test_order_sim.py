@@ -7,6 +7,7 @@ from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.queue_sender import QueueSender
 from sim.broken import Broken
+from sim.hunt import searches_for
 from sim.names.order_world import TROUBLES, simulate_order
 from sim.seeds import seeds
 
@@ -54,18 +55,17 @@ def accepted_bytes_are_not_promised(patch):
     patch.setattr(Committer, "is_promised", property(lambda self: False, lambda self, value: None), raising=False)
 
 
-@pytest.mark.long
-@pytest.mark.release
-@pytest.mark.parametrize(
-    "plant",
-    [
-        ready_entries_pass_waiting_ones,
-        a_change_of_a_closed_file_passes_later_closes,
-        commands_pass_the_queue,
-        a_refused_step_is_dropped,
-        accepted_bytes_are_not_promised,
-    ],
-)
+MISTAKES = [
+    ready_entries_pass_waiting_ones,
+    a_change_of_a_closed_file_passes_later_closes,
+    commands_pass_the_queue,
+    a_refused_step_is_dropped,
+    accepted_bytes_are_not_promised,
+]
+
+
+@searches_for(*MISTAKES)
+@pytest.mark.parametrize("plant", MISTAKES)
 def test_a_planted_mistake_is_found(plant, monkeypatch):
     plant(monkeypatch)
     with pytest.raises(Broken):

@@ -8,6 +8,7 @@ import trio
 
 from shoalfs.fs.pending import queue_sender
 from sim.broken import Broken
+from sim.hunt import searches_for
 from sim.leases.file_world import CAUSES, play
 from sim.names.directed_steps import DIRECTED, PAUSE_S
 from sim.names.name_world import LARGE
@@ -58,8 +59,7 @@ def test_a_directed_history_passes(name: str, seed: int, no_timer: None):
     play(StepWorld, DIRECTED[name], seed)
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(**{name: plant for name, (plant, *_) in MISTAKES.items()})
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name: str, no_timer: None, monkeypatch: pytest.MonkeyPatch):
     plant, script = MISTAKES[name]

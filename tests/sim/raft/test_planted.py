@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from sim.broken import Broken
+from sim.hunt import is_of_a_stale_patch, searches_for
 from sim.raft import founding, members_run, raft_run, scenarios, state_world
 from sim.raft.faults import KINDS
 from sim.raft.planted import BUGS, planted
@@ -59,15 +60,16 @@ def seeds_until_found(name: str, directory: Path) -> tuple[int, str]:
                 WORLDS[world](count // len(bug.where), directory / "run")
             except Broken as error:
                 return count + 1, f"{world}: {error}"[:300]
-            except Exception:
+            except Exception as error:
+                if is_of_a_stale_patch(error):
+                    raise
                 crashes += 1
             finally:
                 shutil.rmtree(directory / "run", ignore_errors=True)
     raise AssertionError(f"{name} is not found in {bug.seeds} histories; {crashes} of them ended by themselves")
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(*(bug.plant for bug in BUGS.values()))
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name: str, directory: Path, record_property: Callable[[str, object], None]) -> None:
     count, found = seeds_until_found(name, directory)

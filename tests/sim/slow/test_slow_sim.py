@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from sim.broken import Broken
+from sim.hunt import searches_for
 from sim.seeds import seeds
 from sim.slow.crowds import outgrow_a_contended_inode, wait_in_a_crowd
 from sim.slow.planted_timeouts import MISTAKES
@@ -35,8 +36,7 @@ def test_file_outgrows_its_inode_while_others_overwrite_it():
     play(outgrow_a_contended_inode)
 
 
-@pytest.mark.long
-@pytest.mark.release
+@searches_for(*(plant for plant, *_ in MISTAKES.values()))
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name, monkeypatch):
     plant, history, words = MISTAKES[name]

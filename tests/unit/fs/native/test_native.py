@@ -19,6 +19,7 @@ from harness.native import (
     shim_fuzz,
 )
 from harness.native import shim_driver_makes as kernel
+from harness.native.sanitizers import MEMORY, THREADS, environment_of, flags_of
 from shoalfs.fs.native import loader
 from shoalfs.transport.native.compile import EXTENSIONS, MOUNT, READ_ENGINE
 
@@ -59,15 +60,8 @@ def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str,
     with open(place / "lock", "w") as lock:  # the workers of a run share one build
         fcntl.flock(lock, fcntl.LOCK_EX)
         built = next(place.glob(f"{MOUNT.module}.*.so"), None)
-        library = built or build(place, "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1")
-    runtime = subprocess.run(["gcc", "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
-    preload = runtime.stdout.strip()
-    if not os.path.isabs(preload):
-        pytest.fail("NOT TESTED: no libasan.so beside this gcc")
-    # Leaks are not looked for: the interpreter does not free everything at its end. Its own allocator would hide reads
-    # beyond the end of a small request.
-    options = {"PYTHONMALLOC": "malloc", "ASAN_OPTIONS": "detect_leaks=0:verify_asan_link_order=0"}
-    return library, {"LD_PRELOAD": preload, **options}
+        library = built or build(place, *flags_of(MEMORY))
+    return library, environment_of(MEMORY)
 
 
 @pytest.mark.long
@@ -103,13 +97,10 @@ def test_reads_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[
 
 @pytest.mark.long
 def test_reads_under_the_thread_sanitizer(tmp_path: Path):
-    library = build(tmp_path, "-fsanitize=thread", "-O1")
-    preload = subprocess.check_output(["gcc", "-print-file-name=libtsan.so"], text=True).strip()
-    assert os.path.isabs(preload), "NOT TESTED: no libtsan.so beside this gcc"
-    options = "halt_on_error=1:ignore_noninstrumented_modules=1:die_after_fork=0"
-    assert drive(shim_driver_reads, library, tmp_path, 100, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
-    assert drive(shim_driver_records, library, 60, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
-    assert drive(shim_driver_writes, library, 20, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
+    library, environment = build(tmp_path, *flags_of(THREADS)), environment_of(THREADS)
+    assert drive(shim_driver_reads, library, tmp_path, 100, **environment) == "passed\n"
+    assert drive(shim_driver_records, library, 60, **environment) == "passed\n"
+    assert drive(shim_driver_writes, library, 20, **environment) == "passed\n"
 
 
 @pytest.mark.long

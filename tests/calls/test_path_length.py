@@ -1,12 +1,10 @@
 """Upper bounds on the Python calls and requests of one operation, so that the general path stays short.
 
 They apply to the cheapest operations, which load changes least, and are about half above those of an idle machine.
+`./check` runs this step alone.
 `python -m bench calls --only WORD --functions 200` shows what has grown.
 """
 
-import os
-
-import pytest
 from bench.calls.counts import counted
 from bench.calls.rows import ROWS
 
@@ -33,6 +31,4 @@ def test_calls_and_requests_of_each_operation():
                     above := {name: least[name] for name, bound in BOUNDS[title].items() if least[name] >= bound + 1}
                 ):
                     break
-            if above and os.getloadavg()[0] > 2 * len(os.sched_getaffinity(0)):
-                pytest.skip(f"the machine is too busy to judge {title}: {above}")
             assert not above, title

@@ -1,0 +1,56 @@
+"""The searches for most planted bugs run only before a release. A change that outdates a patch fails here."""
+
+import importlib
+from pathlib import Path
+
+import pytest
+
+from shoalfs.fs.meta.expiring_names import ExpiringNames
+from sim.hunt import PLANTS, hunt
+from sim.patch_check import CheckedPatch
+
+TESTS = sorted(Path(__file__).parent.glob("*/test_*.py"))
+for path in TESTS:
+    if "searches_for" in path.read_text():
+        importlib.import_module(f"sim.{path.parent.name}.{path.stem}")
+
+
+@pytest.mark.parametrize("name", sorted(PLANTS))
+def test_patch_fits_the_code(name):
+    with CheckedPatch() as patch:
+        PLANTS[name](patch)
+    assert patch.count
+
+
+def test_each_search_outside_ci_names_its_patches():
+    assert not [path.name for path in TESTS if "mark.release" in path.read_text()], "use searches_for"
+
+
+async def awaited(self):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("name", "new", "words"),
+    [
+        ("tock", lambda self: None, "is gone"),
+        ("tick", lambda self, more: None, "other parameters"),
+        ("_pause", lambda self: None, "other parameters"),
+        ("_pause", lambda self, real=None: None, "other parameters"),
+        ("tick", awaited, "is not awaited"),
+        ("wait_out", lambda *_: None, "is awaited"),
+        ("tick", lambda self: self._kernel, "self._kernel, which is gone"),
+        ("tick", lambda self: self._native._tocks, "_tocks, which is gone"),
+    ],
+)
+def test_stale_patch_is_refused(name, new, words):
+    with CheckedPatch() as patch, pytest.raises(AssertionError, match=words):
+        patch.setattr(ExpiringNames, name, new)
+
+
+def test_search_ends_at_the_first_crash_of_its_patch():
+    def history(seed):
+        raise ExceptionGroup(f"history {seed}", [TypeError()])
+
+    with pytest.raises(ExceptionGroup, match="history 0"):
+        hunt("stale", history, 5)
