@@ -6,7 +6,8 @@ could deadlock. Waiting needs neither the lock nor the kernel. To keep it rare:
 * only names that exist are cached, and only from lookups and listings. So no create waits;
 * a recall waits only if the kernel has lately got one of its names (`fs/native/cache/expiring.h`);
 * then the directory is *paused*: the kernel gets no cacheable names of it, so that further recalls find none. If many
-  directories are paused, all are.
+  directories are paused, all are;
+* one wait serves for all names that the kernel had got before it, so removing a tree does not wait for each directory.
 
 The kernel counts a timeout from when it installs the reply. So a wait begins when the threads that got names have run.
 """
@@ -65,6 +66,8 @@ class ExpiringNames:
         self._paused: dict[int, _Pause] = {}
         self._inherited: _Pause | None = None  # any recall may concern one of those (`fs/meta/moved_names.py`)
         self._ticks = 0
+        self._expired_tick = -math.inf  # the kernel has no name that it got before this one
+        self._expiring: tuple[int, _Pause] | None = None  # the next such tick, and the wait for it; nothing is paused
         self._moved_tick = -math.inf  # when a cached name last changed its directory
 
     def start(
@@ -91,6 +94,7 @@ class ExpiringNames:
         if self.timeout_s:
             self._ticks += 1
             self._native.age_names()
+            self._note_expiry()
             for pause in self._paused.values():
                 self._left_s(pause, math.inf)
             for node in [node for node, pause in self._paused.items() if pause.resume_tick <= self._ticks]:
@@ -108,13 +112,16 @@ class ExpiringNames:
         if not self.timeout_s:
             return
         asked = [(_ALL, None)] if names is None else [(self._node_of(directory), name) for directory, name in names]
-        pauses = {self._pause(node) for node, name in asked if self._native.name_age(node, name) <= RECENT_TICKS}
+        self._note_expiry()
+        age_max = min(RECENT_TICKS, self._ticks - self._expired_tick)
+        pauses = {self._pause(node) for node, name in asked if self._native.name_age(node, name) <= age_max}
         pauses.update(filter(None, (self._paused.get(_ALL), self._inherited)))
         limit_s = trio.current_time() + within_s
         while pauses:
             if any(pause.left_s is None for pause in pauses):
                 with trio.move_on_at(limit_s):
                     await self._look()
+            self._note_expiry()
             if (left_s := max([self._left_s(pause, limit_s) for pause in pauses])) <= 0:
                 return
             await trio.sleep(max(left_s, _POLL_S))
@@ -137,8 +144,16 @@ class ExpiringNames:
         self._native.pause_names(node, True)
         # A reply about a name's old directory would prolong the name in its new one.
         threads = self._native.threads_with_names(_ALL if self._ticks - self._moved_tick <= RECENT_TICKS else node)
-        pause = self._paused[node] = _Pause(self._ticks + PAUSE_TICKS, [*map(self._follow, threads)])
+        followed = {thread: self._follow(thread) for thread in threads}
+        pause = self._paused[node] = _Pause(self._ticks + PAUSE_TICKS, [*followed.values()])
+        if self._expiring is None:
+            in_flight = [followed.get(one) or self._follow(one) for one in self._native.threads_with_names(_ALL)]
+            self._expiring = self._ticks, _Pause(0, in_flight)
         return pause
+
+    def _note_expiry(self) -> None:
+        if self._expiring is not None and self._left_s(self._expiring[1], math.inf) <= 0:
+            self._expired_tick, self._expiring = self._expiring[0], None
 
     def _left_s(self, pause: _Pause, limit_s: float) -> float:
         if pause.left_s is None:

@@ -138,7 +138,9 @@ def test_frozen_files_come_from_the_nodes_cache_the_second_time(own):
 
 def test_synced_writes_are_the_limit(own):
     with slow_mount(own) as point:
-        assert profiled(point, "dd if=/dev/zero of=log bs=64k count=30 oflag=sync status=none")["cause"] == "writes"
+        (point / "logs").mkdir()  # the other mount has cached names of the root, which a writer there waits out
+        found = profiled(point, "dd if=/dev/zero of=logs/log bs=64k count=30 oflag=sync status=none")
+    assert found["cause"] == "writes"
 
 
 def test_loader_that_reads_ahead_of_its_consumer_is_no_limit(own):

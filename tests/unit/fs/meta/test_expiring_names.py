@@ -90,6 +90,28 @@ async def test_many_directories_cost_a_bounded_wait(autojump_clock):
     assert trio.current_time() - began == pytest.approx((PAUSED_MAX + 1) * TIMEOUT_S, abs=0.05)
 
 
+async def test_one_wait_serves_for_all_earlier_names_but_no_later_one(autojump_clock):
+    mount = Mount()
+    for directory in range(100, 105):
+        mount.grant(directory)
+    mount.tick(1)
+    assert [await mount.waited([(directory, None)]) for directory in range(100, 104)] == [TIMEOUT_S, 0, 0, 0]
+    assert mount.grant(104) == TIMEOUT_S
+    mount.tick(1)
+    assert await mount.waited([(104, None)]) == TIMEOUT_S
+
+
+async def test_wait_does_not_serve_for_a_name_whose_thread_has_not_run(autojump_clock):
+    mount = Mount()
+    mount.grant(HERE)
+    mount.grant(THERE)
+    mount.tick(1)
+    mount.runs_at = trio.current_time() + 60
+    await mount.waited([(HERE, None)])
+    mount.runs_at = 0
+    assert await mount.waited([(THERE, None)]) == TIMEOUT_S
+
+
 async def test_renamed_name_is_recalled_under_its_new_name(autojump_clock):
     mount = Mount()
     mount.grant()
