@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.tls import everybody_reads, read_pem
+from shoalfs.transport.carriers.tls import everybody_reads, read_pem, why_refused
 
 log: Final = logging.getLogger("shoal.s3.tls")
 
@@ -56,7 +56,7 @@ class ServerCertificate:
                 read_pem(path)
             context.load_cert_chain(self._cert, self._key)
         except ssl.SSLError as error:
-            raise UserError(f"wrong TLS files {self._cert}, {self._key}: {error.reason or error}") from error
+            raise UserError(why_refused([self._cert], self._key, error.reason or "their content is damaged")) from error
         except ValueError as error:
             raise UserError(f"wrong TLS file {path}: {error}") from error
         except OSError as error:

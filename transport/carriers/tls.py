@@ -11,10 +11,12 @@ import re
 import ssl
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, Protocol
 
+from shoalfs.base import pem_mistakes
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
@@ -163,6 +165,18 @@ def read_pem(path: str) -> str:
     return data.decode(errors="replace")
 
 
+def why_refused(certificates: list[str], key: str, reason: str) -> str:
+    """The message for files that OpenSSL has refused. Its own ``reason`` names no file, and seldom a cause."""
+    for path, wanted in (*((one, pem_mistakes.CERTIFICATE) for one in certificates), (key, pem_mistakes.KEY)):
+        with suppress(OSError, ValueError):  # it has changed meanwhile
+            if mistake := pem_mistakes.mistake_in(read_pem(path), wanted):
+                return f"wrong TLS files: {path}: {mistake}"
+    if "mismatch" in reason.lower():
+        return f"wrong TLS files: {key} is not the key of the first certificate in {certificates[-1]}: use its own"
+    remedy = "check them with `openssl x509` and `openssl pkey`"
+    return f"wrong TLS files {', '.join(certificates)}, {key}: {reason}: {remedy}"
+
+
 def certificates_end(path: str) -> list[datetime]:
     """When each certificate in a PEM file expires. Raises UserError if it has none that can be read."""
     try:
@@ -200,7 +214,7 @@ def _from_files(paths: TlsPaths, settings: Settings) -> Context:
     try:
         return Context(replace(settings, files=(paths.ca, paths.cert, paths.key)))
     except ValueError as error:
-        raise UserError(f"wrong TLS files {paths.ca}, {paths.cert}, {paths.key}: {error}") from error
+        raise UserError(why_refused([paths.ca, paths.cert], paths.key, str(error))) from error
 
 
 class TlsLink:
