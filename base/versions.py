@@ -44,6 +44,8 @@ CHANGE_TIMES: Final = Feature("change-times", 13)
 LIMITS: Final = Feature("limits", 13)
 CREATE_SIZES: Final = Feature("create-sizes", 13)
 ENTRY_ROWS: Final = Feature("entry-rows", 14)
+NEW_READERS: Final = Feature("new-readers", 14)
+USER_LIMITS: Final = Feature("user-limits", 14)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -65,6 +67,8 @@ FEATURES: Final[tuple[Feature, ...]] = (
     LIMITS,
     CREATE_SIZES,
     ENTRY_ROWS,
+    NEW_READERS,
+    USER_LIMITS,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -1,10 +1,15 @@
-"""The options by which commands are given their cluster."""
+"""The options by which commands are given their cluster, and the reading of values in options."""
 
-from typing import Annotated
+from collections.abc import Callable
+from typing import Annotated, Any, TypeVar
 
 import typer
 
+from shoalfs.base import values
+from shoalfs.base.errors import UserError
 from shoalfs.host.connection import CONFIG_ENV
+
+T = TypeVar("T")
 
 ConfigOption = Annotated[
     str | None, typer.Option("--config", envvar=CONFIG_ENV, metavar="FILE", help="Configuration file (TOML).")
@@ -23,3 +28,33 @@ RegionOption = Annotated[str | None, typer.Option(help="Region of an S3 bucket."
 CredentialsOption = Annotated[
     str | None, typer.Option(metavar="FILE", help="Credentials of the object store, instead of the environment's.")
 ]
+
+
+def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
+    """``parse``: a function of `base/values.py`. Raises UserError."""
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise UserError(f"{option}: {error}") from error
+
+
+def period_s(option: str, text: str) -> int:
+    """A duration that cannot be 0. Raises UserError."""
+    if not 0 < (seconds := parsed(option, text, values.duration_s)) < 10**8 * 86_400:
+        raise UserError(f"{option} {text}: out of range: give a duration such as 15m")
+    return seconds
+
+
+def seconds_option(name: str, least_s: float, most_s: float, text: str) -> Any:
+    """For a float: a duration, or a number of seconds."""
+
+    def parse(value: str | float) -> float:
+        try:
+            seconds = float(value)
+        except ValueError:
+            seconds = parsed(name, str(value), values.duration_ms) / 1_000
+        if not least_s <= seconds <= most_s:
+            raise UserError(f"{name} {value}: expected {least_s:g} to {most_s:g} seconds")
+        return seconds
+
+    return typer.Option(name, parser=parse, metavar="S", help=text)

@@ -1,24 +1,37 @@
-"""Reads the change log, through a mount or a client. Both answer the same extended attribute of a directory."""
+"""Reads the change log, through a mount or a client. Both answer the same extended attributes of a directory."""
 
 import errno
 import os
 import re
 import time
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from shoalfs.client.paths import Path
 from shoalfs.client.sync_client import Client
-from shoalfs.host.mount_attributes import CHANGES
-from shoalfs.mds.messages.change_log import NEWEST, OLDEST, POSITION_MAX, ChangePage, ListedChange, Phase
+from shoalfs.host.mount_attributes import ARRIVALS, CHANGES
+from shoalfs.mds.messages.change_log import (
+    NEWEST,
+    OLDEST,
+    ArrivalPage,
+    ChangePage,
+    Kind,
+    ListedChange,
+    Mark,
+    Phase,
+)
 
-CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})")  # the cluster, and a position
+# The cluster and a position; that of an arrival also has the other fields of its Mark.
+CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})(?:-([0-9]{1,18}-[0-2](?:-[0-9]{1,18}){3}))?")
 _POLL_S: Final = 0.5
-_page: Final = msgspec.msgpack.Decoder(ChangePage).decode
+_CLOCKS_DIFFER_S: Final = 60
+
+_Page = TypeVar("_Page", ChangePage, ArrivalPage)
 
 
 class ChangesLostError(OSError):
@@ -42,7 +55,20 @@ class Change(NamedTuple):
     machine: str
 
 
-class Changes(Iterator[Change]):
+class Arrival(NamedTuple):
+    """A file as it was when it was listed. Its path begins with the directory as it was given."""
+
+    cursor: str
+    path: str
+    ino: int
+    size_bytes: int
+    mtime_ns: int
+
+
+_Item = TypeVar("_Item", Change, Arrival)
+
+
+class _Reader(Iterator[_Item]):
     """``cursor`` is behind all that was returned, and behind the changes in other directories that were passed. After
     the end, or after an error, the iteration may be continued."""
 
@@ -51,15 +77,15 @@ class Changes(Iterator[Change]):
         self._follow = follow
         self._get = os.getxattr if client is None else client.get_xattr
         self._cluster, self._reached = _start(since)
-        self._left: deque[ListedChange] = deque()
+        self._left: deque[tuple[Mark, _Item]] = deque()  # each with the mark before it
         self._is_at_end = False
         self._fetch()
 
     @property
     def cursor(self) -> str:
-        return self._cursor(self._left[0].position - 1 if self._left else self._reached)
+        return self._cursor(self._left[0][0] if self._left else self._reached)
 
-    def __next__(self) -> Change:
+    def __next__(self) -> _Item:
         while not self._left:
             if self._is_at_end:
                 self._is_at_end = False
@@ -67,57 +93,128 @@ class Changes(Iterator[Change]):
                     raise StopIteration
                 time.sleep(_POLL_S)
             self._fetch()
-        one = self._left.popleft()
-        cursor, paths = self._cursor(one.position), (self._path(one.path), self._path(one.new_path))
-        kind = one.kind.name.lower()
-        return Change(cursor, one.position, kind, *paths, one.ino, one.mode, one.size_bytes, one.uid, one.machine)
+        return self._left.popleft()[1]
 
-    def _cursor(self, position: int) -> str:
-        return f"{self._cluster}-{position:016x}"
-
-    def _path(self, below: bytes | None) -> str | None:
-        if below is None:
-            return None
-        return os.path.join(self._directory, os.fsdecode(below)) if below else self._directory
-
+    @abstractmethod
     def _fetch(self) -> None:
+        """Add the next page to what is left."""
+
+    def _cursor(self, mark: Mark) -> str:
+        rest: tuple[int, ...] = msgspec.structs.astuple(mark)[1:] if mark.top else ()
+        return "-".join([self._cluster, f"{mark.after:016x}", *map(str, rest)])
+
+    def _page(self, directory: str, attribute: str, kind: type[_Page], release: str) -> _Page:
         try:
-            page = _page(self._get(self._directory, f"{CHANGES.decode()}.{self._reached}"))
+            page = msgspec.msgpack.decode(self._get(directory, attribute), type=kind)
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
                 raise
-            text = "no change log here: name a directory in shoalfs 0.7.0 or later, outside of snapshots"
+            text = f"no change log here: name a directory in shoalfs {release} or later, outside of snapshots"
             raise OSError(errno.EOPNOTSUPP, text, self._directory) from error
         if page.phase is Phase.OFF:
             text = "the change log is off: ask an operator to run `shoal change-log on`"
             raise OSError(errno.EOPNOTSUPP, text, self._directory)
         if page.phase is Phase.INDEXING:
             raise OSError(errno.EAGAIN, "the change log is still indexing names: try again later", self._directory)
-        cluster = page.cluster_id[:4].hex()
-        if self._cluster not in ("", cluster):
+        if self._cluster not in ("", cluster := page.cluster_id[:4].hex()):
             raise ChangesLostError(errno.ESTALE, "the cursor is of another cluster: check the path", self._directory)
-        if OLDEST < self._reached < page.kept_after:
-            begin = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(page.kept_after // 10**9 + 1))
-            text = f"the change log reaches back only to {begin}: begin there, and walk the tree for what came before"
+        self._cluster = cluster
+        return page
+
+    def _check_kept(self, position: int, kept_after: int, remedy: str) -> None:
+        if OLDEST < position < kept_after:
+            begin = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(kept_after // 10**9 + 1))
+            text = f"the change log reaches back only to {begin}: {remedy}"
             raise ChangesLostError(errno.ESTALE, text, self._directory)
-        self._cluster, self._reached, self._is_at_end = cluster, page.reached, page.eof
-        self._left.extend(page.changes)
 
 
-def _start(since: str | datetime | None) -> tuple[str, int]:
+class Changes(_Reader[Change]):
+    """The changes of a file, or of a path that is gone, are picked from those of the nearest directory above it."""
+
+    def __init__(self, directory: Path, since: str | datetime | None, follow: bool, client: Client | None) -> None:
+        self._is_missing = False
+        super().__init__(directory, since, follow, client)
+        while self._is_missing and not self._left:
+            if self._is_at_end:
+                text = "no such file or directory, and no change of it in that time: check the path"
+                raise OSError(errno.ENOENT, text, self._directory)
+            self._fetch()
+
+    def _fetch(self) -> None:
+        directory, below, page = self._nearest_page()
+        self._check_kept(self._reached.after, page.kept_after, "begin there, and walk the tree for what came before")
+
+        def path(end: bytes | None) -> str | None:
+            return None if end is None else os.path.join(directory, os.fsdecode(end)) if end else directory or "."
+
+        for one in page.changes:
+            if not below or _concerns(one, below):
+                cursor, kind = self._cursor(Mark(one.position)), one.kind.name.lower()
+                rest = path(one.path), path(one.new_path), one.ino, one.mode, one.size_bytes, one.uid, one.machine
+                self._left.append((Mark(one.position - 1), Change(cursor, one.position, kind, *rest)))
+        self._reached, self._is_at_end = Mark(page.reached), page.eof
+
+    def _nearest_page(self) -> tuple[str, bytes, ChangePage]:
+        """With its directory, and the rest of the path, which ends with a slash unless it is empty."""
+        directory, below, attribute = self._directory, b"", f"{CHANGES.decode()}.{self._reached.after}"
+        self._is_missing = False
+        while True:
+            try:
+                return directory, below, self._page(directory or ".", attribute, ChangePage, "0.7.0")
+            except (FileNotFoundError, NotADirectoryError) as error:
+                self._is_missing |= bool(below) or error.errno == errno.ENOENT
+                directory, name = os.path.split(directory.rstrip("/"))
+                if name in ("", ".", ".."):
+                    raise
+                below = os.fsencode(name) + b"/" + below
+
+
+def _concerns(change: ListedChange, below: bytes) -> bool:
+    """Whether it is at or below that path, or moves a directory on the way there."""
+    paths = [path + b"/" for path in (change.path, change.new_path) if path]
+    moves = change.kind in (Kind.RENAME, Kind.EXCHANGE)
+    return any(path.startswith(below) or (moves and below.startswith(path)) for path in paths)
+
+
+class Arrivals(_Reader[Arrival]):
+    def _fetch(self) -> None:
+        attribute = ".".join([ARRIVALS.decode(), *map(str, msgspec.structs.astuple(self._reached))])
+        page = self._page(self._directory, attribute, ArrivalPage, "0.8.0")
+        self._check_kept(page.began.after, page.kept_after, "begin without a cursor or a time, which lists all files")
+        before = page.began
+        for one in page.files:
+            path = os.path.join(self._directory, os.fsdecode(one.path))
+            self._left.append((before, Arrival(self._cursor(one.mark), path, one.ino, one.size_bytes, one.mtime_ns)))
+            before = one.mark
+        self._reached, self._is_at_end = page.reached, page.eof
+
+
+def _start(since: str | datetime | None) -> tuple[str, Mark]:
     if since is None or since == "now":
-        return "", OLDEST if since is None else NEWEST
+        return "", Mark(OLDEST if since is None else NEWEST)
     if isinstance(since, datetime):
-        return "", min(max(round(since.timestamp() * 1e6) * 1_000 - 1, 1), POSITION_MAX)
+        if since.timestamp() > time.time() + _CLOCKS_DIFFER_S:
+            raise ValueError(f"since={since.isoformat()}: that is in the future: check the date and the time zone")
+        return "", Mark(max(round(since.timestamp() * 1e6) * 1_000 - 1, 1))
     if (found := CURSOR.fullmatch(since)) is None:
         raise ValueError(f"since={since!r:.80}: expected a cursor, a datetime or 'now'")
-    return found[1], max(int(found[2], 16), 1)
+    rest = map(int, found[3].split("-")) if found[3] else ()
+    return found[1], msgspec.convert([max(int(found[2], 16), 1), *rest], Mark)
 
 
 def changes(
     directory: Path, since: str | datetime | None = None, *, follow: bool = False, client: Client | None = None
 ) -> Changes:
-    """The changes at and below a directory in a mount, or of ``client``, in the order of their commits. ``since``: a
-    cursor, a time or "now"; None: all that are kept. ``follow``: wait for more instead of ending. Raises OSError, also
-    during the iteration: ChangesLostError if some are no longer kept."""
+    """The changes at and below a path in a mount, or of ``client``, in the order of their commits. The path need not
+    exist any more. ``since``: a cursor, a time or "now"; None: all that are kept. ``follow``: wait for more instead of
+    ending. Raises OSError, also during the iteration: ChangesLostError if some are no longer kept."""
     return Changes(directory, since, follow, client)
+
+
+def arrivals(
+    directory: Path, since: str | datetime | None = None, *, follow: bool = False, client: Client | None = None
+) -> Arrivals:
+    """The regular files that were written below a directory, have moved there or have become readable: each at least
+    once, when its writers have closed it. One that changes or moves comes again. ``since`` None: begin with all files
+    that are there. Otherwise as :func:`changes`."""
+    return Arrivals(directory, since, follow, client)

@@ -103,6 +103,19 @@ An error is one line on stderr: what, where, what to do next. Stdout has data on
 since 1970). An unknown value is `null`. If a name is not valid UTF-8, a second key with the suffix `_base64` holds its
 exact bytes.
 
+## Values
+
+Options, mount options and keys of the configuration take the same notations.
+
+| kind | examples | |
+|---|---|---|
+| size | `4096`, `100M`, `1.5GiB`, `100MB` | `K` to `P`, also with `i` or `iB`: powers of 1024. `KB` to `PB`: of 1000 |
+| count of files or changes | `5000`, `10k`, `1.5M` | powers of 1000 |
+| rate | `100MB/s`, `20/s`, `1GiB` | a size or a count; `/s` may be left out |
+| no limit | `none` | for quotas, and for rates that may be 0 |
+| duration | `250ms`, `90s`, `30min` or `30m`, `1.5h`, `7d`, `1w` | an option with `S` also takes plain seconds |
+| time | `today`, `15:00`, `yesterday 8:30`, `2027-01-31T08:00`, an age | local; `15:00` is the last such time |
+
 ## Options of all commands
 
 Before the command:
@@ -126,7 +139,7 @@ values are refused, as are files beyond 1 MiB, keys of more than 16 dotted parts
 `shoal config check FILE` finds mistakes without starting anything; `shoal config show --origin`
 prints every value, and where it comes from.
 
-- A size is a number of bytes, or text: `"64KiB"`, `"4MiB"`, `"1GiB"`.
+- A size, rate or duration is a number in the unit of its key, or [text](commands.md#values): `"4MiB"`, `"30min"`.
 - An address is `"tcp:host:port"` or `"unix:/path"`, with a path of at most {config.UNIX_PATH_BYTES_MAX} bytes.
 
 | a change takes effect | keys |

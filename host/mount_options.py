@@ -90,12 +90,7 @@ def parse_options(text: str) -> dict[str, object]:
             near = difflib.get_close_matches(key, known, n=1, cutoff=0.6)
             remedy = f"did you mean {near[0]}?" if near else f"the options are ro, noexec, nolock, {', '.join(known)}"
             raise UserError(f"mount: -o {option}: unknown option: {remedy}")
-        if not equals:
-            settings[known[key]] = True
-        elif (key.endswith("_ms") or key == "receivers") and value.isdecimal():
-            settings[known[key]] = int(value)
-        else:
-            settings[known[key]] = value
+        settings[known[key]] = value if equals else True
     return settings
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, inspect
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.base.host_names import check_address
 from shoalfs.base.limits import (
@@ -456,7 +457,7 @@ def parse(tables: Mapping[str, Any], origin: str) -> Config:
     for wrong, known in _unknown_keys(tables, inspect.type_info(Config), ""):
         raise UserError(f"configuration: {origin}: {_short(wrong)}: unknown key{_suggestion(_short(wrong), known)}")
     try:
-        chosen = _with_choices(tables, inspect.type_info(Config), "")
+        chosen = _normalized(tables, inspect.type_info(Config), "")
         return msgspec.convert(chosen, Config, dec_hook=_decode_custom, str_keys=True)
     except msgspec.ValidationError as error:
         raise UserError(f"configuration: {origin}: {_explain(_short(str(error)))}") from error
@@ -498,18 +499,33 @@ def _decode_custom(kind: type, value: object) -> object:
     return kind.parse(value)
 
 
-def _with_choices(value: object, kind: inspect.Type, at: str) -> object:
-    """``value`` with the words of a fixed choice in their own spelling: "AUTO" becomes "auto". Raises
-    msgspec.ValidationError for any other word."""
+def _normalized(value: object, kind: inspect.Type, at: str) -> object:
+    """``value`` with the words of a fixed choice in their own spelling: "AUTO" becomes "auto". Durations, rates
+    and counts in text become numbers. Raises msgspec.ValidationError."""
     if isinstance(kind, inspect.StructType) and isinstance(value, Mapping):
         kinds = {field.encode_name: field.type for field in kind.fields}
-        return {key: _with_choices(inner, kinds[key], f"{at}.{key}") for key, inner in value.items()}
+        return {key: _normalized(inner, kinds[key], f"{at}.{key}") for key, inner in value.items()}
     if isinstance(kind, inspect.LiteralType):
         for choice in kind.values:
             if isinstance(value, str) and value.strip().lower() == choice:
                 return choice
         raise msgspec.ValidationError(f"expected one of {', '.join(map(str, kind.values))}, got {value!r} - at `${at}`")
-    return value
+    try:
+        return _number(value, kind, at) if isinstance(value, str) else value
+    except ValueError as error:
+        raise msgspec.ValidationError(f"{error} - at `${at}`") from error
+
+
+def _number(text: str, kind: inspect.Type, key: str) -> int | str:
+    """The name of a key says what it measures. The text of other keys stays as it is."""
+    if key.endswith("_bytes_per_s"):
+        return values.bytes_per_s(text)
+    if key.endswith("_limit_ms") and values.is_none(text):
+        return 0
+    if key.endswith(("_ms", "_ms_max")) and not text.isdecimal():
+        return values.duration_ms(text)
+    kinds = kind.types if isinstance(kind, inspect.UnionType) else (kind,)
+    return values.count(text) if any(isinstance(one, inspect.IntType) for one in kinds) else text
 
 
 def _unknown_keys(value: object, kind: inspect.Type, at: str) -> Iterator[tuple[str, list[str]]]:

@@ -3,16 +3,16 @@
 import re
 from typing import Final
 
+from shoalfs.base import values
+
 UNIX_PATH_BYTES_MAX: Final = 107
 """sockaddr_un holds 108 bytes with the closing NUL; see unix(7)."""
 
-_UNITS: Final = {"": 1, "B": 1, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30, "TIB": 1 << 40}
-_SIZE: Final = re.compile(r"(\d+)\s*([A-Za-z]*)")
 _TCP: Final = re.compile(r"tcp:(\[[0-9A-Fa-f:.%]+\]|[^:\[\]/\s]+):(\d{1,5})")
 
 
 class ByteSize(int):
-    """A number of bytes; in the file an integer or text such as "64KiB", "4 MiB", "1GiB".
+    """A number of bytes; in the file an integer or text such as "64KiB" (`base/values.py`).
 
     This type is only for the configuration. Code that makes options from it converts it to ``int``, and an
     :class:`Address` to ``str``, because messages carry only plain types.
@@ -21,12 +21,7 @@ class ByteSize(int):
     @classmethod
     def parse(cls, value: object) -> "ByteSize":
         """Raises ValueError, which says what is expected, unless ``value`` is a size."""
-        if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
-            return cls(value)
-        match = _SIZE.fullmatch(value.strip()) if isinstance(value, str) else None
-        if match is None or match[2].upper() not in _UNITS:
-            raise ValueError(f'expected a size like "64KiB", "4MiB" or a number of bytes, got {value!r}')
-        return cls(int(match[1]) * _UNITS[match[2].upper()])
+        return cls(values.size_bytes(value if isinstance(value, str) else repr(value)))
 
 
 class Address(str):

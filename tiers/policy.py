@@ -10,7 +10,6 @@ import msgspec
 from shoalfs.base.errors import UserError
 
 POLICY_XATTR: Final = "trusted.tier.policy."  # of the root directory; then the inode of the policy's directory
-_UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 Use = Literal["any", "read", "write"]
 
@@ -48,14 +47,6 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def brings_back(self, reads: int, unused_s: float) -> bool:
         """Whether a cold file is to come back. Its timestamps prove one use, even if no read was counted."""
         return self.promote and max(reads, unused_s < self.after_s) >= self.promote_reads
-
-
-def seconds(text: str) -> int:
-    """The seconds in a text such as "30d". Raises UserError."""
-    found = re.fullmatch(r"([0-9]{1,9})([smhdw])", text)
-    if found is None:
-        raise UserError(f"{text}: expected a number and one of s, m, h, d, w, as in 30d")
-    return int(found[1]) * _UNIT_S[found[2]]
 
 
 def percent(text: str) -> int:

@@ -8,16 +8,17 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import MIB
 from shoalfs.base.machine_processors import processors
 from shoalfs.cli.bench import launchers, report, running
 from shoalfs.cli.bench.meeting import open_meeting
 from shoalfs.cli.bench.plan import PARTS, Settings
+from shoalfs.cli.options import parsed, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json
 from shoalfs.cli.readable import size
 from shoalfs.host import mountinfo
-from shoalfs.process.config_values import ByteSize
 
 _SIZE_BYTES: Final = 32 << 30
 _FILES_MAX: Final = 200_000
@@ -27,9 +28,7 @@ _FREE_PART: Final = 10  # of what is free, for each workload: the space of the o
 def bench(
     directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory that you can write, on any filesystem.")],
     only: Annotated[str, typer.Option("--only", metavar="NAME,...", help="The workloads to run.")] = ",".join(PARTS),
-    seconds: Annotated[
-        float, typer.Option("--seconds", metavar="S", min=0.01, max=3_600, help="Seconds for each workload.")
-    ] = 15.0,
+    seconds: Annotated[float, seconds_option("--seconds", 0.01, 3_600, "Seconds for each workload.")] = 15.0,
     processes: Annotated[
         int | None,
         typer.Option(
@@ -57,9 +56,7 @@ def bench(
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="The same on all machines, if several runs share DIR.")
     ] = None,
-    wait: Annotated[
-        float, typer.Option("--wait", metavar="S", min=0.1, max=86_400, help="Seconds to wait for the other machines.")
-    ] = 300.0,
+    wait: Annotated[float, seconds_option("--wait", 0.1, 86_400, "Seconds to wait for the other machines.")] = 300.0,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Measure an epoch, a checkpoint, a model load, a shared directory and a shared file, in a few minutes. It checks
@@ -111,10 +108,7 @@ def _room(directory: str, size_text: str | None, machines: int, processes: int) 
     free_bytes = found.f_bavail * found.f_frsize // machines if found.f_blocks else None
     size_bytes = _SIZE_BYTES if free_bytes is None else min(_SIZE_BYTES, free_bytes // _FREE_PART)
     if size_text is not None:
-        try:
-            size_bytes = int(ByteSize.parse(size_text))
-        except ValueError as error:
-            raise typer.BadParameter(str(error), param_hint="--size") from error
+        size_bytes = parsed("--size", size_text, values.size_bytes)
     if free_bytes is not None and size_bytes > free_bytes:
         raise UserError(f"bench: {directory}: only {size(free_bytes)} are free for each machine: lower --size")
     if size_bytes < processes * MIB:

@@ -2,18 +2,17 @@
 
 import stat
 from contextlib import nullcontext
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Final
 
 import trio
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.cli import readable
-from shoalfs.cli.commands.snapshots.schedule import seconds
-from shoalfs.cli.commands.tiers.shared import size_of
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, period_s
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_line, print_line
 from shoalfs.client import change_log
 from shoalfs.client.mount_paths import client_path
@@ -34,15 +33,23 @@ app = typer.Typer(rich_markup_mode=None)
 
 def changes(
     directory: Annotated[
-        str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH; default: the whole cluster.")
+        str,
+        typer.Argument(metavar="PATH", help="In a mount, or shoal://PATH; it may be gone. Default: the whole cluster."),
     ] = "shoal://",
     since: Annotated[
         str | None,
         typer.Option(
             metavar="CURSOR|TIME",
-            help="A cursor, a time such as 2027-01-31T08:00, an age such as 2h, or now; default: all that is kept.",
+            help="A cursor, a time such as today or 15:00, an age such as 2h, or now; default: all that is kept.",
         ),
     ] = None,
+    arrived: Annotated[
+        bool,
+        typer.Option(
+            "--arrived",
+            help="List the finished files that were written, moved in or made readable; without --since, all at first.",
+        ),
+    ] = False,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more changes until Ctrl-C.")] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
@@ -54,33 +61,54 @@ def changes(
     start, is_url = _start(since), directory.startswith("shoal://")
     with connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
         path = "/" + client_path(directory).lstrip("/") if is_url else directory
-        found = change_log.changes(path, start, follow=follow, client=client)
-        for change in found:
-            if output is Format.JSON:
-                print_json_line(as_json(change))
-            else:
-                print_line(_line(change))
-    if output is Format.JSON:
-        print_json_line({"cursor": found.cursor, "kind": "end"})
-    else:
-        say(f"continue with --since {found.cursor}")
+        if arrived:
+            _print(change_log.arrivals(path, start, follow=follow, client=client), output)
+            return
+        try:
+            found = change_log.changes(path, start, follow=follow, client=client)
+        except change_log.ChangesLostError as error:
+            if output is Format.JSON or not isinstance(start, datetime):  # a program would overlook the gap
+                raise
+            say(f"{str(error.strerror).partition(': ')[0]}: earlier changes are missing here")
+            found = change_log.changes(path, follow=follow, client=client)
+        _print(found, output)
 
 
 def _start(since: str | None) -> str | datetime | None:
     if since is None or since == "now" or change_log.CURSOR.fullmatch(since):
         return since
     try:
-        if since.endswith(tuple("smhd")):
-            return datetime.now(UTC) - timedelta(seconds=seconds("--since", since))
-        return datetime.fromisoformat(since).astimezone()
-    except (UserError, ValueError, OverflowError):
-        expected = "a cursor, a time such as 2027-01-31T08:00, an age such as 2h, or now"
-        raise UserError(f"--since {since}: expected {expected}") from None
+        return values.past_time(since, datetime.now(UTC))
+    except ValueError as error:
+        raise UserError(f"--since: expected a cursor, now, or {str(error).removeprefix('expected ')}") from None
 
 
-def as_json(change: change_log.Change) -> dict[str, object]:
+def _print(found: change_log.Changes | change_log.Arrivals, output: Format) -> None:
+    printed = found.cursor
+    try:
+        for one in found:
+            if output is Format.JSON:
+                print_json_line(as_json(one))
+            else:
+                print_line(_line(one) if isinstance(one, change_log.Change) else one.path)
+            printed = one.cursor
+    except KeyboardInterrupt:
+        _print_end(printed, output)
+        raise
+    _print_end(found.cursor, output)
+
+
+def _print_end(cursor: str, output: Format) -> None:
+    if output is Format.JSON:
+        print_json_line({"cursor": cursor, "kind": "end"})
+    else:
+        say(f"continue with --since {cursor}")
+
+
+def as_json(one: change_log.Change | change_log.Arrival) -> dict[str, object]:
     """Keys are only ever added."""
-    return change._asdict() | {"user": readable.user(change.uid)}
+    more = {"user": readable.user(one.uid)} if isinstance(one, change_log.Change) else {"kind": "arrived"}
+    return one._asdict() | more
 
 
 def _line(change: change_log.Change) -> str:
@@ -109,7 +137,8 @@ def on(
     state: StateOption = None,
 ) -> None:
     """Turn the change log on, or set its retention. Returns when the names that exist are indexed."""
-    keep_s, keep_bytes = 0 if keep is None else seconds("--keep", keep), 0 if size is None else size_of(size)
+    keep_s = 0 if keep is None else period_s("--keep", keep)
+    keep_bytes = 0 if size is None else parsed("--size", size, values.size_bytes)
     if size is not None and not KEEP_BYTES_MIN <= keep_bytes <= _KEEP_BYTES_MAX:
         raise UserError(f"--size {size}: expected 1MiB to 1TiB")
 

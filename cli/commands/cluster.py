@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import trio
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.cli.cluster import (
     addresses,
@@ -25,7 +26,7 @@ from shoalfs.cli.cluster import (
 )
 from shoalfs.cli.cluster.installation import Installation, MachineOptions
 from shoalfs.cli.cluster.joining import check_cluster_name
-from shoalfs.cli.options import ConfigOption, MdsOption
+from shoalfs.cli.options import ConfigOption, MdsOption, parsed
 from shoalfs.cli.options import StateOption as UpStateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import date
@@ -35,7 +36,6 @@ from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client import renewal
 from shoalfs.mds.messages.roster import check_name
 from shoalfs.process.progress import metered, say
-from shoalfs.tiers.policy import seconds
 
 app = typer.Typer(rich_markup_mode=None)
 token_app = typer.Typer(help="Manage join tokens. Each lets one machine join.", rich_markup_mode=None)
@@ -427,10 +427,7 @@ def _machine_options(
 
 
 def _seconds(option: str, text: str, least_s: int) -> int:
-    try:
-        found_s = seconds(text)
-    except UserError as error:
-        raise UserError(f"{option} {error}") from error
+    found_s = parsed(option, text, values.duration_s)
     if not least_s <= found_s <= _LIFE_S_MAX:
         raise UserError(f"{option} {text}: expected {least_s}s to {_LIFE_S_MAX // 86_400}d")
     return found_s

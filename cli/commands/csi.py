@@ -14,7 +14,7 @@ from typing import Annotated, Final
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, seconds_option
 from shoalfs.csi import volume_ids
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
@@ -145,9 +145,7 @@ def manifest(
 
 @app.command("add-nodes")
 def add_nodes(
-    wait_s: Annotated[
-        float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the mounters' pods.")
-    ] = 300.0,
+    wait_s: Annotated[float, seconds_option("--wait", 0, 86_400, "Seconds to wait for the mounters' pods.")] = 300.0,
     name: NameOption = NAME,
     config: ConfigOption = None,
     state: StateOption = None,

@@ -16,9 +16,17 @@ from typing import Annotated, Any, Final, TypeVar
 import trio
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands import mount as mount_command
-from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, RegionOption, StateOption
+from shoalfs.cli.options import (
+    ConfigOption,
+    CredentialsOption,
+    EndpointOption,
+    RegionOption,
+    StateOption,
+    parsed,
+)
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
@@ -451,9 +459,11 @@ def mirror_versions(
     """Copy versions from another cluster to this one. Only files that differ are sent, an interrupted copy goes on, and
     a tag moves when its version is complete. Nothing is removed."""
     from shoalfs.client.datasets.mirror import mirror
-    from shoalfs.tiers.policy import seconds
 
-    references, pause_s = list(map(_parse, names)), None if every is None else max(1, seconds(every))
+    references, pause_s = (
+        list(map(_parse, names)),
+        None if every is None else max(1, parsed("--every", every, values.duration_s)),
+    )
     home = {"config": source} if os.path.isfile(source) else {"target": source.removesuffix(":")}
 
     async def work(reference: Reference, target: AsyncClient) -> None:

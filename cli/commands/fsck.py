@@ -31,7 +31,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Method
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.messages import LIST, VERIFY, ListChunks, VerifiedChunk, VerifyChunks
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports import fsck_findings as judging
@@ -125,8 +125,8 @@ def fsck(
     context: typer.Context,
     deep: Annotated[bool, typer.Option("--deep", help="Also read all data and verify its checksums.")] = False,
     grace_s: Annotated[
-        int,
-        typer.Option("--grace", min=0, metavar="S", help="Seconds before an unreferenced chunk is reported."),
+        float,
+        seconds_option("--grace", 0, 1e12, "Seconds before an unreferenced chunk is reported."),
     ] = GARBAGE_GRACE_MS_DEFAULT // 1000,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
@@ -136,7 +136,7 @@ def fsck(
     """Check the filesystem while it is in use. Exit code 0 if it is clean, 1 if anything was found."""
     if context.invoked_subcommand is not None:
         return
-    report = call(locate(mds, config, state), partial(check, deep=deep, grace_ms=grace_s * 1000))
+    report = call(locate(mds, config, state), partial(check, deep=deep, grace_ms=round(grace_s * 1000)))
     if output is Format.JSON:
         print_json(report.as_json())
     else:

@@ -6,10 +6,10 @@ from typing import Annotated, Final
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.base.job_names import NAME, client_of
-from shoalfs.cli.commands.tiers.shared import size_of
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.host.connection import Operator, call, locate
@@ -19,6 +19,7 @@ from shoalfs.mds.messages.jobs import BYTES_PER_S_MIN, LIST_JOBS, RATE_MAX, JobL
 from shoalfs.process.progress import say
 
 _KINDS: Final = "slurm:JOB, pod:UID, user:USER, s3:KEY or client:HOST"
+_CHANGES_PER_S_MAX: Final = 10**9
 _TITLES: Final = {"name": "name", "bytes_per_s": "bytes", "changes_per_s": "changes/s", "held_back": "held back"}
 
 app = typer.Typer(rich_markup_mode=None)
@@ -30,11 +31,11 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help=f"{_KINDS}.")]
 def set_(
     name: NameArgument,
     rate: Annotated[
-        str | None, typer.Option("--bytes", metavar="SIZE", help="Bytes read and written a second; 0: any.")
+        str | None, typer.Option("--bytes", metavar="SIZE", help="Bytes read and written a second; none: any.")
     ] = None,
     changes: Annotated[
-        int | None,
-        typer.Option(min=0, max=10**9, metavar="N", help="Changes of names and attributes a second; 0: any."),
+        str | None,
+        typer.Option(metavar="N", help="Changes of names and attributes a second; none: any."),
     ] = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -42,11 +43,17 @@ def set_(
 ) -> None:
     """Cap a job over all its machines, or all programs of one client machine. They wait, and get no error. A rate that
     is not given stays as it is."""
-    request = Limit(_checked(name), None if rate is None else size_of(rate.removesuffix("/s")), changes)
+    request = Limit(
+        _checked(name),
+        None if rate is None else parsed("--bytes", rate, values.bytes_per_s),
+        None if changes is None else parsed("--changes", changes, values.count_per_s),
+    )
+    if (request.changes_per_s or 0) > _CHANGES_PER_S_MAX:
+        raise UserError(f"--changes {changes}: expected at most 1G, or none")
     if rate is None and changes is None:
         raise UserError(f"limit set {name}: no rate is given: add --bytes or --changes")
     if request.bytes_per_s and not BYTES_PER_S_MIN <= request.bytes_per_s <= RATE_MAX:
-        raise UserError(f"--bytes {rate}: expected 1MiB to 1PiB, or 0")
+        raise UserError(f"--bytes {rate}: expected 1MiB to 1PiB, or none")
 
     async def work(operator: Operator) -> None:
         known = {job.name for job in (await ask_new(LIST_JOBS, operator)).jobs}

@@ -10,7 +10,7 @@ import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.snapshot_numbers import path_of
-from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.options import ConfigOption, StateOption, seconds_option
 from shoalfs.fs.holder.status import is_upgrade
 from shoalfs.host import (
     commit_check,
@@ -37,9 +37,7 @@ if TYPE_CHECKING:
 _EXIT_S: Final = 10.0
 _MARGIN_S: Final = 15.0  # extra time, so that a mount which finds no cluster can report the cause itself
 
-WaitOption = Annotated[
-    float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the cluster.")
-]
+WaitOption = Annotated[float, seconds_option("--wait", 0, 86_400, "Seconds to wait for the cluster.")]
 
 
 def mount(

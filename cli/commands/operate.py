@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from shoalfs.cli.cluster import shipped
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports import bundle as bundling
@@ -73,9 +73,7 @@ def template(
 
 def top(
     jobs: Annotated[bool, typer.Option("--jobs", help="Show Slurm jobs, pods, users and S3 keys instead.")] = False,
-    interval_s: Annotated[
-        float, typer.Option("--interval", metavar="S", min=0.1, max=3_600, help="Seconds between updates.")
-    ] = 2.0,
+    interval_s: Annotated[float, seconds_option("--interval", 0.1, 3_600, "Seconds between updates.")] = 2.0,
     count: Annotated[
         int | None,
         typer.Option(

@@ -12,7 +12,7 @@ import typer
 
 from shoalfs.cli.commands.info import locate_path
 from shoalfs.cli.help import Command
-from shoalfs.cli.options import ConfigOption
+from shoalfs.cli.options import ConfigOption, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.profile import job
 from shoalfs.cli.profile import mount as profiling
@@ -46,9 +46,7 @@ def profile(
     ] = None,
     seconds: Annotated[
         float,
-        typer.Option(
-            "--seconds", metavar="S", min=0.1, max=86_400, help="Seconds to record without a COMMAND, or until Ctrl-C."
-        ),
+        seconds_option("--seconds", 0.1, 86_400, "Seconds to record without a COMMAND, or until Ctrl-C."),
     ] = 10.0,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,

@@ -5,9 +5,10 @@ from typing import Annotated
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.cli import readable
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json
 from shoalfs.client import publishing
 from shoalfs.client.checkpoints import WAIT_S
@@ -27,11 +28,11 @@ def publish(
         typer.Option(min=1, metavar="COUNT", help="Remove all but the last COUNT that were published beside FINAL."),
     ] = None,
     expect_files: Annotated[
-        int | None, typer.Option(min=1, metavar="COUNT", help="Refuse a directory with another number of files.")
+        str | None, typer.Option(metavar="COUNT", help="Refuse a directory with another number of files.")
     ] = None,
     wait: Annotated[
-        int, typer.Option(min=0, max=86_400, metavar="SECONDS", help="Timeout for files that are open for writing.")
-    ] = int(WAIT_S),
+        float, seconds_option("--wait", 0, 86_400, "Seconds to wait for files that are open for writing.")
+    ] = WAIT_S,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -39,13 +40,16 @@ def publish(
 ) -> None:
     """Make a directory durable, whichever machines wrote it, rename it, and point the symlink `latest` at it. Readers
     see all of it or nothing. After a failure the command may be repeated."""
+    count = None if expect_files is None else parsed("publish: --expect-files", expect_files, values.count)
+    if count == 0:
+        raise UserError("publish: --expect-files 0: expected 1 or more")
     is_url = staged.startswith("shoal://")
     if is_url != final.startswith("shoal://"):
         raise UserError(f"publish: {staged}, {final}: name both in a mount, or both as shoal://PATH")
     with umask.for_others(), connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
         paths = client_path(staged), client_path(final)
         try:
-            done = publishing.publish(*paths, keep=keep, expect_files=expect_files, wait_s=wait, client=client)
+            done = publishing.publish(*paths, keep=keep, expect_files=count, wait_s=wait, client=client)
         except ValueError as error:
             raise UserError(f"publish: {error}") from error
     if output is Format.JSON:

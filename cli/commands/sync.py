@@ -8,9 +8,18 @@ from typing import Annotated, Any, Final
 import trio
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.base.units import duration, size
-from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, MdsOption, RegionOption, StateOption
+from shoalfs.cli.options import (
+    ConfigOption,
+    CredentialsOption,
+    EndpointOption,
+    MdsOption,
+    RegionOption,
+    StateOption,
+    parsed,
+)
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.client.connect import connect_async
 from shoalfs.client.mount_paths import client_path
@@ -23,7 +32,6 @@ from shoalfs.client.transfer.selection import Selection
 from shoalfs.client.transfer.sync import sync as sync_trees
 from shoalfs.host import mountinfo
 from shoalfs.process import umask
-from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import BYTES, Meter, say
 
 _VERBS: Final = {"copied": "copy", "updated": "update", "deleted": "delete"}
@@ -62,10 +70,7 @@ def sync(
 ) -> None:
     """Copy the files of SOURCE that TARGET lacks, or has in another version. Each file appears whole. After an
     interruption, run it again. Exit code 1 if any file has failed."""
-    try:
-        bytes_per_s = int(ByteSize.parse(rate))
-    except ValueError as error:
-        raise UserError(f"sync: --rate: {error}") from error
+    bytes_per_s = parsed("sync: --rate", rate, values.bytes_per_s)
     to = from_ = places.Access(mds or None, config, state, endpoint or "", region or "", credentials_file or "")
     if from_cluster is not None:
         if not sources[0].startswith("shoal://"):

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import PeerUnreachable, UserError
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, TARGET_ID_MAX
@@ -20,7 +21,7 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import AddTarget
 from shoalfs.cli.cluster.draining import wait_drained
 from shoalfs.cli.cluster.new_targets import add, address_of, replace
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports.diagnosis import stuck_groups
@@ -28,7 +29,6 @@ from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages import MdsStatus, Op, RemoveTarget, SetTarget, SetTargetState, Target, TargetState, Upkeep
-from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
 
 TARGET_SIZE_BYTES_MAX: Final = 1 << 60  # the largest size that an operator may set: 1 EiB; the wire has 64 bits for it
@@ -136,10 +136,7 @@ def add_target(
 
 
 def _bytes(text: str) -> int:
-    try:
-        size_bytes = int(ByteSize.parse(text))
-    except ValueError as error:
-        raise UserError(f"--size: {error}") from error
+    size_bytes = parsed("--size", text, values.size_bytes)
     if not CHUNK_BYTES_MAX <= size_bytes <= TARGET_SIZE_BYTES_MAX:
         raise UserError(f"--size: {text}: expected {size(CHUNK_BYTES_MAX)} (one of the largest chunks) or more")
     return size_bytes

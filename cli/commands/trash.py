@@ -7,11 +7,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.cli import readable
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
 from shoalfs.host import mountinfo, mountpoint
 from shoalfs.host.connection import Operator, Reach, call, locate
@@ -28,7 +29,6 @@ from shoalfs.mds.messages import (
     Upkeep,
 )
 from shoalfs.process.progress import Meter, say
-from shoalfs.tiers.policy import seconds
 
 app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
@@ -106,7 +106,7 @@ def retention(
     there."""
     reach = locate(mds, config, state)
     if duration is not None:
-        request = Upkeep(trash_retention_ms=duration_ms(duration))
+        request = Upkeep(trash_retention_ms=parsed("trash retention", duration, values.duration_ms))
         call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     kept_ms = call(reach, ask_status).upkeep.trash_retention_ms or 0
     if output is Format.JSON:
@@ -142,14 +142,6 @@ def _from_root(path: bytes, nodes: Sequence[str]) -> bytes:
 
 def retention_as_json(kept_ms: int) -> dict[str, int]:
     return {"retention_ms": kept_ms}
-
-
-def duration_ms(text: str) -> int:
-    """The milliseconds in a text such as "7d". Raises UserError."""
-    try:
-        return 0 if text == "0" else 1_000 * seconds(text)
-    except UserError as error:
-        raise UserError(f"trash retention: {error}; or 0") from error
 
 
 async def fetch(operator: Operator) -> list[Trashed]:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, UnknownMethod
 from shoalfs.base.ids import InodeId, PgId, chunk_pg
+from shoalfs.base.method import AnyMethod
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
@@ -18,6 +19,7 @@ from shoalfs.fs.vfs import uncommitted
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import (
+    ARRIVALS,
     CHANGES,
     COMMIT,
     CONTENT,
@@ -38,11 +40,25 @@ from shoalfs.host.mount_attributes import (
 )
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
-from shoalfs.mds.messages.change_log import READ_CHANGE_LOG, ChangePage, ReadChangeLog
+from shoalfs.mds.messages.change_log import (
+    READ_ARRIVALS,
+    READ_CHANGE_LOG,
+    Mark,
+    ReadArrivals,
+    ReadChangeLog,
+)
 
 _WARM_FROM: Final = re.compile(re.escape(WARM) + rb"\.([0-9]{1,18})")
 _CHANGES_AFTER: Final = re.compile(re.escape(CHANGES) + rb"\.(-1|[0-9]{1,19})")
+_ARRIVALS_AFTER: Final = re.compile(re.escape(ARRIVALS) + rb"\.((?:-1|[0-9]{1,19})(?:\.[0-9]{1,19}){5})")
 _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
+
+
+def _mark(fields: bytes) -> Mark:
+    try:
+        return msgspec.convert([int(one) for one in fields.split(b".")], Mark)
+    except msgspec.ValidationError as error:
+        raise PosixError(errno.EINVAL) from error
 
 
 class DerivedAttributes:
@@ -88,15 +104,17 @@ class DerivedAttributes:
         if found := _WARM_FROM.fullmatch(name):
             return msgspec.json.encode(await self._warm(who, ino, int(found[1])))
         if (found := _CHANGES_AFTER.fullmatch(name)) and not is_shown(ino):
-            return msgspec.msgpack.encode(await self._changes(ReadChangeLog(who, ino, int(found[1]))))
+            return await self._log_page(READ_CHANGE_LOG, ReadChangeLog(who, ino, int(found[1])))
+        if (found := _ARRIVALS_AFTER.fullmatch(name)) and not is_shown(ino):
+            return await self._log_page(READ_ARRIVALS, ReadArrivals(who, ino, _mark(found[1])))
         return None
 
-    async def _changes(self, request: ReadChangeLog) -> ChangePage:
+    async def _log_page(self, method: AnyMethod, request: ReadChangeLog | ReadArrivals) -> bytes:
         await self._pending.commit_closed()
         try:
-            return (await self._metadata.read(READ_CHANGE_LOG, request)).body
+            return msgspec.msgpack.encode((await self._metadata.read(method, request)).body)
         except UnknownMethod as error:
-            raise PosixError(errno.EOPNOTSUPP, "the leader has no change log: upgrade the cluster") from error
+            raise PosixError(errno.EOPNOTSUPP, f"the leader lacks {method.name}: upgrade the cluster") from error
 
     async def _warm(self, who: m.Credentials, ino: InodeId, start: int) -> Warmed:
         reader, inode = self._file_table.reader, await self._committed(ino)

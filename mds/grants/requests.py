@@ -20,7 +20,7 @@ from shoalfs.base.snapshot_numbers import original
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import above
 from shoalfs.mds.grants.reach import Reach
-from shoalfs.mds.messages.change_log import READ_CHANGE_LOG, ReadChangeLog
+from shoalfs.mds.messages.change_log import READ_ARRIVALS, READ_CHANGE_LOG, ReadArrivals, ReadChangeLog
 from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.messages.jobs import REPORT_LOAD
@@ -231,11 +231,13 @@ def _get_usage(reach: Reach, request: m.GetUsage) -> Any:
     return _as_caller(reach, InodeId(request.account.id), request)
 
 
-def _read_change_log(reach: Reach, request: ReadChangeLog) -> Any:
+def _read_change_log(reach: Reach, request: ReadChangeLog | ReadArrivals) -> Any:
     """Where ids are mapped, the credentials are right for one grant only."""
     root = reach.require(request.ino).root
     others = tuple(reach.restricted.by_root.keys() - {root}) if reach.restricted.maps_ids else ()
-    return _as_caller(reach, request.ino, replace(request, within=root, outside=others))
+    if isinstance(request, ReadChangeLog):
+        request = replace(request, within=root)
+    return _as_caller(reach, request.ino, replace(request, outside=others))
 
 
 def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList | GetContention) -> Any:
@@ -266,6 +268,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.COUNT_READS: _covered_ones,
     m.FIND_WRITTEN: _covered_ones,
     GET_CONTENTION: _covered_ones,
+    READ_ARRIVALS: _read_change_log,
     READ_CHANGE_LOG: _read_change_log,
 }
 """For MUTATE see :mod:`shoalfs.mds.grants.commands`."""

@@ -19,8 +19,9 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages import change_log as c
 from shoalfs.mds.model.changes.names import load_state
 from shoalfs.mds.model.store_format import load_applied
+from shoalfs.mds.query.arrivals import read_arrivals
 from shoalfs.mds.query.change_log import read_page
-from shoalfs.mds.store import keys
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, readable_rows
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
@@ -80,15 +81,23 @@ class ChangeService:
         self._lead = lead
         self._term = term
         self._asked: set[SessionId] = set()
+        # The last answer of each session: files that it had open after all its commits up to a time.
+        self._open: dict[SessionId, tuple[frozenset[InodeId], int]] = {}
         self._next_key = b"w"  # where the next pass goes on, so that open files hide no others
         self._passed_ns = 0  # the time of the log at the last pass
         service.add(c.READ_CHANGE_LOG, self._read)
+        service.add(c.READ_ARRIVALS, self._read_arrivals)
         service.add(c.GET_CHANGE_LOG, self._get)
 
     async def _read(self, call: Call, request: c.ReadChangeLog, payload: memoryview) -> c.ChangePage:
         await self._lead()
         with self._store.read() as txn:
             return read_page(txn, request)
+
+    async def _read_arrivals(self, call: Call, request: c.ReadArrivals, payload: memoryview) -> c.ArrivalPage:
+        await self._lead()
+        with self._store.read() as txn:
+            return read_arrivals(txn, request)
 
     async def _get(self, call: Call, request: Nothing, payload: memoryview) -> c.LogState:
         await self._lead()
@@ -132,17 +141,21 @@ class ChangeService:
         written = defaultdict[SessionId, list[InodeId]](list)
         for key in found:
             written[SessionId(keys.first_field(key))].append(InodeId(keys.second_field(key)))
+        self._open = {session: one for session, one in self._open.items() if self._state.sessions.knows(session)}
         for session in written.keys() - self._asked:
             self._asked.add(session)
             nursery.start_soon(self._finish, session, written[session], until_ns)
 
     async def _finish(self, session: SessionId, inos: list[InodeId], until_ns: int) -> None:
         try:
-            if self._state.sessions.knows(session):
+            if session in self._state.sessions.silent:
+                inos = self._perhaps_closed(session, inos)
+            elif self._state.sessions.knows(session):
                 assert self._state.coherence is not None
                 if (link := self._state.coherence.recalls.link(session)) is None:
                     return
                 reply = await link.call(c.LIST_UNFINISHED, m.InodeList(tuple(inos)), timeout_ms=_ASK_MS)
+                self._open[session] = frozenset(reply.body.inos), until_ns
                 inos = sorted(set(inos).difference(reply.body.inos))
             for at in range(0, len(inos), c.FINISHED_TOGETHER_MAX):
                 closed = tuple(inos[at : at + c.FINISHED_TOGETHER_MAX])
@@ -152,6 +165,14 @@ class ChangeService:
             await trio.sleep(_AFTER_FAILURE_S)
         finally:
             self._asked.remove(session)
+
+    def _perhaps_closed(self, session: SessionId, inos: list[InodeId]) -> list[InodeId]:
+        """A close sends nothing, so the last commits of a lost machine may have finished their files. Only those that
+        were seen open afterwards wait for its return, or for the end of its session."""
+        opened, until_ns = self._open.get(session, (frozenset(), 0))
+        with self._store.read() as txn:
+            writes = {ino: records.UNFINISHED.load(txn, keys.unfinished(session, ino)) for ino in inos}
+        return [ino for ino, write in writes.items() if write and (ino not in opened or write.at_ns > until_ns)]
 
     async def _propose(self, op: m.Op, request: Message) -> None:
         _, (outcome,) = await self._batcher.submit(NO_SESSION, [m.command_of(op, request)])

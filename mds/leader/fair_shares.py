@@ -25,7 +25,7 @@ from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.messages.change_log import READ_CHANGE_LOG
+from shoalfs.mds.messages.change_log import READ_ARRIVALS, READ_CHANGE_LOG
 from shoalfs.mds.messages.readers import LEASE_DIRECTORIES
 from shoalfs.mds.query.stored_replies import StoredListings, StoredMutated
 from shoalfs.transport.rpc import reactor
@@ -56,6 +56,7 @@ _SMALL_READS: Final[tuple[AnyMethod, ...]] = (
 )  # fmt: skip
 _BULK_READS: Final[tuple[AnyMethod, ...]] = (
     m.READDIR, m.READDIR_MANY, m.LOOKUP_MANY, m.GETXATTR_MANY, m.FETCH_FILES, LEASE_DIRECTORIES, READ_CHANGE_LOG,
+    READ_ARRIVALS,
 )  # fmt: skip
 _MUTATED: Final = (m.Mutated, StoredMutated)
 _STEPS: Final = m.Op.STEPS

@@ -5,7 +5,9 @@ number serves as a cursor and as a time, and it is the same on all metadata node
 """
 
 import enum
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta
 
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.method import Message, Method, Nothing
@@ -18,6 +20,8 @@ KEEP_BYTES_MIN: Final = 1 << 20
 ROWS_TOGETHER_MAX: Final = 500  # that one command indexes or drops
 FINISHED_TOGETHER_MAX: Final = 100
 
+_Number = Annotated[int, Meta(ge=0, le=POSITION_MAX)]
+
 
 class Kind(enum.IntEnum):
     CREATE = 1
@@ -27,6 +31,7 @@ class Kind(enum.IntEnum):
     REMOVE = 5
     PERMISSIONS = 6
     WHOLE_FILE = 7  # only in rows: a CREATE, and at the next position a WRITE
+    NO_NEW_READER = 8  # only in rows: a PERMISSIONS that lets no user read who could not before
 
 
 class Phase(enum.IntEnum):
@@ -112,7 +117,7 @@ class FinishWrites(Message, frozen=True):
 
 
 class ReadChangeLog(Message, frozen=True):
-    """The changes after a position, at and below the path that the directory ``ino`` has now. For a restricted client
+    """The changes after a position, at and below the directory ``ino`` or its present path. For a restricted client
     the leader limits them to those that were made ``within`` one directory, and ``outside`` of others."""
 
     who: Credentials
@@ -148,6 +153,57 @@ class ChangePage(Message, frozen=True):
     changes: tuple[ListedChange, ...] = ()
 
 
+class Part(enum.IntEnum):
+    """What there is to list between two positions, in this order."""
+
+    WHOLE_TREE = 0  # only for a reader that begins
+    OLD_NAME = 1  # of an exchange
+    NAME = 2
+
+
+class Mark(Message, frozen=True, gc=False):
+    """How far the arrivals in the directory ``top`` are listed: up to the position ``after``, and the parts before
+    ``part``. If that part is a tree, its walk has passed ``cookie`` in ``directory``, and ``check`` is a checksum of
+    the way there. With OLDEST, or with another directory as ``top``, the list begins with the whole tree."""
+
+    after: int
+    top: _Number = 0
+    part: Part = Part.OLD_NAME
+    directory: Annotated[InodeId, Meta(ge=0, le=POSITION_MAX)] = InodeId(0)
+    cookie: _Number = 0
+    check: _Number = 0
+
+
+class ReadArrivals(Message, frozen=True):
+    """``outside``: as in ReadChangeLog."""
+
+    who: Credentials
+    ino: InodeId
+    mark: Mark
+    outside: tuple[InodeId, ...] = ()
+
+
+class ArrivedFile(Message, frozen=True, gc=False):
+    mark: Mark
+    path: bytes
+    ino: InodeId
+    size_bytes: int
+    mtime_ns: int
+
+
+class ArrivalPage(Message, frozen=True):
+    """As ChangePage. Changes are missing if ``began`` is before ``kept_after``."""
+
+    cluster_id: bytes
+    phase: Phase
+    kept_after: int
+    began: Mark
+    reached: Mark
+    eof: bool = True
+    files: tuple[ArrivedFile, ...] = ()
+
+
 READ_CHANGE_LOG: Final = Method(480, "mds.read_change_log", ReadChangeLog, ChangePage, roles=CLIENTS)
 GET_CHANGE_LOG: Final = Method(481, "mds.get_change_log", Nothing, LogState, roles=OPERATORS)
 LIST_UNFINISHED: Final = Method(482, "client.list_unfinished", InodeList, InodeList, roles=frozenset({MDS}))
+READ_ARRIVALS: Final = Method(489, "mds.read_arrivals", ReadArrivals, ArrivalPage, roles=CLIENTS)

@@ -12,6 +12,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.messages import change_log as c
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import permission
@@ -20,17 +22,33 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 PAGE_BYTES: Final = 28 << 10  # with the change that exceeds it, a page still fits into an extended attribute
+SCANNED_BYTES: Final = 64 << 10  # of rows for one page: a few milliseconds
+LIST: Final = permission.READ | permission.EXECUTE
 
-_SCANNED_BYTES: Final = 64 << 10  # of rows for one page: a few milliseconds
 _CHANGE_BYTES: Final = 56  # encoded, at most, without its texts
-_LIST: Final = permission.READ | permission.EXECUTE
+_LISTED_AS: Final = {c.Kind.WHOLE_FILE: (c.Kind.CREATE, c.Kind.WRITE), c.Kind.NO_NEW_READER: (c.Kind.PERMISSIONS,)}
+
+
+def position_of(state: c.LogState, asked: int) -> int:
+    return {c.OLDEST: state.kept_after, c.NEWEST: state.last}.get(asked, min(asked, c.POSITION_MAX))
+
+
+def listed_directory(txn: ReadTxn, who: Credentials, ino: InodeId) -> tuple[Inode, Place]:
+    """Raises PosixError unless it is a directory with a path, which the user may list."""
+    inode = inodes.load(txn, ino)
+    if not inode.is_dir:
+        raise PosixError(errno.ENOTDIR)
+    permission.check(who, inode, LIST)
+    if (place := place_of(txn, ino, {}))[-1] is UNKNOWN:
+        raise PosixError(errno.ENAMETOOLONG if inode.nlink else errno.ENOENT)
+    return inode, place
 
 
 def read_page(txn: ReadTxn, request: c.ReadChangeLog) -> c.ChangePage:
     """Raises PosixError, DamagedRecord."""
     state = load_state(txn)
     page = c.ChangePage(records.FORMAT.require(txn, keys.FORMAT).cluster_id, state.phase, state.kept_after)
-    after = {c.OLDEST: state.kept_after, c.NEWEST: state.last}.get(request.after, min(request.after, c.POSITION_MAX))
+    after = position_of(state, request.after)
     if state.phase is not c.Phase.ON or after < state.kept_after:
         return page
     view, found, size_bytes, scanned_bytes = _View(txn, request), [], 0, 0
@@ -42,7 +60,7 @@ def read_page(txn: ReadTxn, request: c.ReadChangeLog) -> c.ChangePage:
             if size_bytes > PAGE_BYTES:
                 return replace(page, reached=change.position, eof=False, changes=tuple(found))
         scanned_bytes += len(value)
-        if scanned_bytes > _SCANNED_BYTES:
+        if scanned_bytes > SCANNED_BYTES:
             return replace(page, reached=keys.first_field(key), eof=False, changes=tuple(found))
     return replace(page, reached=max(after, state.last), changes=tuple(found))
 
@@ -52,13 +70,7 @@ class _View:
         self._txn = txn
         self._request = request
         self._who = replace(request.who, is_checked=False)
-        self._inode = inodes.load(txn, request.ino)
-        if not self._inode.is_dir:
-            raise PosixError(errno.ENOTDIR)
-        permission.check(self._who, self._inode, _LIST)
-        self._top = place_of(txn, request.ino, {})
-        if self._top[-1] is UNKNOWN:
-            raise PosixError(errno.ENAMETOOLONG if self._inode.nlink else errno.ENOENT)
+        self._inode, self._top = listed_directory(txn, self._who, request.ino)
         self._prefixes: dict[Place, bytes | None] = {}
 
     def changes_in(self, row: c.ChangeRow, after: int) -> Iterator[c.ListedChange]:
@@ -68,34 +80,41 @@ class _View:
         prefixes, depth = [self._prefixes[place] for place in row.places], len(self._top)
 
         def path_of(change: c.StoredChange, number: int, name: bytes) -> bytes | None:
+            if number >= 0 and change.ino == self._request.ino and not change.new_name:
+                return b""
             if number < 0 or (prefix := prefixes[number]) is None:
                 return None
-            if (level := len(row.places[number])) >= depth:
+            if (level := len(place := row.places[number])) >= depth or prefix or self._level_in(place) is not None:
                 return prefix + name
             # The directory itself is also concerned when one above it moves.
             return b"" if name == self._top[level].name and (level == depth - 1 or change.new_name) else None
 
-        position = row.first
-        for one in row.changes if prefixes.count(None) < len(prefixes) else ():
+        position, is_near = row.first, prefixes.count(None) < len(prefixes)
+        for one in row.changes if is_near or any(one.ino == self._request.ino for one in row.changes) else ():
             paths = path_of(one, one.place, one.name), path_of(one, one.new_place, one.new_name)
-            for kind in (c.Kind.CREATE, c.Kind.WRITE) if one.kind is c.Kind.WHOLE_FILE else (one.kind,):
+            for kind in _LISTED_AS.get(one.kind, (one.kind,)):
                 if position > after and paths != (None, None):
                     yield c.ListedChange(
                         position, kind, *paths, one.ino, one.mode, one.size_bytes, one.uid, row.machine
                     )
                 position += 1
 
+    def _level_in(self, place: Place) -> int | None:
+        """Of the requested directory, which may have had another path then."""
+        return next((level for level, one in enumerate(place) if one.ino == self._request.ino), None)
+
     def _prefix(self, place: Place) -> bytes | None:
         """What the paths in this directory begin with; empty also above the requested one. None: they are hidden."""
-        for then, now in zip(place, self._top, strict=False):
-            if then.name != now.name or (then.ino != now.ino and not self._permits(then, permission.EXECUTE)):
-                return None
-        if len(place) < len(self._top):
-            return b""
+        if (level := self._level_in(place)) is None:
+            for then, now in zip(place, self._top, strict=False):
+                if then.name != now.name or (then.ino != now.ino and not self._permits(then, permission.EXECUTE)):
+                    return None
+            if len(place) <= (level := len(self._top) - 1):
+                return b""
         if all(one.ino != self._request.within for one in place):
             return None
-        listed = place[len(self._top) - 1 :]
-        if any(one.ino in self._request.outside or not self._permits(one, _LIST) for one in listed):
+        listed = place[level:]
+        if any(one.ino in self._request.outside or not self._permits(one, LIST) for one in listed):
             return None
         return b"".join([one.name + b"/" for one in listed[1:]])
 

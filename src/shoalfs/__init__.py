@@ -12,7 +12,7 @@ from shoalfs.moved_modules import MovedModules
 from shoalfs.version import __version__
 
 if TYPE_CHECKING:
-    from shoalfs.client.change_log import ChangesLostError, changes
+    from shoalfs.client.change_log import ChangesLostError, arrivals, changes
     from shoalfs.client.client import AsyncClient
     from shoalfs.client.connect import connect_async
     from shoalfs.client.datasets.version import open_dataset
@@ -26,6 +26,7 @@ __all__ = [
     "ChangesLostError",
     "Client",
     "__version__",
+    "arrivals",
     "changes",
     "connect",
     "connect_async",
@@ -39,6 +40,7 @@ _MODULES: Final = {
     "Budget": "shared",
     "ChangesLostError": "change_log",
     "Client": "sync_client",
+    "arrivals": "change_log",
     "changes": "change_log",
     "connect": "sync_client",
     "connect_async": "connect",

@@ -83,7 +83,7 @@ def test_a_missing_configuration(command: tuple[str, ...], tmp_path: Path):
         ("[mds]\ndata_dri = '/x'\n", "mds.data_dri: unknown key; did you mean mds.data_dir?"),
         ("[mds]\nsize = 1\n", "mds.size: unknown key"),
         ("[mdss]\nnode = 1\n", "mdss: unknown key; did you mean mds?"),
-        ("[mds]\nnode = 'one'\n", "mds.node: expected int, got str"),
+        ("[mds]\nnode = 'one'\n", "mds.node: expected a number"),
         ("[mds]\nnode = 0\n", "mds.node: expected int >= 1"),
         ("[mds]\nlisten = 'nowhere'\n", 'mds.listen: expected "unix:/path" or "tcp:host:port", got \'nowhere\''),
         ("[cluster]\nid = 'abc'\n", "cluster: id: expected 32 hex digits"),

@@ -2,8 +2,10 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
+import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -98,6 +100,52 @@ def test_follower_gets_what_a_client_writes_later(logged, top):
     [("2d", "reaches back only to"), ("0" * 8 + "-" + "7" * 16, "another cluster"), ("soon", "expected a cursor")],
 )
 def test_bad_start_is_an_error(top, since, text):
-    done = shoal("changes", top, "--since", since)
+    done = shoal("changes", top, "--since", since, "--json")
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2 if since == "soon" else 1, "", 1)
     assert text in done.stderr
+
+
+def test_time_before_the_log_lists_what_is_kept_and_one_in_the_future_is_refused(top):
+    done = shoal("changes", top, "--since", "yesterday")
+    assert (done.returncode, done.stdout.split()[-2:]) == (0, ["create", str(top)])
+    assert "earlier changes are missing" in done.stderr
+    assert "not in the future" in shoal("changes", top, "--since", "2200-01-01").stderr
+
+
+def test_removed_path_and_file_have_their_changes(top):
+    subprocess.run("mkdir -p run/step run/step2; touch f; rm -r run", shell=True, cwd=top, check=True)
+    found = [(one.kind, one.path, one.uid) for one in shoalfs.changes(f"{top}/run/step/")]
+    assert found == [(kind, f"{top}/run/step", os.geteuid()) for kind in ("create", "remove")]
+    assert {one.path for one in shoalfs.changes(top / "f")} == {f"{top}/f"}
+    with pytest.raises(FileNotFoundError):
+        shoalfs.changes(top / "never")
+
+
+def test_files_that_are_published_by_a_rename_arrive(logged, top):
+    (incoming := top / "incoming").mkdir()
+    cursors, found = [shoalfs.arrivals(incoming).cursor], set()
+    script = "mkdir -p s/d; echo >s/d/a; echo >incoming/b.tmp; mv incoming/b.tmp incoming/b; ln incoming/b incoming/c"
+    subprocess.run(script, shell=True, cwd=top, check=True)
+    shoalfs.publish(top / "s", incoming / "set")
+
+    def follow():
+        for file in shoalfs.arrivals(incoming, cursors[-1]):
+            found.add(file.path)
+            cursors.append(file.cursor)
+        return found
+
+    there = {os.path.join(directory, name) for directory, _, names in os.walk(incoming) for name in names}
+    assert {f"{incoming}/{name}" for name in ("set/d/a", "b", "c")} <= there
+    wait_until(lambda: follow() == there, "all have arrived")
+    direct = logged.run("changes", "--arrived", f"shoal://{top.name}/incoming", "--state", logged.state)
+    assert {f"{logged.point}{path}" for path in direct.splitlines()} == there
+
+
+def test_interrupted_follower_prints_its_cursor(top):
+    command = ["env", "--default-signal=INT", sys.executable, "-m", "shoalfs", "changes", top, "--follow", "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        first = json.loads(process.stdout.readline())
+        process.send_signal(signal.SIGINT)
+        end = json.loads(process.stdout.readlines()[-1])
+    assert (process.returncode, end["kind"]) == (130, "end")
+    assert [one.cursor for one in shoalfs.changes(top, end["cursor"])] in ([], [first["cursor"]])

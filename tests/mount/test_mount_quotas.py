@@ -220,7 +220,7 @@ def test_set_changes_only_the_limits_that_it_names(limited, top):
     [
         (("quota", "set", "/"), "no limit is given"),
         (("quota", "set", "/", "--size", "much"), "--size: expected a size"),
-        (("quota", "set", "/", "--files", "1.5M"), "--files: expected a number"),
+        (("quota", "set", "/", "--files", "1.5"), "--files: expected a number"),
         (("quota", "set", "/", "--size", "9" * 30), "too large"),
         (("quota", "set", "/", "--size", "1MiB", "--soft", "2MiB"), "cannot be above the hard one"),
         (("quota", "set", "/", "--size", "none"), "at least one limit"),

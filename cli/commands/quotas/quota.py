@@ -1,7 +1,6 @@
 """`shoal quota`: sets, shows and removes the limits of directories, users and groups."""
 
 import errno
-import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Final, TypeVar
@@ -9,18 +8,17 @@ from typing import Annotated, Any, Final, TypeVar
 import typer
 from msgspec.structs import replace
 
+from shoalfs.base import values
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas.accounts import Names, Subject, choose
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.host import mount_attributes, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import LIMIT_MAX, AccountStatus, Limits
-from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
-from shoalfs.tiers.policy import seconds
 
 T = TypeVar("T")
 app = typer.Typer(rich_markup_mode=None)
@@ -50,28 +48,16 @@ _TITLES: Final = {
 }
 
 
-_NONE: Final = "none"
-_FACTORS: Final = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9}
-
-
-def _count(text: str) -> int:
-    """The number in a text such as "50M". Raises ValueError."""
-    found = re.fullmatch(r"([0-9]{1,19})([kmg]?)", text.lower())
-    if found is None:
-        raise ValueError(f"expected a number like 5000, 200k, 50M or 1G, got {text!r}")
-    return int(found[1]) * _FACTORS[found[2]]
-
-
 def _or_none(parse: Callable[[str], int]) -> Callable[[str], int | None]:
-    return lambda text: None if text == _NONE else int(parse(text))
+    return lambda text: None if values.is_none(text) else parse(text)
 
 
 _OPTIONS: Final[Mapping[str, tuple[str, Callable[[str], int | None]]]] = {
-    "--size": ("size_bytes", _or_none(ByteSize.parse)),
-    "--files": ("files", _or_none(_count)),
-    "--soft-size": ("soft_size_bytes", _or_none(ByteSize.parse)),
-    "--soft-files": ("soft_files", _or_none(_count)),
-    "--grace": ("grace_ms", lambda text: 0 if text == "0" else 1_000 * seconds(text)),
+    "--size": ("size_bytes", _or_none(values.size_bytes)),
+    "--files": ("files", _or_none(values.count)),
+    "--soft-size": ("soft_size_bytes", _or_none(values.size_bytes)),
+    "--soft-files": ("soft_files", _or_none(values.count)),
+    "--grace": ("grace_ms", values.duration_ms),
 }
 
 
@@ -82,12 +68,9 @@ def _limits(options: Mapping[str, str | None]) -> dict[str, int | None]:
         if text is None:
             continue
         field, parse = _OPTIONS[option]
-        try:
-            number = fields[field] = parse(text)
-        except (ValueError, UserError) as error:
-            raise UserError(f"quota set: {option}: {error}") from error
+        number = fields[field] = parsed(f"quota set: {option}", text, parse)
         if number is not None and number > LIMIT_MAX:
-            raise UserError(f"quota set: {option}: {text} is too large: for no limit, use {_NONE}")
+            raise UserError(f"quota set: {option}: {text} is too large: for no limit, use {values.NONE}")
     if not fields:
         raise UserError("quota set: no limit is given: add --size, --files, --soft-size or --soft-files")
     return fields

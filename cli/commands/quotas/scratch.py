@@ -6,16 +6,16 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import NotAllowed, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas.accounts import Names, Subject, at_path
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import GETATTR, LIMIT_MAX, Account, AccountKind, AccountStatus, GetAttr
-from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -46,10 +46,9 @@ def set_(
 ) -> None:
     """Make a directory a scratch directory. Files that are removed below it skip the trash and the mass-deletion limit,
     and their space is free within seconds."""
-    try:
-        size_bytes = 0 if evict_above is None else min(max(1, int(ByteSize.parse(evict_above))), LIMIT_MAX)
-    except ValueError as error:
-        raise UserError(f"scratch set: --evict-above: {error}") from error
+    size_bytes = 0
+    if evict_above is not None:
+        size_bytes = min(max(1, parsed("scratch set: --evict-above", evict_above, values.size_bytes)), LIMIT_MAX)
     subject = at_path(path)
 
     async def change(quotas: QuotaClient) -> None:

@@ -25,8 +25,7 @@ from shoalfs.cli.commands.snapshots import backup_settings, backup_survey, resti
 from shoalfs.cli.commands.snapshots.backup_device import usual_device
 from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
-from shoalfs.cli.commands.snapshots.schedule import seconds
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
 from shoalfs.cli.readable import date
 from shoalfs.host import joined, mountinfo
 from shoalfs.host.connection import Reach, call
@@ -62,7 +61,7 @@ def run(
     """Take a snapshot, store it with its quotas in the repository that RESTIC_REPOSITORY names, and remove it. Needs
     root, and an operator's rights. Exit code 1 if a file could not be read. Until it is whole, a backup has the tag
     "incomplete"."""
-    max_age_s = seconds("backup run: --max-age", max_age)
+    max_age_s = period_s("backup run: --max-age", max_age)
     reach, path = find(directory, mds, config, state)
     restic.unlock()  # a wrong password shows before anything is done
     work = Path(StateDir(state).for_mounts.path, "backup", _digest(path))

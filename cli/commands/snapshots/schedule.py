@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, find
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import duration
 from shoalfs.host.connection import locate
@@ -20,19 +20,11 @@ from shoalfs.process.progress import say
 app = typer.Typer(rich_markup_mode=None)
 
 _PERIODS_S: Final = {"hourly": 3_600, "daily": 86_400, "weekly": 7 * 86_400}
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _COLUMNS: Final = {"name": "name", "directory": "directory", "every": "every", "keep": "keep", "due_ns": "next"}
 
 
 def _keep_option(what: str) -> Any:
     return typer.Option(min=1, max=SNAPSHOTS_MAX - 1, metavar="N", help=f"Take one {what}, and keep the last N.")
-
-
-def seconds(option: str, text: str) -> int:
-    """Of a time such as 15m. Raises UserError."""
-    if (found := re.fullmatch(r"([1-9][0-9]{0,7})([smhd])", text)) is None:
-        raise UserError(f"{option} {text}: expected a number and s, m, h or d, such as 15m")
-    return int(found[1]) * _UNITS_S[found[2]]
 
 
 @app.command("set")
@@ -55,7 +47,7 @@ def set_(
     counts = {"hourly": hourly, "daily": daily, "weekly": weekly}
     wanted = {name: (_PERIODS_S[name], count) for name, count in counts.items() if count is not None}
     if every is not None and keep is not None:
-        wanted[f"every-{every}"] = seconds("snapshot schedule set: --every", every), keep
+        wanted["every-" + "".join(every.split())] = period_s("snapshot schedule set: --every", every), keep
     if not wanted or (every is None) != (keep is None):
         raise UserError("snapshot schedule set: give --hourly N, --daily N, --weekly N, or --every TIME with --keep N")
     reach, path = find(directory, mds, config, state)
@@ -67,9 +59,9 @@ def set_(
 
     async def work(snapshots: SnapshotClient) -> None:
         root = await snapshots.directory(path)
-        for name, (period_s, count) in named.items():
-            await snapshots.set_schedule(Schedule(name, root, path, period_s, count))
-            say(f"schedule {name}: a snapshot of {directory} every {duration(1000 * period_s)}, the last {count} stay")
+        for name, (every_s, count) in named.items():
+            await snapshots.set_schedule(Schedule(name, root, path, every_s, count))
+            say(f"schedule {name}: a snapshot of {directory} every {duration(1000 * every_s)}, the last {count} stay")
 
     ask(reach, f"snapshot schedule set: {directory}", work)
 

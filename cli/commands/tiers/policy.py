@@ -9,9 +9,10 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import UserError
-from shoalfs.cli.commands.tiers.shared import RateOption, print_result, size_of
-from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.commands.tiers.shared import RateOption, print_result
+from shoalfs.cli.options import ConfigOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
 from shoalfs.cli.readable import duration
 from shoalfs.client.tiers import Tiers
@@ -22,7 +23,7 @@ from shoalfs.tiers.cluster import ClusterPaths, ConnectedCluster, locate, opened
 from shoalfs.tiers.costs import cost_line
 from shoalfs.tiers.index_file import open_index, usual_path
 from shoalfs.tiers.movement import MoveResult
-from shoalfs.tiers.policy import Policy, percent, promotion_reads, seconds
+from shoalfs.tiers.policy import Policy, percent, promotion_reads
 from shoalfs.tiers.records import Records
 from shoalfs.tiers.runner import Runner
 from shoalfs.tiers.throttle import Rates
@@ -86,9 +87,9 @@ def set_policy(
         ino=0,
         path="",
         pool=to,
-        after_s=seconds(after),
+        after_s=parsed("--after", after, values.duration_s),
         use=use,  # type: ignore[arg-type]
-        size_bytes_min=size_of(min_size),
+        size_bytes_min=parsed("--min-size", min_size, values.size_bytes),
         match=match,
         keep_free_percent=percent(keep_free),
         promote=bool(reads),
@@ -149,8 +150,10 @@ def run(
     state: StateOption = None,
 ) -> None:
     """Apply the policies, in the foreground, until SIGTERM. A cluster needs only one such process."""
-    every_s, bytes_per_s = seconds(every), size_of(rate)
-    rates = Rates.giving_way(bytes_per_s) if busy_rate is None else Rates(bytes_per_s, size_of(busy_rate))
+    every_s, bytes_per_s = parsed("--every", every, values.duration_s), parsed("--rate", rate, values.bytes_per_s)
+    rates = Rates.giving_way(bytes_per_s)
+    if busy_rate is not None:
+        rates = Rates(bytes_per_s, parsed("--busy-rate", busy_rate, values.bytes_per_s))
     if once:
         print_result(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
     else:

@@ -8,7 +8,6 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.output import print_line
 from shoalfs.cli.readable import size
-from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
 from shoalfs.tiers.movement import MoveResult
 
@@ -31,10 +30,3 @@ def print_result(done: MoveResult, verb: str) -> None:
         say(f"{os.fsdecode(path)}: {error.strerror or error}")
     if done.failed:
         raise UserError(f"{done.failed} files were not moved: run the same command to retry them")
-
-
-def size_of(text: str) -> int:
-    try:
-        return int(ByteSize.parse(text))
-    except ValueError as error:
-        raise UserError(str(error)) from error

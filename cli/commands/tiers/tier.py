@@ -7,11 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
+from shoalfs.base import values
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers.progress import MeteredThrottle
-from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result, size_of
-from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result
+from shoalfs.cli.options import ConfigOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.client.tiers import Tiers
@@ -21,7 +22,6 @@ from shoalfs.process.progress import BYTES, Meter, say
 from shoalfs.tiers.cluster import ConnectedCluster, with_cluster
 from shoalfs.tiers.movement import Movement, MoveResult, places, warm_pool
 from shoalfs.tiers.path_list import read_paths
-from shoalfs.tiers.policy import seconds
 from shoalfs.tiers.records import Pin, Records
 from shoalfs.tiers.tree import SkippedLinks, files_below
 
@@ -52,7 +52,12 @@ def move(
     if os.path.isdir(path) and not recursive:
         raise UserError(f"tier move: {path} is a directory: use --recursive for all files below it")
     _report_mounts([path])
-    work = partial(_move, pool=pool, bytes_per_s=size_of(rate), retry_s=seconds(wait))
+    work = partial(
+        _move,
+        pool=pool,
+        bytes_per_s=parsed("--rate", rate, values.bytes_per_s),
+        retry_s=parsed("--wait", wait, values.duration_s),
+    )
     if dry_run:
         print_result(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
     else:
@@ -133,12 +138,17 @@ def warmup(
     if not named:
         raise UserError("warmup: name a PATH, or a list of them with --from")
     if cache:
-        if check or size_of(rate):
+        if check or parsed("--rate", rate, values.bytes_per_s):
             raise UserError("warmup: --cache takes neither --check nor --rate: see `shoal cache status`")
         _warm_cache(named)
         return
     _report_mounts(named)
-    work = partial(_move, pool=None, bytes_per_s=size_of(rate), retry_s=seconds(wait))
+    work = partial(
+        _move,
+        pool=None,
+        bytes_per_s=parsed("--rate", rate, values.bytes_per_s),
+        retry_s=parsed("--wait", wait, values.duration_s),
+    )
     if not check:
         print_result(with_cluster(named, config, state, work), "brought back")
         return

@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
+from shoalfs.base.versions import NEW_READERS
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import ChangeRow, Kind, Phase, StoredChange, Unfinished
 from shoalfs.mds.model.changes.names import Place, load_state, names_of, place_of, size_of
@@ -26,6 +27,14 @@ _MACHINE_CHARS_MAX: Final = 100
 _COMMITS: Final = frozenset(m.requests_with(m.Effect.CONTENTS))
 _WHOLE_FILE: Final = Kind.WHOLE_FILE
 _NOWHERE: Final = InodeId(0), b""
+
+
+def _may_add_readers(before: m.Inode, after: m.Inode) -> bool:
+    bits = 0o555 if before.is_dir else 0o444
+    if before.mode & bits == bits and not before.acl:
+        return False
+    is_same = (before.uid, before.gid, before.acl) == (after.uid, after.gid, after.acl)
+    return not is_same or bool(after.mode & ~before.mode & bits)
 
 
 class ChangeWriter:
@@ -44,6 +53,7 @@ class ChangeWriter:
         self._places: list[Place] = []
         self._changes: list[StoredChange] = []
         self._size_bytes = 0
+        self._before: m.Inode | None = None
         if len(known) > _PLACES_KEPT:
             known.clear()
 
@@ -55,6 +65,10 @@ class ChangeWriter:
             self._repaired(request)
         elif hasattr(reply, "inode") and getattr(reply, "created", True):
             self.applied(request, (reply.inode,))
+
+    def changing(self, inode: m.Inode, cluster_version: int) -> None:
+        """The next request may set the permissions of this inode."""
+        self._before = inode if NEW_READERS.is_in(cluster_version) else None
 
     def applied(self, request: Any, inodes: Sequence[m.Inode]) -> None:
         """``inodes``: the one that the request has changed, as it is now; then any that had its new name."""
@@ -83,10 +97,10 @@ class ChangeWriter:
             if request.size_bytes is not None:
                 self._written(inode, request.who.uid)
             if (request.mode, request.uid, request.gid) != (None, None, None):
-                self._changed(Kind.PERMISSIONS, inode, request.who.uid)
+                self._permissions_set(inode, request.who.uid)
         elif kind in (m.SetXattr, m.RemoveXattr) and request.name in m.ACL_NAMES:
             self._forget(inode)
-            self._changed(Kind.PERMISSIONS, inode, request.who.uid)
+            self._permissions_set(inode, request.who.uid)
 
     def created(self, request: m.Create, file: m.Inode) -> None:
         """As :meth:`applied`, for a file that is known to be new."""
@@ -155,6 +169,11 @@ class ChangeWriter:
         if uid is None:
             uid = (records.UNFINISHED.load(self._txn, key) or file).uid
         records.UNFINISHED.store(self._txn, key, Unfinished(uid, self._machine, self._now_ns))
+
+    def _permissions_set(self, inode: m.Inode, uid: int) -> None:
+        before, self._before = self._before, None
+        is_idle = before is not None and before.ino == inode.ino and not _may_add_readers(before, inode)
+        self._changed(Kind.NO_NEW_READER if is_idle else Kind.PERMISSIONS, inode, uid)
 
     def _changed(self, kind: Kind, inode: m.Inode, uid: int) -> None:
         if inode.ino == ROOT_INODE:

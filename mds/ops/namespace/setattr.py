@@ -26,6 +26,8 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     """Changes all that is requested, or nothing. A truncated file is short at once, however many extents it had; the
     work to remove them is bounded (:class:`shoalfs.mds.model.extents.Edit`)."""
     inode = inodes.load(txn, request.ino)
+    if context.changes is not None:
+        context.changes.changing(inode, context.cluster_version)
     _check_owners(request, inode)
     _check_mode(request, inode)
     if has_times := request.atime_ns is not None or request.mtime_ns is not None:

@@ -29,6 +29,8 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
     if len(request.value) > XATTR_VALUE_BYTES_MAX:
         raise PosixError(errno.E2BIG)
     inode = inodes.load(txn, request.ino)
+    if context.changes is not None:
+        context.changes.changing(inode, context.cluster_version)
     if request.name in ACL_NAMES:
         fields = acl_xattr.change(request.who, inode, request.name, request.value)
         return Entry(inodes.store_if_changed(txn, inode, context.now_ns, **fields))

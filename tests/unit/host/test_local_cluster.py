@@ -135,7 +135,7 @@ def test_options_of_mount_8():
         "mount.no_lock": True,
         "mount.no_atime": False,
         "mount.subdir": "/a/b",
-        "mount.attr_timeout_ms": 5,
+        "mount.attr_timeout_ms": "5",
         "mount.cache_bytes": "1GiB",
         "mount.close": "durable",
     }
@@ -185,5 +185,5 @@ def test_a_wrong_option_of_mount_8_is_answered_like_a_wrong_key():
         parse_options("ro,nonsense")
     with pytest.raises(UserError, match="unmount it and mount it again"):
         parse_options("remount,ro")
-    with pytest.raises(UserError, match=r"mount\.attr_timeout_ms: expected int, got str"):
+    with pytest.raises(UserError, match=r"mount\.attr_timeout_ms: expected a duration"):
         load(None, parse_options("attr-timeout-ms=soon"))

@@ -34,7 +34,7 @@ def test_sizes(written, size_bytes):
     assert ByteSize.parse(written) == size_bytes
 
 
-@pytest.mark.parametrize("written", [-1, True, 1.5, "", "KiB", "4 MB", "4M", "1.5GiB", None, "4MiB extra"])
+@pytest.mark.parametrize("written", [-1, True, 1.5, "", "KiB", "4 Mb", None, "4MiB extra"])
 def test_what_is_no_size(written):
     with pytest.raises(ValueError, match="expected a size"):
         ByteSize.parse(written)
@@ -115,7 +115,7 @@ def test_a_wrong_key_is_answered_with_the_nearest(tables, line):
 @pytest.mark.parametrize(
     ("tables", "line"),
     [
-        ({"mount": {"attr_timeout_ms": "1s"}}, "mount.attr_timeout_ms: expected int, got str"),
+        ({"mount": {"attr_timeout_ms": 1.5}}, "mount.attr_timeout_ms: expected int, got float"),
         ({"mount": {"attr_timeout_ms": -1}}, "mount.attr_timeout_ms: expected int >= 0"),
         ({"mount": {"close": "never"}}, "mount.close: expected one of commit, durable, ordered, got 'never'"),
         ({"net": {"transport": 5}}, "net.transport: expected one of auto, rdma, tcp, got 5"),
@@ -127,8 +127,8 @@ def test_a_wrong_key_is_answered_with_the_nearest(tables, line):
             'mount.mds[1]: expected "unix:/path" or "tcp:host:port", got \'b\'',
         ),
         (
-            {"mount": {"dirty_bytes": "4 MB"}},
-            'mount.dirty_bytes: expected a size like "64KiB", "4MiB" or a number of bytes, got \'4 MB\'',
+            {"mount": {"dirty_bytes": "4 Mb"}},
+            "mount.dirty_bytes: expected a size like 64KiB, 1.5G, 100MB or a number of bytes, got '4 Mb'",
         ),
         ({"chunkserver": {"targets": [{}]}}, "chunkserver.targets[0].path: missing: it has no default"),
         ({"mds": {"replicas": 2, "min_ack": 3}}, "mds: min_ack is 3, more than replicas = 2"),

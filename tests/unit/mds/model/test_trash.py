@@ -158,17 +158,6 @@ async def test_a_file_is_given_back_elsewhere_and_the_rest_is_purged(md):
     assert md.findings() == []
 
 
-@pytest.mark.parametrize(("text", "ms"), [("0", 0), ("90s", 90_000), ("2h", 7_200_000), ("1w", 604_800_000)])
-def test_durations(text, ms):
-    assert command.duration_ms(text) == ms
-
-
-@pytest.mark.parametrize("text", ["", "d", "7", "-1d", "7y", "1.5h"])
-def test_what_is_no_duration(text):
-    with pytest.raises(UserError):
-        command.duration_ms(text)
-
-
 async def test_what_cannot_be_given_back_says_where_and_what_to_do(md):
     md.create(b"f")
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
