@@ -79,7 +79,7 @@ class Cluster:
     """One metadata node, two chunkservers and a mount, unless ``options`` of `shoal up` say otherwise. A close returns
     before its commit: a test that looks into the servers, or kills the mount, syncs first (tests/harness/waits.py)."""
 
-    def __init__(self, *options: str) -> None:
+    def __init__(self, *options: str, release: str = "") -> None:
         # Short, because the paths of Unix sockets are limited; open for others to pass, because tests change user.
         self.root = Path(tempfile.mkdtemp(prefix="shoal-"))
         self._began_s = time.monotonic()
@@ -87,6 +87,7 @@ class Cluster:
         self.state = self.root / "state"
         self.point = self.root / "mnt"
         self._options = options
+        self._release = release  # the directory of the package that its processes run; empty: this one
         self._mounts: dict[str, subprocess.Popen[bytes]] = {}
         self._seen: set[processes.Identity] = set()
         running.add(self)
@@ -105,7 +106,7 @@ class Cluster:
 
     def run(self, *arguments: object) -> str:
         """A command that has to succeed; returns its stdout."""
-        done = shoal(*arguments)
+        done = shoal(*arguments, release=self._release)
         assert done.returncode == 0, f"shoal {' '.join(map(str, arguments))}: {done.returncode}: {done.stderr}"
         return done.stdout
 
@@ -125,7 +126,8 @@ class Cluster:
         command = [sys.executable, *program, "mount", point, "--state", self.state, "-o", options]
         if own_pids:
             command, may_fork = ["unshare", "--pid", "--fork", "--kill-child", *command], False
-        self._mounts[name] = start_server(command, self.state / "log" / f"{name}.log", may_fork=may_fork)
+        log = self.state / "log" / f"{name}.log"
+        self._mounts[name] = start_server(command, log, may_fork=may_fork, release=self._release)
         mountpoint.wait_answers(str(point), COMMAND_S)
         return point
 

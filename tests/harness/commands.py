@@ -191,6 +191,12 @@ def _of(release: str) -> Commands:
         return _commands[release]
 
 
+def end(release: str) -> None:
+    """No further command of this release will be run."""
+    if release in _commands:
+        _commands.pop(release).close()
+
+
 def _read_at_start(env: Mapping[str, str]) -> dict[str, str]:
     """The variables that the loader, the interpreter or an import may read."""
     return {name: value for name, value in env.items() if name.startswith(("LD_", "PYTHON", "SHOAL_", "MALLOC_"))}
@@ -211,11 +217,14 @@ def start_server(
     env: Mapping[str, str] = os.environ,
     namespaces: Sequence[str] = (),
     may_fork: bool = True,
+    release: str = "",
 ) -> "Server | subprocess.Popen[bytes]":
     """Start ``command`` in ``/``, in a session of its own: as a fork if it can be. Only a fork takes ``namespaces``."""
+    may_fork = may_fork and can_fork(command, env)
+    env = {**env, "PYTHONPATH": release} if release else env
     with open(log, "ab") as file:
-        if may_fork and can_fork(command, env):
-            return _of("").start([*map(str, command[3:])], file.fileno(), dict(env), namespaces)
+        if may_fork:
+            return _of(release).start([*map(str, command[3:])], file.fileno(), dict(env), namespaces)
         assert not namespaces
         pipes = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
         return subprocess.Popen([*map(str, command)], cwd="/", env=env, start_new_session=True, **pipes)

@@ -154,7 +154,7 @@ def test_random_calls_give_the_results_of_a_local_directory(cluster, patient, mn
             set_quota(cluster, stack, mnt)
         calls = mirrored(patient, mnt, Path(local), seed)
         stack.callback(calls.close)
-        assert sum(islice(calls, 800)) == 16
+        assert sum(islice(filter(None, calls), 25)) == 25
 
 
 def attributes_of(file):

@@ -29,9 +29,8 @@ from shoalfs.host.state_dir import StateDir
 SAMPLES = 200
 MIB = 1 << 20
 
-needs_resend = pytest.mark.skipif(
-    tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 9), reason="no FUSE_NOTIFY_RESEND"
-)
+CAN_RESEND = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 9)
+needs_resend = pytest.mark.skipif(not CAN_RESEND, reason="no FUSE_NOTIFY_RESEND")
 
 
 class Held:

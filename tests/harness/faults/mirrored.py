@@ -1,139 +1,312 @@
-"""Random calls on a few names, each made in a mount and in a local directory. Both must give the same results."""
+"""Random calls on a few names, each made in a mount and in a local directory. Both must give the same results.
+
+A round has its own odds for calls, flags, sizes and mounts. It ends by comparing all files, and mostly leaves some of
+them open for the next."""
 
 import fcntl
 import itertools
 import mmap
 import os
 import random
+import shutil
+import time
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack
 from pathlib import Path
 
-NAMES = [f"{directory}/{name}" for directory in "xy" for name in "abcde"]
+from harness.posix import libc
+
+ROUND_CALLS = 100
+OPEN_FILES_MAX = 5
 FLAGS = (0, os.O_TRUNC, os.O_APPEND, os.O_EXCL)
-SIZES = (1, 30, 900, 5_000, 110_000)
+SIZES = (1, 30, 900, 5_000, 30_000, 110_000)
 SET_NS_MAX = 10**9  # a later mtime is that of a clock
 
+Call = tuple  # the name of a method of Side, and its arguments
 
-class Chance(random.Random):
-    """Leaves out half of all choices for a while: otherwise calls that commit would keep the list of steps short."""
 
-    def new_odds(self) -> None:
-        self._odds = defaultdict(lambda: self.choice((0.01, 1)))
-
-    def pick(self, choices: Sequence):
-        return self.choices(choices, [self._odds[choice] for choice in choices])[0]
+def _bytes(size: int, key: int) -> bytes:
+    return random.Random(key).randbytes(size)
 
 
 def _status(found: os.stat_result) -> tuple:
     return found.st_mode, found.st_nlink, found.st_size, min(found.st_mtime_ns, SET_NS_MAX)
 
 
-def _look(path: Path) -> tuple:
-    status, content = _status(path.stat()), zlib.crc32(path.read_bytes())
-    return status, content, [os.getxattr(path, name) for name in os.listxattr(path) if name.startswith("user.")]
+def _digest(data: bytes) -> tuple[int, int]:
+    return len(data), zlib.crc32(data)
 
 
-def _tree(root: Path) -> dict[str, tuple]:
-    return {f"{path.parent.name}/{path.name}": _look(path) for name in "xy" for path in (root / name).iterdir()}
+class Side:
+    """Makes the calls. A file is the number of its open, and ``mount`` chooses one of ``roots``."""
 
+    def __init__(self, *roots: Path) -> None:
+        self._roots = roots
+        self.fds: dict[int, int] = {}
 
-def _store(fd: int, data: bytes) -> None:
-    """Through a mapping, at the end of the file."""
-    if (size := os.fstat(fd).st_size) and not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND:
-        with mmap.mmap(fd, size) as view:
-            view[-len(data) :] = data[:size]
-
-
-def _session(chance: Chance, path: Path, other: Path) -> Iterator[object]:
-    """Opens the file, and yields after each call on it."""
-    with open(os.open(path, os.O_RDWR | os.O_CREAT | chance.pick(FLAGS), 0o644), "r+b", buffering=0) as file:
-        fd = file.fileno()
-        calls: dict[str, Callable[[int], object]] = {
-            "write": lambda size: file.write(chance.randbytes(size)),
-            "seek": file.seek,
-            "read": lambda size: zlib.crc32(os.pread(fd, size, 0)),
-            "truncate": file.truncate,
-            "cut": lambda _: file.truncate(chance.choice((0, file.tell()))),
-            "allocate": lambda size: (os.posix_fallocate(fd, file.tell(), size), os.utime(fd)),
-            "store": lambda size: (_store(fd, chance.randbytes(size)), os.utime(fd)),
-            "touch": lambda _: os.utime(fd),
-            "link": lambda _: os.link(path, other),
-            "unlink": lambda _: os.unlink(path),
-            "stat": lambda _: _status(os.fstat(fd)),
-            "utime": lambda _: os.utime(fd, ns=(1, chance.randrange(SET_NS_MAX))),
-            "chmod": lambda _: os.chmod(fd, 0o600 | chance.randrange(0o100)),
-            "xattr": lambda _: os.setxattr(fd, "user.x", chance.randbytes(4)),
-            "lock": lambda _: fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB),
-            "close a copy": lambda _: os.close(os.dup(fd)),
-            "sync": lambda _: os.fsync(fd),
-            "rename": lambda _: os.rename(path, other),
-        }
-        for _ in range(chance.randrange(6)):
-            name, size = chance.choice(("write", chance.pick([*calls]))), chance.pick(SIZES)
-            yield name, size, calls[name](size)
-
-
-def _save(chance: Chance, root: Path, number: int) -> Iterator[object]:
-    """Calls on a file with unused names, which the native extension creates."""
-    paths = (root / chance.choice("xy") / f"{number}.{count}" for count in itertools.count())
-    path = next(paths)
-    for _ in range(chance.randrange(1, 4)):
-        other = next(paths)
-        with suppress(FileNotFoundError, FileExistsError):
-            yield from _session(chance, path, other)
-            if chance.random() < 0.3:
-                os.rename(path, other)
-        if (path := other if other.exists() else path).exists() and chance.random() < 0.5:
-            yield _status(path.stat()), zlib.crc32(path.read_bytes())
-
-
-def _calls(here: Path, there: Path, seed: int) -> Iterator[object]:
-    """Yields each call with its result. One file stays open across the others."""
-    chance, slow = Chance(seed), iter(())
-    calls: dict[str, Callable[[Path, Path], object]] = {
-        "open": lambda path, other: list(_session(chance, path, other)),
-        "save": lambda path, _: list(_save(chance, path.parents[1], count)),
-        "go on": lambda *_: next(slow, None),
-        "look": lambda path, _: _look(path),
-        "utime": lambda path, _: os.utime(path, ns=(1, chance.randrange(SET_NS_MAX))),
-        "rename": os.rename,
-        "link": os.link,
-        "remove": lambda path, _: os.unlink(path),
-        "mkdir": lambda path, _: (os.mkdir(path), os.rmdir(path)),
-    }
-    for name in "xy":
-        (here / name).mkdir(parents=True)
-    for count in itertools.count():
-        if count % 100 == 0:
-            chance.new_odds()
-            share_there = chance.choice((0, 0, 0, 0.3))
-        if count % 50 == 0:  # they have been compared
-            for path in [*here.glob("*/*.*")]:
-                path.unlink()
-        call = chance.choice(("open", "save", *(chance.pick([*calls, "remove", "remove"]) for _ in range(2))))
-        names = chance.sample(NAMES, 2)
-        root = there if chance.random() < share_there else here
-        paths = [root / name for name in names]
+    def result_of(self, name: str, *arguments) -> object:
         try:
-            result = calls[call](*paths)
+            return getattr(self, name)(*arguments)
         except OSError as error:
-            result = error.strerror
-        if call == "go on" and result is None:
-            slow = _session(chance, *paths)
-        yield call, names, result
+            return error.strerror
+
+    def close_all(self) -> None:
+        for file in [*self.fds]:
+            self.result_of("close", file)
+
+    def open(self, file, mount, name, flags):
+        self.fds[file] = os.open(self._roots[mount] / name, flags, 0o644)
+
+    def close(self, file):
+        os.close(self.fds.pop(file))
+
+    def close_a_copy(self, file):
+        os.close(os.dup(self.fds[file]))
+
+    def write(self, file, offsets, size, key):
+        return [os.pwrite(self.fds[file], _bytes(size, key + offset), offset) for offset in offsets]
+
+    def store(self, file, size, key):
+        """Through a mapping, at the end of the file."""
+        fd = self.fds[file]
+        if (end := self.end(file)) and not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND:
+            with mmap.mmap(fd, end) as view:
+                view[-size:] = _bytes(min(size, end), key)
+        os.utime(fd)
+
+    def copy(self, file, source, offset, size):
+        fds, done = (self.fds[source], self.fds[file]), 0
+        while done < size and (count := os.copy_file_range(*fds, size - done, done, offset + done)):
+            done += count
+        os.utime(self.fds[file])
+        return done
+
+    def allocate(self, file, mode, offset, size):
+        libc.fallocate(self.fds[file], mode, offset, size)
+        os.utime(self.fds[file])
+
+    def truncate(self, file, size):
+        os.ftruncate(self.fds[file], size)
+
+    def read(self, file):
+        return _digest(os.pread(self.fds[file], 1 << 22, 0))
+
+    def end(self, file):
+        return os.lseek(self.fds[file], 0, os.SEEK_END)
+
+    def stat(self, file):
+        return _status(os.fstat(self.fds[file]))
+
+    def touch(self, file):
+        os.utime(self.fds[file])
+
+    def futime(self, file, key):
+        os.utime(self.fds[file], ns=(1, key))
+
+    def chmod(self, file, key):
+        os.chmod(self.fds[file], 0o600 | key % 0o100)
+
+    def xattr(self, file, key):
+        os.setxattr(self.fds[file], "user.x", b"%d" % key)
+
+    def lock(self, file):
+        fcntl.flock(self.fds[file], fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def sync(self, file):
+        os.fsync(self.fds[file])
+
+    def give_name(self, file, mount, name):
+        libc.give_name(self.fds[file], self._roots[mount] / name)
+
+    def look(self, mount, name):
+        path = self._roots[mount] / name
+        status, content = _status(path.stat()), _digest(path.read_bytes())
+        return status, content, [os.getxattr(path, key) for key in os.listxattr(path) if key.startswith("user.")]
+
+    def utime(self, mount, name, key):
+        os.utime(self._roots[mount] / name, ns=(1, key))
+
+    def rename(self, mount, name, other, flags):
+        libc.renameat2(self._roots[mount] / name, self._roots[mount] / other, flags)
+
+    def link(self, mount, name, other):
+        os.link(self._roots[mount] / name, self._roots[mount] / other)
+
+    def unlink(self, mount, name):
+        os.unlink(self._roots[mount] / name)
+
+    def mkdir(self, mount, name):
+        os.makedirs(self._roots[mount] / name)
+
+    def rmdir(self, mount, name):
+        os.rmdir(self._roots[mount] / name)
+
+    def remove_tree(self, mount, name):
+        shutil.rmtree(self._roots[mount] / name)
+
+    def list(self, mount, name):
+        return sorted(os.listdir(self._roots[mount] / name))
+
+    def pause(self, milliseconds):
+        time.sleep(milliseconds / 1000 * (self._roots[0] != self._roots[1]))
 
 
-def mirrored(here: Path, there: Path, local: Path, seed: int) -> Iterator[bool]:
-    """``there`` is ``here`` in another mount. Yields after each call; True when it has compared all files."""
-    last: deque[object] = deque(maxlen=100)
-    pairs = zip(_calls(here, there, seed), _calls(local, local, seed), strict=True)
-    for count, (found, expected) in enumerate(pairs, 1):
-        last.append(expected)
-        assert found == expected, (seed, count, found, last)
-        if is_round := count % 50 == 0:
-            found, expected = _tree(here if count % 200 else there), _tree(local)
-            assert found == expected, (seed, count, found, expected, last)
-        yield is_round
+class Chance(random.Random):
+    """Leaves out most choices for a while: otherwise calls that commit would keep the list of steps short."""
+
+    def new_odds(self) -> None:
+        self._odds = defaultdict(lambda: self.choice((0.01, 0.01, 1)))
+
+    def pick(self, choices: Sequence):
+        return self.choices(choices, [self._odds[choice] for choice in choices])[0]
+
+    def recent(self, choices: Sequence):
+        return choices[-1 - int(self.expovariate(1)) % len(choices)]
+
+
+class Program:
+    """Chooses the calls. It looks only at the ``local`` side, so a seed always gives the same ones."""
+
+    def __init__(self, local: Side, seed: int) -> None:
+        self._local = local
+        self._chance = Chance(seed)
+        self._numbers = itertools.count()
+        self._directories: dict[str, float] = {}  # each with the share of its calls that the second mount makes
+        self._names: list[str] = []
+        self._mounts: dict[int, int] = {}  # of the files
+
+    def round(self) -> Iterator[Call]:
+        chance = self._chance
+        chance.new_odds()
+        for directory in [one for one in self._directories if chance.random() < 0.7]:
+            yield "remove_tree", self._mount_for(directory), directory
+            del self._directories[directory]
+        self._names = [name for name in self._names if os.path.dirname(name) in self._directories]
+        for _ in range(chance.randint(1, 2)):
+            yield from self._new_directory()
+        kinds = ("create", "reopen", "unnamed", "close", "on a file", "on a name", "save", "save many")
+        odds = [chance.choice((0, 1, 3)) + 2 * kind.startswith(("on", "close")) for kind in kinds]
+        calls = itertools.chain.from_iterable(self._calls(chance.choices(kinds, odds)[0]) for _ in itertools.count())
+        yield from itertools.islice(calls, ROUND_CALLS)
+        yield from [("close", file) for file in self._local.fds if chance.random() < 0.7]
+        for mount in chance.choice(((0,), (1,), (0, 1))):
+            for directory in self._directories:
+                yield "list", mount, directory
+                yield from [("look", mount, f"{directory}/{name}") for name in self._local.list(0, directory)[::-1]]
+
+    def _calls(self, kind: str) -> Iterator[Call]:
+        chance, files = self._chance, [*self._local.fds]
+        if files and (kind == "close" or len(files) >= OPEN_FILES_MAX):
+            yield "close", chance.choice(files)
+        elif kind == "on a file" and files:
+            yield self._on_file(chance.recent(files))
+        elif kind == "on a name" and self._names:
+            yield from self._on_name(chance.recent(self._names))
+        elif kind == "unnamed":
+            yield self._open(chance.choice([*self._directories]), os.O_RDWR | os.O_TMPFILE)
+        elif kind == "save many":
+            yield from self._save_many()
+        else:
+            name = chance.recent(self._names) if kind == "reopen" and self._names else self._new_name()
+            access = chance.choice((os.O_RDWR, os.O_RDWR, os.O_WRONLY, *[os.O_RDONLY] * (kind == "reopen")))
+            yield (opening := self._open(name, access | os.O_CREAT | (access and chance.pick(FLAGS))))
+            if kind == "save":
+                yield from (self._on_file(opening[1]) for _ in range(chance.randrange(6)))
+                yield "close", opening[1]
+                for _ in range(chance.randrange(4)):
+                    yield from self._on_name(self._names[-1])
+
+    def _save_many(self) -> Iterator[Call]:
+        """As a downloader does, which has a few files open at a time."""
+        chance, files = self._chance, deque[int]()
+        if chance.random() < 0.3:
+            yield from self._new_directory()
+        directory, overlap = chance.recent([*self._directories]), chance.randrange(3)
+        for left in reversed(range(chance.randint(2, 12))):
+            yield (opening := self._open(self._new_name(directory), os.O_WRONLY | os.O_CREAT))
+            yield "write", opening[1], (0,), chance.pick(SIZES), opening[1]
+            files.append(opening[1])
+            while len(files) > min(overlap, left):
+                yield "close", files.popleft()
+
+    def _on_file(self, file: int) -> Call:
+        chance, end, fds = self._chance, self._local.end(file), self._local.fds
+        size, key, mount = chance.pick(SIZES), chance.randrange(SET_NS_MAX), self._mounts[file]
+        offset = chance.choice((0, 0, end, end, end // 2, end + size))
+        others = [one for one in fds if self._mounts[one] == mount and not os.path.sameopenfile(fds[one], fds[file])]
+        punch = libc.FALLOC_FL_PUNCH_HOLE | libc.FALLOC_FL_KEEP_SIZE
+        calls = {
+            "write": ("write", (offset,), size, key),
+            "scatter": ("write", range(offset, offset + 12 * size, 2 * size + 1), min(size, 100), key),
+            "resize": ("truncate", chance.choice((size, end + size))),
+            "cut": ("truncate", offset),
+            "allocate": ("allocate", 0, offset, size),
+            "punch": ("allocate", punch, offset, size),
+            "store": ("store", size, key),
+            "copy": ("copy", chance.choice(others), offset, size) if others else ("read",),
+            **{name: (name, key) for name in ("futime", "chmod", "xattr")},
+            **{name: (name,) for name in ("close_a_copy", "read", "end", "stat", "touch", "lock", "sync")},
+        }
+        if chance.random() < (0.02 if os.fstat(fds[file]).st_nlink else 0.2):
+            return "give_name", file, mount, self._new_name()
+        name, *arguments = calls["write" if chance.random() < 0.35 else chance.pick([*calls])]
+        return name, file, *arguments
+
+    def _on_name(self, name: str) -> Iterator[Call]:
+        chance, mount = self._chance, self._mount_for(name)
+        kinds = ("unlink", "utime", "rename", "replace", "exchange", "link", "list", "mkdir", "pause", "event")
+        kind = "look" if chance.random() < 0.25 else chance.pick(kinds)
+        if kind in ("rename", "replace", "exchange"):
+            self._names.append(self._new_name() if kind == "rename" else chance.choice(self._names))
+            yield "rename", mount, name, self._names[-1], libc.RENAME_EXCHANGE * (kind == "exchange")
+        elif kind == "link":
+            yield kind, mount, name, self._new_name()
+        elif kind == "utime":
+            yield kind, mount, name, chance.randrange(SET_NS_MAX)
+        elif kind == "mkdir":
+            yield "rmdir" if chance.random() < 0.5 else kind, mount, f"{name}.d"
+        elif kind == "pause":
+            yield kind, chance.choice((1, 5, 20, 70))
+        elif kind == "event":
+            yield (kind,)
+        else:
+            yield kind, mount, os.path.dirname(name) if kind == "list" else name
+
+    def _open(self, name: str, flags: int) -> Call:
+        file = next(self._numbers)
+        self._mounts[file] = self._mount_for(name)
+        return "open", file, self._mounts[file], name, flags
+
+    def _mount_for(self, name: str) -> int:
+        return int(self._chance.random() < self._directories[name.partition("/")[0]])
+
+    def _new_name(self, directory: str = "") -> str:
+        self._names.append(f"{directory or self._chance.recent([*self._directories])}/f{next(self._numbers)}")
+        return self._names[-1]
+
+    def _new_directory(self) -> Iterator[Call]:
+        name = f"d{next(self._numbers)}"
+        self._directories[name] = self._chance.choice((0, 0, 0, 0.1, 0.4))
+        yield "mkdir", 0, name
+
+
+def mirrored(here: Path, there: Path, local: Path, seed: int, event: Callable[[], object] = int) -> Iterator[bool]:
+    """``there`` is ``here`` in another mount. ``event`` is called now and then, and must change no result. Yields after
+    each call; True when it has compared all files."""
+    mounted, known, last = Side(here, there), Side(local, local), deque[Call](maxlen=3 * ROUND_CALLS)
+    program = Program(known, seed)
+    with ExitStack() as stack:
+        stack.callback(known.close_all)
+        stack.callback(mounted.close_all)
+        while True:
+            for call in program.round():
+                last.append(call)
+                if call == ("event",):
+                    event()
+                elif (expected := known.result_of(*call)) != (found := mounted.result_of(*call)):
+                    calls = "\n".join(" ".join(map(str, one)) for one in last)
+                    raise AssertionError(f"after these calls:\n{calls}\nseed {seed}: {call}: {found}, not {expected}")
+                yield False
+            yield True

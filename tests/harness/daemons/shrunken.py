@@ -1,0 +1,107 @@
+"""A copy of the package with tiny limits, so that a hundred calls cross what takes millions with the shipped ones.
+
+The constants are replaced in the copy's source. So the product has no switch for this, and all that is derived from a
+constant follows it, in every process."""
+
+import random
+import re
+import runpy
+import shutil
+from pathlib import Path
+
+import shoalfs
+from shoalfs.base.versions import NEWEST_VERSION
+
+SHRUNKEN_SHARE = 0.6  # of the limits: a tiny one may keep calls from ever reaching another
+PYTHON_LIMITS = {
+    "base/limits.py": {
+        "INODE_RANGE_MAX": (2, 4, 8),
+        "CREATE_EXTENTS_MAX": (1, 2, 4),
+        "UNITS_EXTENTS_MAX": (2, 4),
+        "EXTENTS_CACHED_MAX": (2, 8),
+        "EXTENT_ROWS_MAX": (4, 8),
+        "CLONE_EXTENTS_MAX": (2, 4),
+        "NEW_FILES_MAX": (3, 16),
+        "NEW_FILE_MS": (20, 200),
+        "CLOSE_MS": (2, 100),
+        "CLOSED_BYTES_MAX": (25_000, 120_000),
+        "LEASES_PER_SESSION_MAX": (16, 64),
+        "LEASED_ENTRIES_MAX": (4, 16),
+        "RECALLED_ENTRIES_MAX": (2, 8),
+        "RANGES_PER_SESSION_MAX": (2, 8),
+        "CONTENDED_CHANGES_MAX": (2, 8),
+        "CONTENDED_READS_MAX": (2, 16),
+        "INLINE_BYTES_DEFAULT": (100, 4_000),
+        "CHUNK_BYTES_DEFAULT": (65_536,),
+    },
+    "fs/data/appends.py": {"APPENDED_BYTES_MAX": (1_000, 40_000)},
+    "fs/data/extent_fetcher.py": {"_PAGE_EXTENTS": (2, 8)},
+    "fs/data/file_table.py": {"FILES_KEPT_MAX": (2, 8), "INLINE_KEPT_BYTES_MAX": (10_000,)},
+    "fs/data/writeback.py": {"WRITE_BACK_MS": (40, 400)},
+    "fs/meta/changing_files.py": {"_RANGES_MAX": (1, 2)},
+    "fs/meta/lease_table.py": {"NAMES_MAX": (8, 32), "INODES_MAX": (64,), "DOUBTFUL_MAX": (1, 4)},
+    "fs/meta/page_versions.py": {"_ENTRIES_MAX": (2, 8)},
+    "fs/meta/release_queue.py": {"_BATCH_MAX": (1, 3), "_DELAY_S": (0.002, 0.3)},
+    "fs/pending/change_queue.py": {"STEPS_MAX": (4, 16), "FILE_STEPS_MAX": (8, 16), "FILE_STEPS_BYTES_MAX": (20_000,)},
+    "fs/pending/closed_files.py": {
+        "CLOSED_FILES_MAX": (2, 8),
+        "CLOSED_WAITING_BYTES_MAX": (50_000, 300_000),
+        "_GROUP_FILES": (1, 3),
+        "_CLOSES_MAX": (1, 2),
+    },
+    "fs/pending/directory_leases.py": {"DIRECTORIES_WRITTEN_MAX": (2, 4), "_IDLE_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
+    "fs/pending/entry_leases.py": {"_HELD_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
+    "fs/pending/known_xattrs.py": {"_FILES_MAX": (1, 3)},
+    "fs/pending/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
+    "fs/pending/queue_sender.py": {"STEPS_MS": (2, 300)},
+    "fs/vfs/write_gathering.py": {"GATHERING_S": (0.005, 0.05)},
+    "mds/client/session.py": {"_RANGE": (1, 4)},
+    "mds/leases/sharing.py": {"SHARED_MAX": (2, 4), "PAUSE_MS": (100, 500)},
+    "mds/messages/operations.py": {"STEPS_TOGETHER_MAX": (2, 8)},
+}
+C_LIMITS = {
+    "fs/native/cache/invalidate.c": {"LOCKED_MAX": (1, 4)},
+    "fs/native/cache/records.h": {"OFFERED_MAX": (4, 16)},
+    "fs/native/create/granted.c": {"GRANTED_NAMES_MAX": (8, 32)},
+    "fs/native/create/made_files.h": {
+        "MADE_FILES_MAX": (4, 8),
+        "MADE_BYTES_MAX": (8_192, 65_536),
+        "MADE_BYTES_ALL_MAX": (262_144,),
+    },
+    "fs/native/create/made_requests.c": {"SMALL_FILES_MIN": (1, 3)},
+    "fs/native/read/contents.h": {"RANGES_MAX": (2, 4)},
+    "fs/native/write/state.h": {"GATHERED_RUNS_MAX": (2, 4)},
+}
+SEEDS_PER_EXTENSION = 10  # share their C limits, because compiling takes longer than their calls
+
+
+def _replace(path: Path, pattern: str, value: object) -> None:
+    """Put ``value`` in the place of what follows the pattern's first group."""
+    text, count = re.subn(pattern, rf"\g<1>{value}", path.read_text(), flags=re.MULTILINE)
+    assert count == 1, f"{path} has {count} places like {pattern}: update {__file__}"
+    path.write_text(text)
+
+
+def _shrink(package: Path, limits: dict, definition: str, chance: random.Random) -> list[str]:
+    chosen = []
+    for module, constants in limits.items():
+        for name, values in constants.items():
+            is_chosen, value = chance.random() < SHRUNKEN_SHARE, chance.choice(values)
+            _replace(package / module, definition.format(name), value if is_chosen else r"\g<2>")
+            chosen += [f"{Path(module).stem}.{name}={value}"] * is_chosen
+    return chosen
+
+
+def install(directory: Path, seed: int, extensions: Path) -> list[str]:
+    """Make ``directory`` a ``release`` for commands. ``extensions``: where compiled ones are kept for other seeds.
+    Returns what the seed has drawn."""
+    package, chance = shutil.copytree(Path(shoalfs.__file__).parent, directory / "shoalfs"), random.Random(seed)
+    chosen = _shrink(package, PYTHON_LIMITS, r"^({}(?:: Final)? = )(\(\n.*\n\)|.*)", chance)
+    chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", random.Random(group := seed // SEEDS_PER_EXTENSION))
+    version = NEWEST_VERSION - chance.choice((0, 0, 1, 2))  # an older one: as before `upgrade finish`
+    _replace(package / "mds/model/store_format.py", r"(Format\(cluster_id, FORMAT_VERSION, )NEWEST_VERSION", version)
+    if not (compiled := extensions / str(group)).exists():
+        compiled.mkdir()
+        runpy.run_path(str(package / "transport/native/compile.py"))["MOUNT"].compile(compiled, ("-O0", "-fno-lto"))
+    shutil.copy(*compiled.iterdir(), package / "fs/native")
+    return [f"cluster version {version}", *chosen]

@@ -1,0 +1,38 @@
+"""Random calls on two mounts with tiny limits, older cluster versions and takeovers, beside a local directory.
+
+A seed gives the same limits and calls again, but timers may fire at other moments. Root is needed.
+"""
+
+import argparse
+import sys
+import time
+import traceback
+from itertools import count, takewhile
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from harness.faults import shrunken_run
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=60.0, help="after which no further seed begins")
+    parser.add_argument("--rounds", type=int, default=40, help="of each seed; a round has a hundred calls")
+    parser.add_argument("--first", type=int, default=int(time.time()), help="seed; the next ones count on")
+    parser.add_argument("--seeds", type=int, nargs="+", help="run only these")
+    arguments = parser.parse_args()
+    end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
+    with TemporaryDirectory() as extensions:
+        for seed in takewhile(lambda _: time.monotonic() < end_s, arguments.seeds or count(arguments.first)):
+            try:
+                shrunken_run.run(seed, arguments.rounds, Path(extensions))
+                passed += 1
+            except (AssertionError, OSError):
+                failed.append(seed)
+                print(f"{traceback.format_exc()}seed {seed} has failed", flush=True)
+    print(f"{passed} seeds passed; failed: {failed or 'none'}")
+    return bool(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
