@@ -112,7 +112,7 @@ class PendingChanges:
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
         self.late = late = LateCloses(core, sender, released)
         self._closes = closes = ClosedFiles(core, sender, late)
-        self._commits = commits = Commits(core, sender, closes)
+        self._commits = commits = Commits(core, sender, closes, lambda first: self._native.retire_numbers(first))
         view = LeasedView(core, queue)
         self.lacks_xattr = view.xattrs.lacks
         self._directories = leases = DirectoryLeases(
@@ -123,7 +123,7 @@ class PendingChanges:
         self._files = files = FileChanges(core, modes, sender, view, closes, self._entries)
         self.make_step = files.rewrite
         native = native if modes.returns_early else None
-        self._native = NativeCreates(native, core, closes, sender, view, commits, leases, files)
+        self._native: NativeCreates = NativeCreates(native, core, closes, sender, view, commits, leases, files)
         self.make_room = self._native.make_room
         below = (core, queue, view, self._native, commits)
         self._creates = LocalCreates(*below, leases, self._entries, files)

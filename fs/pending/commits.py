@@ -4,7 +4,7 @@ It also hands out inode numbers, because an old number has to be committed befor
 """
 
 import logging
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -39,7 +39,11 @@ def _listed_by(request: object) -> tuple[InodeId, ...]:
 
 
 class Commits:
-    def __init__(self, core: Core, sender: QueueSender, closes: ClosedFiles) -> None:
+    """``retire_numbers``: as :meth:`NativeCreates.retire_numbers`."""
+
+    def __init__(
+        self, core: Core, sender: QueueSender, closes: ClosedFiles, retire_numbers: Callable[[int], None]
+    ) -> None:
         self.losses = sender.losses
         self.times = sender.times
         self.is_holding_up = sender.is_holding_up
@@ -51,6 +55,7 @@ class Commits:
         self._queue = sender.queue
         self._new_files = sender.queue.files
         self._closes = closes
+        self._retire_numbers = retire_numbers
         self._reserving = trio.Lock()
 
     async def settle(self, request: Any) -> None:
@@ -175,10 +180,11 @@ class Commits:
         return True
 
     async def _commit_below(self, first: int) -> None:
+        """Pending files come first, because one may become a complete step meanwhile."""
+        self._retire_numbers(first)
+        await self.commit_these(ino for ino in self._new_files if ino < first)
         if self._queue.needs_number_below(first):
             await self.commit_queue()
-        if old := [ino for ino in self._new_files if ino < first]:
-            await self.commit_these(old)
 
     def has_new_number(self, ino: InodeId) -> bool:
         """Whether the number is of the newest range, which the leader takes for a step that is made now."""

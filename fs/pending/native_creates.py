@@ -354,9 +354,18 @@ class NativeCreates:
             self._limit()
             self._range = 0
 
+    def retire_numbers(self, first: int) -> None:
+        """The leader will soon refuse the inode numbers below this one. Afterwards the extension has none of them,
+        neither unused nor in a file."""
+        if not self._granted:
+            return
+        if self._range <= first:
+            self._native.give_numbers(0, 0)
+            self._rest.cancel()
+        self._adopt(self._native.take_made(0))
+
     async def _give_numbers(self) -> None:
-        """Give inode numbers to the native extension. The session keeps only the newest range and the one before, so
-        numbers of older ranges are replaced."""
+        """Give the native extension inode numbers of the newest range, before it runs out or they are retired."""
         session = self._session
         if self._native.numbers_left() >= _NUMBERS_LEFT and self._range == session.inode_range:
             return
