@@ -32,7 +32,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Message
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.step_records import RecordedClose, RecordedFile, RecordedStep, StepRecords
-from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, READY, REQUESTED, STORING, Entry, FileRecord
+from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, READY, REQUESTED, STORING, Entry, FileRecord, with_steps
 from shoalfs.fs.pending.pending_files import PendingFiles
 from shoalfs.mds import messages as m
 
@@ -94,7 +94,9 @@ class ChangeQueue:
         """The inode as the steps have left it. Only the leader counts versions, so it keeps the higher one."""
         shown = self._shown.get(inode.ino, inode)
         if shown is not inode and (file := self.files.get(inode.ino)) is not None:
-            return file.with_steps(inode, shown)
+            return with_steps(inode, shown, has_setattr=file.has_setattr)
+        if inode.data_version > shown.data_version and not inode.is_dir:  # an entry before the steps has filled it
+            return with_steps(inode, shown, has_setattr=True)
         if inode.ino in self.opened_up and inode.ctime_ns > shown.ctime_ns:
             shown = replace(shown, mtime_ns=inode.mtime_ns, ctime_ns=inode.ctime_ns, nlink=1)  # 1: it is unknown
         return shown if shown.version >= inode.version else replace(shown, version=inode.version)

@@ -176,7 +176,7 @@ class FileChanges:
         is_whole = self._closes.has_all_of(file) or (
             self._closes.room > 0 and not self._late.files and self.close(file)
         )
-        return is_whole and not self._complete(new, file)
+        return is_whole and new.takes_steps and not self._complete(new, file)
 
     def release(self, file: FileData) -> bool:
         """A handle is released. True: it counts as open until the close before it is committed."""

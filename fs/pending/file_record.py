@@ -117,6 +117,11 @@ class FileRecord(Entry, eq=False, gc=True):
         return CLOSED <= self.state <= READY
 
     @property
+    def takes_steps(self) -> bool:
+        """Whether a step may change the pending file: it has a place, and its CREATE is all that is sent there."""
+        return self.is_promised and (self.content is None or self.content.is_whole)
+
+    @property
     def is_ready(self) -> bool:
         """Whether its request is complete, and may be on its way."""
         return self.step is not None
@@ -141,12 +146,6 @@ class FileRecord(Entry, eq=False, gc=True):
         return msgspec.structs.replace(
             self.request, attributes=given, data=held.data, extents=held.extents, receipts=held.receipts
         )
-
-    def with_steps(self, inode: m.Inode, stepped: m.Inode) -> m.Inode:
-        """``inode`` with what the steps behind it have changed, which is never its content."""
-        fields = _BY_ANY_STEP + _BY_SETATTR if self.has_setattr else _BY_ANY_STEP
-        changed = {name: getattr(stepped, name) for name in fields}
-        return msgspec.structs.replace(inode, ctime_ns=max(inode.ctime_ns, stepped.ctime_ns), **changed)
 
     def set_attributes(self, request: m.SetAttr, now_ns: int) -> m.NewAttributes | None:
         """Set attributes that are committed with the file. None: its CREATE may not carry them."""
@@ -185,6 +184,12 @@ class FileRecord(Entry, eq=False, gc=True):
         if given is not None and given.mtime_ns is not None:
             attributes = msgspec.structs.replace(given, mtime_ns=None, ctime_ns=None)
             self.request = msgspec.structs.replace(self.request, attributes=attributes)
+
+
+def with_steps(inode: m.Inode, stepped: m.Inode, *, has_setattr: bool) -> m.Inode:
+    """A file with its own content, and with the names and attributes that later steps have given it."""
+    changed = {name: getattr(stepped, name) for name in (_BY_ANY_STEP + _BY_SETATTR if has_setattr else _BY_ANY_STEP)}
+    return msgspec.structs.replace(inode, ctime_ns=max(inode.ctime_ns, stepped.ctime_ns), **changed)
 
 
 def is_final(error: ShoalError) -> bool:

@@ -337,7 +337,7 @@ class LocalNames:
         if (inode := self._view.to_change(ino)) is None:
             return None
         if or_pending and (file := self._queue.files.get(ino)) is not None:
-            return inode if file.is_promised else None
+            return inode if file.takes_steps else None
         return inode if inode.is_dir or self._is_at_rest(ino, or_open=or_open) else None
 
     def _held_at(self, name: Name) -> m.Inode | None:
