@@ -14,6 +14,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.commit_lock import Fault
 from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX
+from shoalfs.fs.data.extent_fetcher import GONE
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending import queue_sender
@@ -85,8 +86,11 @@ class CloseCommits:
         if record.is_pending:
             self._sender.offer_empty(record, has_more=True)
             file.created_empty((await self._reply(record)).inode)
-        if file.committed_inode.nlink:
+        try:
             await file.commit_closed(content)
+        except PosixError as error:
+            if error.errno not in GONE or file.committed_inode.nlink:
+                raise  # otherwise the leader has deleted the removed file, and later changes do not depend on it
 
     async def _until_done(self, record: FileRecord, attempt: Callable[[], Awaitable[None]]) -> None:
         """Or until the record has left the queue."""

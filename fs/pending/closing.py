@@ -30,10 +30,8 @@ class Closing:
     async def close(self, file: FileData) -> None:
         """close(2) of a writer: commit what was written. If no other client can see the file before that, it returns
         as soon as it is in the queue (`fs/pending/closed_files.py`)."""
-        if not (file.is_dirty or file.ino in self._queue.files or self._must_report(file)):
+        if not (self._has_changes(file) or self._modes.durable_close):
             return
-        if file.ino in self._queue.files and not file.committed_inode.nlink and not self._must_report(file):
-            return  # no client will ever open it
         if not file.size_bytes and self._files.may_rewrite(file):
             return  # a shell closes a duplicate before it writes, so the truncation waits for the release
         if file.ino in self._core.cache.writes and not self._core.session.has_doubtful:
@@ -58,13 +56,17 @@ class Closing:
         if file.kept and not file.is_refused and self._core.session.outages.is_hard:
             self._late.add(file)
 
-    def _must_report(self, file: FileData) -> bool:
-        return self._modes.durable_close or file.is_lost
+    def _has_changes(self, file: FileData) -> bool:
+        """Whether there is anything to commit, or a loss to report. Its link count does not matter: that may be old,
+        another mount may have the removed file open, and the trash may restore it."""
+        if file.is_dirty or file.is_lost:
+            return True
+        return file.ino in self._queue.files and not self._queue.files[file.ino].is_promised
 
     async def release(self, file: FileData) -> None:
         """A handle is released, so no error can be returned any more. What was written through a shared mapping after
         the close is committed now. If that fails it is tried again, and the handle counts as open until then."""
-        if not (file.is_dirty or file.is_lost or file.ino in self._queue.files or file.ino in self._closes.inodes):
+        if not (self._has_changes(file) or file.ino in self._closes.inodes):
             self._late.released(file.ino, file)
             return
         is_last = self._core.handles.holders(file.ino) == 1 + self.released_handles(file)
@@ -76,8 +78,7 @@ class Closing:
             if is_last:
                 file.give_up()
                 self._keep_order(file)
-                if file.committed_inode.nlink:
-                    await self._commit(file, durable=False)
+                await self._commit(file, durable=False)
         except ShoalError as error:
             log.error("inode %d: last close with uncommitted writes: %s", file.ino, error)
         except BaseException:

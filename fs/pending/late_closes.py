@@ -73,7 +73,7 @@ class LateCloses:
         for file in [file for file in self._writes if file is not besides]:
             if not self._kernel.is_recent() and self._mappings.is_mappable(file.ino):
                 await self._wait_for_pages(file)
-            if (count := self._writes.get(file)) is not None and file.committed_inode.nlink:
+            if (count := self._writes.get(file)) is not None:
                 await self._commit(file, count)
             if self._writes.get(file) == count and not self._mappings.is_writing(file.ino):
                 self.discard(file)
@@ -107,7 +107,7 @@ class LateCloses:
             and self._handles.holders(ino) <= handles + self.handles[file]
         ):
             file.give_up()
-            if file.is_dirty and file.committed_inode.nlink:
+            if file.is_dirty:
                 self.handles[file] += handles
                 self._work.set()
                 return
@@ -125,8 +125,7 @@ class LateCloses:
 
     async def _try(self, file: FileData) -> None:
         try:
-            if file.committed_inode.nlink:
-                await self._sender.commit(file, durable=False)
+            await self._sender.commit(file, durable=False)
         except ShoalError as error:
             log.error("inode %d: closed, cannot be committed yet: %s", file.ino, error)
         self.release(file.ino, file, self.handles.pop(file))
