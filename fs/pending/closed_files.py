@@ -17,6 +17,7 @@ What fails is tried again from step 1, and later entries wait.
 """
 
 import errno
+import math
 from collections import Counter
 from collections.abc import Sequence
 from operator import attrgetter
@@ -71,7 +72,7 @@ class ClosedFiles:
         self._has_ended = False
         self._work = Signal()
         self._hurry = Signal()
-        self._due_s = 0.0  # of those that wait
+        self._due_s = math.inf  # of those that wait; a close that replaces another does not postpone it
         sender.on_hurry = self._hurry_up
         sender.on_needed = self._begin
 
@@ -178,8 +179,7 @@ class ClosedFiles:
             self._queue.place(record)
         if self._waiting_bytes + content.size_bytes > PUT_MANY_BYTES_MAX or len(self._waiting) >= _GROUP_FILES:
             self._begin_and_send()
-        if not self._waiting:
-            self._due_s = now() + _PAUSE_S
+        self._due_s = min(self._due_s, now() + _PAUSE_S)
         self._all[record] = self._waiting[record] = None
         self._of.setdefault(record.ino, []).append(record)
         self._bytes += content.size_bytes
@@ -220,6 +220,8 @@ class ClosedFiles:
     def _finish(self, record: FileRecord) -> None:
         """It has left the queue."""
         self._forget(record)
+        if not self._waiting:
+            self._due_s = math.inf
         if (later := self._of.get(record.ino)) is not None:
             later[-1].handles += record.handles
         else:
@@ -251,7 +253,7 @@ class ClosedFiles:
         if not self._waiting or self._nursery is None:
             return False
         waiting, now_s, group = self._waiting, now(), []
-        self._waiting, self._waiting_bytes = {}, 0
+        self._waiting, self._waiting_bytes, self._due_s = {}, 0, math.inf
         is_any_ready = False
         for record in waiting:
             record.begun_s, content = now_s, record.closed
