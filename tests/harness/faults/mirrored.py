@@ -186,11 +186,13 @@ class Program:
         self._names = [name for name in self._names if os.path.dirname(name) in self._directories]
         for _ in range(chance.randint(1, 2)):
             yield from self._new_directory()
-        kinds = ("create", "reopen", "unnamed", "close", "on a file", "on a name", "save", "save many")
+        kinds = ("create", "reopen", "unnamed", "close", "on a file", "on a name", "save", "save many", "share")
         odds = [chance.choice((0, 1, 3)) + 2 * kind.startswith(("on", "close")) for kind in kinds]
+        odds[-1] *= chance.random() < 0.5  # it takes leases away
         calls = itertools.chain.from_iterable(self._calls(chance.choices(kinds, odds)[0]) for _ in itertools.count())
         yield from itertools.islice(calls, ROUND_CALLS)
-        yield from [("close", file) for file in self._local.fds if chance.random() < 0.7]
+        for file in [file for file in self._local.fds if chance.random() < 0.7]:
+            yield from self._close(file)
         for mount in chance.choice(((0,), (1,), (0, 1))):
             for directory in self._directories:
                 yield "list", mount, directory
@@ -199,7 +201,11 @@ class Program:
     def _calls(self, kind: str) -> Iterator[Call]:
         chance, files = self._chance, [*self._local.fds]
         if files and (kind == "close" or len(files) >= OPEN_FILES_MAX):
-            yield "close", chance.choice(files)
+            yield from self._close(chance.choice(files))
+        elif chance.random() < 0.03:
+            yield ("event",)
+        elif kind == "share" and self._names:
+            yield self._open(chance.recent(self._names), chance.choice((os.O_RDONLY, os.O_RDWR)), mount=1)
         elif kind == "on a file" and files:
             yield self._on_file(chance.recent(files))
         elif kind == "on a name" and self._names:
@@ -214,9 +220,18 @@ class Program:
             yield (opening := self._open(name, access | os.O_CREAT | (access and chance.pick(FLAGS))))
             if kind == "save":
                 yield from (self._on_file(opening[1]) for _ in range(chance.randrange(6)))
-                yield "close", opening[1]
+                yield from self._close(opening[1])
                 for _ in range(chance.randrange(4)):
                     yield from self._on_name(self._names[-1])
+
+    def _close(self, file: int) -> Iterator[Call]:
+        """Without a name, only its other descriptors can show what a close has left."""
+        fds = self._local.fds
+        others = [one for one in fds if one != file and os.path.sameopenfile(fds[one], fds[file])]
+        if self._chance.random() < 0.5:
+            yield self._on_file(file)
+        yield "close", file
+        yield from [("read", one) for one in others if self._chance.random() < 0.7]
 
     def _save_many(self) -> Iterator[Call]:
         """As a downloader does, which has a few files open at a time."""
@@ -251,13 +266,13 @@ class Program:
         }
         if chance.random() < (0.02 if os.fstat(fds[file]).st_nlink else 0.2):
             return "give_name", file, mount, self._new_name()
-        name, *arguments = calls["write" if chance.random() < 0.35 else chance.pick([*calls])]
+        name, *arguments = calls[chance.choices(("write", "resize", chance.pick([*calls])), (3, 1, 5))[0]]
         return name, file, *arguments
 
     def _on_name(self, name: str) -> Iterator[Call]:
         chance, mount = self._chance, self._mount_for(name)
-        kinds = ("unlink", "utime", "rename", "replace", "exchange", "link", "list", "mkdir", "pause", "event")
-        kind = "look" if chance.random() < 0.25 else chance.pick(kinds)
+        kinds = ("unlink", "utime", "rename", "replace", "exchange", "link", "list", "mkdir", "pause")
+        kind = chance.pick(kinds) if chance.random() < 0.6 else chance.choice(("look", "replace", "unlink"))
         if kind in ("rename", "replace", "exchange"):
             self._names.append(self._new_name() if kind == "rename" else chance.choice(self._names))
             yield "rename", mount, name, self._names[-1], libc.RENAME_EXCHANGE * (kind == "exchange")
@@ -269,14 +284,14 @@ class Program:
             yield "rmdir" if chance.random() < 0.5 else kind, mount, f"{name}.d"
         elif kind == "pause":
             yield kind, chance.choice((1, 5, 20, 70))
-        elif kind == "event":
-            yield (kind,)
         else:
             yield kind, mount, os.path.dirname(name) if kind == "list" else name
+        if chance.random() < 0.3:
+            yield "look", mount, self._names[-1]
 
-    def _open(self, name: str, flags: int) -> Call:
+    def _open(self, name: str, flags: int, mount: int = 0) -> Call:
         file = next(self._numbers)
-        self._mounts[file] = self._mount_for(name)
+        self._mounts[file] = mount or self._mount_for(name)
         return "open", file, self._mounts[file], name, flags
 
     def _mount_for(self, name: str) -> int:
