@@ -158,6 +158,8 @@ class FileWrites:
     async def _before_write(self, handle: FileHandle, *, is_cached: bool) -> None:
         if not handle.write:
             raise PosixError(errno.EBADF)
+        if handle.file.committed_inode.is_sealed:
+            raise PosixError(errno.EPERM, "the file is sealed")
         handle.check_locks()
         ino = handle.file.ino
         self._fresh.add(ino)

@@ -53,7 +53,7 @@ class Vfs:
         self.listings = listings
         self.whole_files = WholeFiles(core)
         derived = DerivedAttributes(core, pending, files, attributes)
-        self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen)
+        self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen, files.commit_written)
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.still = StillDirectories(core.metadata)
         self.outsiders = Outsiders(core.session.ids)

@@ -132,7 +132,7 @@ class WriteGathering:
         ino = inode.ino
         if inode.mode & _SET_ID or (number not in permitted and len(permitted) == GATHERED_HANDLES_MAX):
             return False
-        if ino in self._pending and self._pending.has_changed(ino):
+        if inode.is_sealed or (ino in self._pending and self._pending.has_changed(ino)):
             return False
         start, end = self._pending.ranges.around(handle.file, offset_bytes)
         if offset_bytes + size_bytes > end or not self._changing.takes_writes_at_once(ino):

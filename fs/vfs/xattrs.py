@@ -3,7 +3,7 @@
 import errno
 import stat
 import struct
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -16,6 +16,7 @@ _NAMESPACES = (b"user.", b"trusted.", b"security.")
 _LIST = struct.Struct("<I" + 3 * "HHI")
 _LIST_VERSION = 2
 _LIST_TAGS = (0x01, 0x04, 0x20)  # ACL_USER_OBJ, ACL_GROUP_OBJ, ACL_OTHER
+_AFTER_WRITES = (b"security.capability", m.SEAL_XATTR)  # a later commit would remove it, or be refused
 _LAYOUT = b"trusted.shoal."  # attributes that the metadata service derives from the inode
 
 
@@ -39,7 +40,8 @@ def _permissions_of(value: bytes) -> int | None:
 
 
 class Xattrs:
-    """``seen`` is called with each inode in a reply. All methods raise ShoalError."""
+    """``seen`` is called with each inode in a reply. ``commit_written``: as in OpenFiles. All methods raise
+    ShoalError."""
 
     def __init__(
         self,
@@ -47,7 +49,9 @@ class Xattrs:
         pending: PendingChanges,
         derived: DerivedAttributes,
         seen: Callable[[m.Inode], m.Inode],
+        commit_written: Callable[[InodeId], Awaitable[None]],
     ) -> None:
+        self._commit_written = commit_written
         self._metadata = metadata
         self._pending = pending
         self._derived = derived
@@ -98,6 +102,8 @@ class Xattrs:
             if (changed := await self._pending.set_attributes(chmod)) is not None:
                 self._seen(changed)
                 return
+        if name in _AFTER_WRITES:
+            await self._commit_written(ino)
         request = m.SetXattr(who, ino, name, value, flags)
         changed = await self._pending.set_xattr(request)
         self._seen(changed or (await self._metadata.mutate(m.Op.SETXATTR, request, m.Entry)).inode)
