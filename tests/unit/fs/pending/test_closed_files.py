@@ -378,9 +378,13 @@ async def test_a_failed_close_holds_up_nothing_and_is_tried_again(cluster, faili
         assert await two.read_file(b"f", directory) == b"data"
 
 
-async def test_what_failed_and_is_unlinked_is_dropped(failing, failed):
-    one, directory, _ = failing
+async def test_what_failed_and_is_unlinked_is_still_committed(failing, failed):
+    """The trash may restore it."""
+    one, directory, is_failing = failing
     await one.vfs.unlink(ROOT, directory, b"f")
+    await trio.sleep(0.3)
+    assert one.data_path.dirty_bytes
+    is_failing[0] = False
     await wait_until(lambda: not one.handles.holders(failed))
     assert not one.data_path.dirty_bytes
 
