@@ -16,7 +16,7 @@ unless the session is lost. :meth:`ChangeQueue.check` has the others.
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -55,6 +55,10 @@ Batch = list[list[Entry]]
 
 def step_of(op: int, request: Message, ino: InodeId, at_ns: int | None = None, replaced: InodeId = _NONE) -> m.Step:
     return m.Step(op, msgspec.Raw(_encode(request)), ino, replaced, at_ns)
+
+
+def request_in(step: m.Step) -> Any:
+    return msgspec.msgpack.decode(step.body, type=m.FOOTPRINTS[m.Op(step.op)].request)
 
 
 def _step_for(file: FileRecord, content: Held | m.CommitExtents) -> m.Step:
@@ -130,8 +134,7 @@ class ChangeQueue:
             if entry.step is not None and entry.inodes:
                 if directory in (entry.ino, entry.step.replaced):
                     return None
-                request = msgspec.msgpack.decode(entry.step.body, type=m.FOOTPRINTS[m.Op(entry.step.op)].request)
-                names.update(name for parent, name in m.names_of(request) if parent == directory)
+                names.update(name for parent, name in m.names_of(request_in(entry.step)) if parent == directory)
         return names
 
     def changed_ns(self, directory: InodeId) -> int:

@@ -7,6 +7,7 @@ bottom up:
 `file_record`       one uncommitted file: its states, and the transitions between them
 `change_queue`      these records and the steps, in the order of the calls
 `queue_sender`      sends it in batches (`batches`), and lets calls wait for it
+`plain_commits`     applies a step that the leader has refused, by ordinary commands
 `late_closes`       makes changes wait for unmapped pages, and for closes that have failed or were abandoned
 `closed_files`      stores the chunks of closed files; `close_commits` commits those that need a task
 `credits`           decides which writes have a reservation

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import INLINE_BYTES_MAX
+from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file
@@ -75,11 +76,14 @@ class FileChanges:
         so a closed one gets no FileData if it can do without."""
         core, data, is_solid = self._core, made.data, not (made.offset_bytes or made.hole_end_bytes)
         may_be_step = is_solid and (made.is_closed or made.is_synced) and len(data) <= directory.inline_bytes_max
-        if (
-            may_be_step
-            and not made.claimed
-            and (inode := self._create_step(made.request(directory.ino, data))) is not None
-        ):
+        try:
+            inode = self._create_step(made.request(directory.ino, data)) if may_be_step and not made.claimed else None
+        except Exception as fault:
+            if made.ino in self._queue:
+                raise
+            errno_of("making a step", f"inode {made.ino}", fault)  # logs it; a pending file needs no prediction
+            inode = None
+        if inode is not None:
             core.files.written.add(inode, data)
             core.pages.valid_at(inode.ino, inode.data_version)
         else:

@@ -5,7 +5,8 @@ that finds none in flight makes the first attempt itself, so the reply wakes it 
 
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * An entry that is refused for now holds up all behind it, and is tried again. Tasks that wait for it get the error.
-* With a promised entry that is refused for good, all others are lost, as if the mount had died there.
+* An entry that is refused for good is sent as plain commands (`fs/pending/plain_commits.py`). If these fail too, and
+  it is promised, it is lost with all others, as if the mount had died there.
 """
 
 import errno
@@ -17,7 +18,7 @@ from typing import Final
 import msgspec
 import trio
 
-from shoalfs.base.errors import PosixError, SessionGone, ShoalError, from_wire
+from shoalfs.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError, from_wire
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILE_MS
 from shoalfs.fs.base.request_errors import errno_of
@@ -29,6 +30,7 @@ from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
 from shoalfs.fs.pending.file_record import OPEN, REQUESTED, STORING, Entry, FileRecord, Result, is_final
 from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.pending.lost_steps import LostSteps
+from shoalfs.fs.pending.plain_commits import PlainCommits
 from shoalfs.mds import messages as m
 from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
@@ -60,11 +62,13 @@ class QueueSender:
         self.has_ended = False
         self.progressed_s = 0.0  # when an entry last left the queue
         self._batches = Batches(core, self.queue, self.losses)
+        self._plain = PlainCommits(core)
         self._records = core.records
         self._files = core.files
         self._batch: Batch | None = None  # that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
         self._must_pause = False  # the last attempt has failed
+        self._rejected: tuple[Entry, ShoalError] | None = None  # by that; plain commands take the place of the pause
         self._fault: Exception | None = None  # that another task has met; :meth:`run` raises it
         self._failure: tuple[ShoalError, int] | None = None  # the last one, and the number from which it held up
         self._work = Signal()
@@ -251,10 +255,37 @@ class QueueSender:
             self._begin(batch, has_more=has_more)
         while self._batch or self._must_pause:
             if self._must_pause:
-                await trio.sleep(AGAIN_S)
+                if self._rejected is None or not await self._send_plainly(*self._rejected):
+                    await trio.sleep(AGAIN_S)
                 self._must_pause = False
             if self._batch:
                 await self._attempt(self._batch)
+
+    async def _send_plainly(self, entry: Entry, refusal: ShoalError) -> bool:
+        """Returns whether the entry has left the queue."""
+        outcome: m.Outcome | ShoalError
+        try:
+            outcome = await self._plain.apply(entry, refusal)
+        except Exception as fault:
+            outcome = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
+        if self._rejected is None:
+            return True  # it was lost meanwhile
+        self._rejected = None
+        if isinstance(outcome, ShoalError):
+            self._failed(entry, outcome)
+        else:
+            log.error(
+                "inode %d: the leader refused a step because of a bug in shoalfs, and plain commands have committed "
+                "it: %s; please report it",
+                entry.ino,
+                refusal,
+            )
+            self._applied(entry, outcome)
+            self.progressed_s = now()
+        self._records.commit()
+        self.send_soon()
+        self.wake()
+        return not self.queue.has_up_to(entry.number)
 
     def _begin(self, batch: Batch, *, has_more: bool) -> None:
         self._batch = batch
@@ -279,7 +310,7 @@ class QueueSender:
         if self._batch is batch:
             self._batch, failure = None, self._failure
             self._take_in(batch, answers)
-            self._must_pause = self._failure is not failure and self.failure is not None
+            self._must_pause = bool(self._rejected or (self._failure is not failure and self.failure))
 
     def _take_in(self, batch: Batch, answers: Sequence[m.Stepped | ShoalError]) -> None:
         """Steps without an outcome were not tried, and stay ready."""
@@ -292,16 +323,17 @@ class QueueSender:
                     self._refused(entry, answer)
                 elif (outcome := answer.outcomes[at]).code:
                     self._refused(entry, from_wire(outcome.code, outcome.text))
-                elif isinstance(entry, FileRecord):
-                    self._applied(entry, outcome)
                 else:
-                    self.queue.remove(entry)
+                    self._applied(entry, outcome)
             if not isinstance(answer, ShoalError) and len(answer.outcomes) < len(entries):
                 self._hurry.set()
         self.progressed_s = now()
         self._records.commit()
 
-    def _applied(self, file: FileRecord, outcome: m.Outcome) -> None:
+    def _applied(self, file: Entry, outcome: m.Outcome) -> None:
+        if not isinstance(file, FileRecord):
+            self.queue.remove(file)
+            return
         result: Result
         if file.is_pending:
             result = m.Created(self.queue.created(file, _created(outcome.body).inode), created=True)
@@ -317,7 +349,15 @@ class QueueSender:
             file.listener(file, result)
 
     def _refused(self, entry: Entry, error: ShoalError) -> None:
-        is_for_good = is_final(error) or (bool(entry.inodes) and not isinstance(error, PosixError))
+        """Behind another entry, one that is refused for good stays ready: it will be refused again in its turn."""
+        if isinstance(error, SessionGone) or not _is_for_good(entry, error):
+            self._failed(entry, error)
+        elif not self.queue.has_up_to(entry.number - 1):
+            self._rejected = entry, error
+
+    def _failed(self, entry: Entry, error: ShoalError) -> None:
+        """The entry has to be tried again, or is lost."""
+        is_for_good = _is_for_good(entry, error)
         if is_for_good and entry.state is not REQUESTED:
             self.lose_all(error)
             return
@@ -341,7 +381,8 @@ class QueueSender:
     def lose_all(self, error: ShoalError) -> None:
         """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
         session, or with a change of their directory."""
-        queue, self._batch = self.queue, None
+        queue, self._batch, self._rejected = self.queue, None, None
+        queue.drain(None)  # or the files that were closed last would outlive earlier ones
         entries, is_all = list(queue.entries), isinstance(error, SessionGone)
         files = [one for one in queue.files.values() if is_all or one.state is not OPEN or one.request.parent in queue]
         if entries or files:
@@ -355,6 +396,13 @@ class QueueSender:
                 entry.listener(entry, error)
         self._records.commit()
         self.wake()
+
+
+def _is_for_good(entry: Entry, error: ShoalError) -> bool:
+    """Whether its next step would be refused, too. Only a file's record can get other chunks."""
+    if not isinstance(entry, FileRecord):
+        return is_final(error) or not isinstance(error, PosixError)
+    return is_final(error) or (isinstance(error, LayoutConflict) and entry.is_pending and entry.is_promised)
 
 
 def _reported(fault: Exception, batch: int) -> PosixError:
