@@ -17,6 +17,7 @@ import pytest
 
 from harness import counted_cluster
 from harness.cluster import PATIENT
+from harness.faults import shrunken_run
 from harness.faults.mirrored import mirrored
 from harness.users import run_as
 from harness.waits import sync
@@ -155,6 +156,15 @@ def test_random_calls_give_the_results_of_a_local_directory(cluster, patient, mn
         calls = mirrored(patient, mnt, Path(local), seed)
         stack.callback(calls.close)
         assert sum(islice(filter(None, calls), 25)) == 25
+
+
+@pytest.mark.parametrize(
+    "seeds", [pytest.param((2, 4, 6), id="few"), pytest.param(range(10, 30), id="many", marks=pytest.mark.release)]
+)
+@pytest.mark.timeout(1800)
+def test_random_calls_give_the_same_results_with_tiny_limits(fresh, tmp_path, seeds):
+    for seed in seeds:
+        shrunken_run.run(seed, 12, tmp_path)
 
 
 def attributes_of(file):

@@ -12,7 +12,7 @@ from pathlib import Path
 import shoalfs
 from shoalfs.base.versions import NEWEST_VERSION
 
-SHRUNKEN_SHARE = 0.6  # of the limits: a tiny one may keep calls from ever reaching another
+SHRUNKEN_SHARES = (0.15, 0.4, 0.7)  # of the limits: a tiny one may keep calls from ever reaching another
 PYTHON_LIMITS = {
     "base/limits.py": {
         "INODE_RANGE_MAX": (2, 4, 8),
@@ -83,10 +83,10 @@ def _replace(path: Path, pattern: str, value: object) -> None:
 
 
 def _shrink(package: Path, limits: dict, definition: str, chance: random.Random) -> list[str]:
-    chosen = []
+    chosen, share = [], chance.choice(SHRUNKEN_SHARES)
     for module, constants in limits.items():
         for name, values in constants.items():
-            is_chosen, value = chance.random() < SHRUNKEN_SHARE, chance.choice(values)
+            is_chosen, value = chance.random() < share, chance.choice(values)
             _replace(package / module, definition.format(name), value if is_chosen else r"\g<2>")
             chosen += [f"{Path(module).stem}.{name}={value}"] * is_chosen
     return chosen

@@ -157,7 +157,7 @@ class Chance(random.Random):
     """Leaves out most choices for a while: otherwise calls that commit would keep the list of steps short."""
 
     def new_odds(self) -> None:
-        self._odds = defaultdict(lambda: self.choice((0.01, 0.01, 1)))
+        self._odds = defaultdict(lambda: self.choice((0.01, 1)))
 
     def pick(self, choices: Sequence):
         return self.choices(choices, [self._odds[choice] for choice in choices])[0]
@@ -186,49 +186,48 @@ class Program:
         self._names = [name for name in self._names if os.path.dirname(name) in self._directories]
         for _ in range(chance.randint(1, 2)):
             yield from self._new_directory()
-        kinds = ("create", "reopen", "unnamed", "close", "on a file", "on a name", "save", "save many", "share")
-        odds = [chance.choice((0, 1, 3)) + 2 * kind.startswith(("on", "close")) for kind in kinds]
-        odds[-1] *= chance.random() < 0.5  # it takes leases away
-        calls = itertools.chain.from_iterable(self._calls(chance.choices(kinds, odds)[0]) for _ in itertools.count())
+        stories = (self._save_many if chance.random() < 0.06 else self._story for _ in itertools.count())
+        calls = itertools.chain.from_iterable(story() for story in stories)
         yield from itertools.islice(calls, ROUND_CALLS)
         for file in [file for file in self._local.fds if chance.random() < 0.7]:
             yield from self._close(file)
-        for mount in chance.choice(((0,), (1,), (0, 1))):
+        for mount in chance.choice(((0,), (1,), (1,), (0, 1))):
             for directory in self._directories:
                 yield "list", mount, directory
                 yield from [("look", mount, f"{directory}/{name}") for name in self._local.list(0, directory)[::-1]]
 
-    def _calls(self, kind: str) -> Iterator[Call]:
-        chance, files = self._chance, [*self._local.fds]
-        if files and (kind == "close" or len(files) >= OPEN_FILES_MAX):
-            yield from self._close(chance.choice(files))
-        elif chance.random() < 0.03:
-            yield ("event",)
-        elif kind == "share" and self._names:
-            yield self._open(chance.recent(self._names), chance.choice((os.O_RDONLY, os.O_RDWR)), mount=1)
-        elif kind == "on a file" and files:
-            yield self._on_file(chance.recent(files))
-        elif kind == "on a name" and self._names:
-            yield from self._on_name(chance.recent(self._names))
-        elif kind == "unnamed":
+    def _story(self) -> Iterator[Call]:
+        """Calls on one file, its other descriptors and its names. Spread over many files, they would seldom meet."""
+        chance, fds = self._chance, self._local.fds
+        begin, before = chance.choice(("new", chance.pick(("new", "older", "unnamed", "open")))), {*fds}
+        if begin == "unnamed":
             yield self._open(chance.choice([*self._directories]), os.O_RDWR | os.O_TMPFILE)
-        elif kind == "save many":
-            yield from self._save_many()
+        elif fds and (begin == "open" or len(fds) >= OPEN_FILES_MAX):
+            before.remove(chance.choice([*fds]))
         else:
-            name = chance.recent(self._names) if kind == "reopen" and self._names else self._new_name()
-            access = chance.choice((os.O_RDWR, os.O_RDWR, os.O_WRONLY, *[os.O_RDONLY] * (kind == "reopen")))
-            yield (opening := self._open(name, access | os.O_CREAT | (access and chance.pick(FLAGS))))
-            if kind == "save":
-                yield from (self._on_file(opening[1]) for _ in range(chance.randrange(6)))
-                yield from self._close(opening[1])
-                for _ in range(chance.randrange(4)):
-                    yield from self._on_name(self._names[-1])
+            name = chance.recent(self._names) if begin == "older" and self._names else self._new_name()
+            self._names.append(name)
+            yield self._open(name, chance.choice((os.O_RDWR, os.O_WRONLY)) | os.O_CREAT | chance.pick(FLAGS))
+        for _ in range(chance.choice((1, 2, 4, 8)) if fds.keys() - before else 0):
+            kind = chance.pick(("file", "file", "name", "descriptor", "event")) if chance.random() < 0.6 else "file"
+            if kind == "file" or not self._names:
+                yield self._on_file(chance.choice([file for file in fds if file not in before]))
+            elif kind == "name":
+                yield from self._on_name(self._names[-1])
+            elif kind == "descriptor":
+                yield self._open(self._names[-1], chance.choice((os.O_RDONLY, os.O_RDWR)), chance.randrange(2))
+            else:
+                yield (kind,)
+        for file in [file for file in fds if file not in before and chance.random() < 0.9]:
+            yield from self._close(file)
+        for _ in range(chance.randrange(3) if self._names else 0):
+            yield from self._on_name(self._names[-1])
 
     def _close(self, file: int) -> Iterator[Call]:
         """Without a name, only its other descriptors can show what a close has left."""
         fds = self._local.fds
         others = [one for one in fds if one != file and os.path.sameopenfile(fds[one], fds[file])]
-        if self._chance.random() < 0.5:
+        for _ in range(self._chance.randrange(3)):
             yield self._on_file(file)
         yield "close", file
         yield from [("read", one) for one in others if self._chance.random() < 0.7]
@@ -264,15 +263,15 @@ class Program:
             **{name: (name, key) for name in ("futime", "chmod", "xattr")},
             **{name: (name,) for name in ("close_a_copy", "read", "end", "stat", "touch", "lock", "sync")},
         }
-        if chance.random() < (0.02 if os.fstat(fds[file]).st_nlink else 0.2):
+        if chance.random() < (0.02 if os.fstat(fds[file]).st_nlink else 0.3):
             return "give_name", file, mount, self._new_name()
-        name, *arguments = calls[chance.choices(("write", "resize", chance.pick([*calls])), (3, 1, 5))[0]]
+        name, *arguments = calls[chance.choices(("write", "resize", chance.pick([*calls])), (4, 1.5, 4))[0]]
         return name, file, *arguments
 
     def _on_name(self, name: str) -> Iterator[Call]:
         chance, mount = self._chance, self._mount_for(name)
-        kinds = ("unlink", "utime", "rename", "replace", "exchange", "link", "list", "mkdir", "pause")
-        kind = chance.pick(kinds) if chance.random() < 0.6 else chance.choice(("look", "replace", "unlink"))
+        kinds = ("look", "utime", "rename", "replace", "exchange", "link", "list", "mkdir", "pause")
+        kind = chance.pick(kinds) if chance.random() < 0.5 else chance.choice(("replace", "unlink"))
         if kind in ("rename", "replace", "exchange"):
             self._names.append(self._new_name() if kind == "rename" else chance.choice(self._names))
             yield "rename", mount, name, self._names[-1], libc.RENAME_EXCHANGE * (kind == "exchange")
@@ -286,7 +285,7 @@ class Program:
             yield kind, chance.choice((1, 5, 20, 70))
         else:
             yield kind, mount, os.path.dirname(name) if kind == "list" else name
-        if chance.random() < 0.3:
+        if chance.random() < 0.5:
             yield "look", mount, self._names[-1]
 
     def _open(self, name: str, flags: int, mount: int = 0) -> Call:

@@ -14,7 +14,7 @@ from harness.daemons import shrunken
 from harness.faults.held import CAN_RESEND, Held
 from harness.faults.mirrored import mirrored
 
-TAKEOVERS_MAX = 40  # a holder gives up after many more
+TAKEOVERS_MAX = 80  # a holder gives up after a hundred
 _SYMPTOM = re.compile(r"^.*(bug in shoalfs|Traceback|(is|are) lost).*$", re.MULTILINE)
 
 
@@ -36,8 +36,8 @@ def run(seed: int, rounds: int, extensions: Path) -> None:
             cluster.run("quota", "set", here, "--size", "1TiB", "--state", cluster.state)
 
         def take_over() -> None:
-            if held and held.status.takeovers < TAKEOVERS_MAX and chance.random() < 0.5:
-                if chance.random() < 0.1:
+            if held and held.status.takeovers < TAKEOVERS_MAX and chance.random() < 0.4:
+                if chance.random() < 0.03:
                     cluster.run("handover", here, "--state", cluster.state)
                 else:
                     held.kill()
