@@ -32,6 +32,7 @@ SECTIONS: Final = {
         "mount": ("mount:mount", "Mount a cluster."),
         "umount": ("mount:umount", "Unmount, and wait for pending writes."),
         "handover": ("handover:handover", "Upgrade a mount without unmounting it."),
+        "acknowledge": ("acknowledge:acknowledge", "Let jobs write again after a mount lost changes."),
         "cache": ("cache:app", "Manage the read cache on this machine's disk."),
         "install-mount-helper": ("install_helper:install_mount_helper", "Install helpers for mount(8) and fstab."),
     },

@@ -20,6 +20,7 @@ from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
 T = TypeVar("T")
 
 ARRIVALS: Final = b"system.shoal.arrivals"  # with ".FIELD" for each of a Mark: an ArrivalPage, as msgpack
+ACKNOWLEDGE: Final = b"system.shoal.acknowledge"  # reading it lifts the caller's fences: their names, and those left
 CHANGES: Final = b"system.shoal.changes"  # with ".POSITION": a ChangePage of a directory, as msgpack
 COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
 CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value have the same bytes, unless it is empty

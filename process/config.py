@@ -245,6 +245,10 @@ class MountTable(_Table, frozen=True, kw_only=True):
     outage_limit_ms: Annotated[int, Meta(ge=0)] = 0
     """A call that has waited this long for servers that are away fails with EIO, and may still be applied when they are
     back. Data that write(2) has accepted is kept. 0: calls wait without a limit, as on a hard NFS mount."""
+    after_loss: Literal["fence", "continue"] = "fence"
+    """What follows when the mount has lost changes that it had accepted. fence: further changes of the jobs or users
+    that lost some get EIO, until the job ends or `shoal acknowledge` is run. continue: they go on, and only open files
+    and fsync report the loss (docs/reference/durability.md)."""
     dirty_bytes: ByteSize | None = None
     """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link.
     Not set: 256 MiB, or 32 MiB for each processor, up to 1 GiB and a sixteenth of the free memory; less where the

@@ -71,6 +71,7 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
             "lost_changes": s.lost,
             "lost_locks": s.locks_lost,
             "last_lost_locks": list(s.last_locks_lost),
+            "fenced": list(s.fenced),
             "renewed_ms_ago": s.renewed_ms_ago,
             "leases": s.leases,
             "silent": s.is_silent,

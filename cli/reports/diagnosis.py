@@ -1,5 +1,6 @@
 """Describes problems of targets and pools for operators: what, why, what happens next, what to do. Pure."""
 
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from statistics import median_low
@@ -95,6 +96,19 @@ def lost_changes(found: MdsStatus) -> list[str]:
     return [f"client {losers[0].client} has lost {losers[0].lost} changes that it had accepted{more}: {remedy}"]
 
 
+def fenced_jobs(found: MdsStatus) -> list[str]:
+    """Mounts that refuse the changes of some jobs after a loss. The name of a session is HOST:PID:PLACE."""
+    mounts = [session for session in found.sessions if session.fenced]
+    lines = [
+        f"client {session.client} gives EIO to changes of {', '.join(session.fenced)} after a loss: check their files, "
+        f"then run `shoal acknowledge {shlex.quote(session.client.split(':', 2)[-1])}` on its machine"
+        for session in mounts[:_LOSERS_NAMED_MAX]
+    ]
+    if others := mounts[_LOSERS_NAMED_MAX:]:
+        lines.append(f"further clients have fenced jobs ({len(others)}): see `shoal session list -o json`")
+    return lines
+
+
 def lost_locks(found: MdsStatus) -> list[str]:
     """Clients whose programs have lost locks, with the last of these."""
     losers = [session for session in found.sessions if session.locks_lost]
@@ -137,7 +151,8 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
-    lines += lost_changes(found) + lost_locks(found) + waiting_clients(found) + silent_clients(found)
+    lines += fenced_jobs(found) + lost_changes(found) + lost_locks(found)
+    lines += waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
 
 

@@ -83,9 +83,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Opener:
-    """The user who last opened a file for writing here, for the change log. None: its creator."""
+    """Who has opened a file for writing here."""
 
-    uid: int | None = None
+    uid: int | None = None  # the last one, for the change log. None: its creator
+    users: frozenset[int] = frozenset()  # all since it was last closed and committed; a loss fences them
 
 
 class Committer:

@@ -85,6 +85,7 @@ class Services:
     merge: Callable[["FileData", int, int], None]
     watch_tail: Callable[["FileData"], bool]
     discard: Callable[[Iterable[ChunkId]], None]
+    lost: Callable[["FileData"], None]  # writes that have returned
 
 
 class FileData(FileView):
@@ -644,7 +645,8 @@ class FileData(FileView):
         """An exception interrupted the tracking of written bytes. Returns the error that all calls on this file raise
         from now on."""
         self._lost = lost = self._fault(error)
-        self._services.counters["files_lost"] += bool(self.kept)
+        if self.kept:
+            self._services.lost(self)
         self._dirty = DirtyRanges(self._contents.inode.chunk_bytes)
         self.backlog.clear()
         self._committer.truncation = None
@@ -660,7 +662,8 @@ class FileData(FileView):
         dropped, and all further calls on this file fail, because a reader would not get what was written."""
         if self.is_dirty:
             log.error("inode %d: uncommitted writes are lost: %s", self.ino, error)
-            self._services.counters["files_lost"] += bool(self.kept) and not self._closes  # the queue counts those
+            if self.kept and not self._closes:  # the queue reports those
+                self._services.lost(self)
             self._lost = error
             self._drop_uncommitted()
         self._contents.forget()
@@ -673,7 +676,7 @@ class FileData(FileView):
 
     def closed(self) -> None:
         """All writers of lost bytes have closed the file: the next open gets the committed content."""
-        self._lost = None
+        self._lost, self.opener.users = None, frozenset()
 
     def _take(self, taken: Callable[[], list[Unit]]) -> list[Unit]:
         """Move dirty bytes to the backlog. Raises PosixError(EIO)."""

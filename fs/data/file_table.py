@@ -19,6 +19,7 @@ from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX, MIB
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
+from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -61,7 +62,7 @@ class FileTable:
         make: Callable[[Services, Inode], FileData] = FileData,
         has_page_cache: bool = False,
     ) -> None:
-        self.engine = engine
+        self.engine, self.fence = engine, LossFence()
         self._gets = budget.gets
         self._share = budget.share
         self._make = make
@@ -100,6 +101,7 @@ class FileTable:
             read_ahead=self.readahead.note,
             merge=self._merger.ask,
             watch_tail=self._merger.watch_tail,
+            lost=partial(_report_loss, self),
             discard=writer.discards.add,
         )
         self.reader.limit_gets(budget.gets)
@@ -334,6 +336,11 @@ class FileTable:
                         file.forget()
                 if failures:
                     break  # the next file that is opened or written starts another attempt
+
+
+def _report_loss(table: FileTable, file: FileData) -> None:
+    table.counters["files_lost"] += 1
+    table.fence.lost(file.opener.users)
 
 
 async def _flush_each(files: list[FileData], *, durable: bool) -> list[ShoalError]:

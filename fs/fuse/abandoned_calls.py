@@ -23,12 +23,14 @@ import os
 import struct
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Never
 
 import trio
 
 from shoalfs.base.errors import PosixError
+from shoalfs.fs.base.loss_fence import CALL, LossFence
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.fuse.binding import pyfuse3
@@ -77,7 +79,7 @@ class _Abandoned(NamedTuple):
     ended: trio.Event
 
 
-def _request(key: _Key) -> wire.Request:
+def request_of(key: _Key) -> wire.Request:
     if not isinstance(key, bytes):
         return key
     _, opcode, unique, node, uid, gid, thread = _HEADER.unpack_from(key)
@@ -94,6 +96,11 @@ def _is_change(name: str, request: wire.Request) -> bool:
     return name in _CHANGES or (name == "open" and bool(struct.unpack_from("=I", request.body)[0] & os.O_TRUNC))
 
 
+def _is_fenceable(name: str, request: wire.Request) -> bool:
+    """Not the pages that the kernel writes back: they name no caller, and may have the stores of any."""
+    return _is_change(name, request) and (name != "write" or wire.write_flags(request.body) is not None)
+
+
 def _is_no_second_reply(record: logging.LogRecord) -> bool:
     """pyfuse3 logs an error when the kernel no longer knows the request that it answers."""
     return not record.getMessage().endswith(f"failed with {os.strerror(errno.ENOENT)}")
@@ -107,6 +114,7 @@ class AbandonedCalls:
         self,
         shim: Shim,
         late: LateCloses,
+        fence: LossFence,
         outages: Outages,
         limit_s: float,
         drop_caches: Callable[[], object],
@@ -115,6 +123,7 @@ class AbandonedCalls:
     ) -> None:
         self._shim = shim
         self._late = late
+        self._fence = fence
         self._outages = outages
         self._limit_s = limit_s or inf
         self._drop_caches = drop_caches
@@ -139,16 +148,19 @@ class AbandonedCalls:
         self, name: str, handler: Callable[..., Awaitable[Any]], *, is_native: bool
     ) -> Callable[..., Awaitable[Any]]:
         calls, abandoned, save, count_reply = self._calls, self._abandoned, self._shim.save, self._shim.count_reply
-        late = self._late.files if name in _AFTER_LATE_CLOSES else ()
+        late, fence = self._late.files if name in _AFTER_LATE_CLOSES else (), self._fence
 
         async def handle(*arguments: Any) -> Any:
             key, result = arguments[0] if is_native else save(), None
             calls[key] = name
+            CALL.set((fence.losses, key))
             try:
                 if abandoned:
                     await self._wait_for_turn(name, key)
-                if late:
-                    await self._wait_for_late_closes(name, key)
+                if late and (name != "open" or _is_change(name, request_of(key))):
+                    await self._before_handler(name, key, self._late.wait)
+                if fence.is_up and _is_fenceable(name, request := request_of(key)):
+                    await self._before_handler(name, key, partial(fence.admit, request.pid, request.uid))
                 result = await handler(*arguments)
             finally:
                 del calls[key]
@@ -167,30 +179,32 @@ class AbandonedCalls:
             raise pyfuse3.FUSEError(errno.EIO) if isinstance(key, bytes) else PosixError(errno.EIO)
         if not (is_last_close or name in _IN_TURN):
             return
-        nodes = _nodes(name, _request(key))
+        nodes = _nodes(name, request_of(key))
         earlier = [one for one in self._abandoned.values() if (one.is_ordered or is_last_close) and one.nodes & nodes]
         for one in earlier:
             await one.ended.wait()
         if earlier and isinstance(key, bytes):
             self._shim.resume(key)
 
-    async def _wait_for_late_closes(self, name: str, key: _Key) -> None:
-        if name == "open" and not _is_change(name, _request(key)):
-            return
+    def changing_users(self) -> set[int]:
+        """Those with a change in a handler."""
+        return {request_of(key).uid for key, name in self._calls.items() if _is_change(name, request_of(key))}
+
+    async def _before_handler(self, name: str, key: _Key, wait: Callable[[], Awaitable[None]]) -> None:
         if not isinstance(key, bytes):
-            await self._late.wait()
+            await wait()
             return
         try:
-            await self._late.wait()
+            await wait()
         except Exception as error:  # it would end pyfuse3
-            raise pyfuse3.FUSEError(errno_of(name, _request(key).ino, error)) from None
+            raise pyfuse3.FUSEError(errno_of(name, request_of(key).ino, error)) from None
         except trio.Cancelled:  # as in `fs/fuse/handlers.py`
             raise pyfuse3.FUSEError(errno.EIO) from None
         self._shim.resume(key)
 
     def _end(self, name: str, key: _Key, result: Any) -> None:
         """The handler of an abandoned request has ended. ``result`` None: it has failed, or returns nothing."""
-        ended, request = self._abandoned.pop(key), _request(key)
+        ended, request = self._abandoned.pop(key), request_of(key)
         ended.ended.set()
         if ended.is_change:
             self._drop_caches()
@@ -231,7 +245,7 @@ class AbandonedCalls:
                 continue
             since_s, looked_s = self._seen[key] = before.get(key, (now_s, -inf))
             if key in before and now_s - looked_s >= _LOOK_S / 2:
-                self._seen[key], due[key] = (since_s, now_s), _request(key).pid
+                self._seen[key], due[key] = (since_s, now_s), request_of(key).pid
         return due
 
     async def _look(self) -> bool:
@@ -246,7 +260,7 @@ class AbandonedCalls:
             name, since_s, fate = self._calls[key], self._seen[key][0], fates.get(due[key])
             # A process that exits ignores signals from then on, and the results of its closes.
             if fate is Fate.KILLED or (fate is Fate.EXITS and is_outage):
-                self._abandon(name, key, errno.EIO if _is_change(name, _request(key)) else errno.EINTR)
+                self._abandon(name, key, errno.EIO if _is_change(name, request_of(key)) else errno.EINTR)
                 is_any_ending = True
             elif now_s - since_s >= self._limit_s and (self._outages.is_leader_away if name == "setlkw" else is_outage):
                 log.warning("%s fails with EIO after mount.outage_limit_ms, and may still be applied", name)
@@ -256,7 +270,7 @@ class AbandonedCalls:
     def _abandon(self, name: str, key: _Key, failure: int) -> None:
         if key in self._abandoned:
             return
-        request = _request(key)
+        request = request_of(key)
         is_change = _is_change(name, request)
         self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_change or name in _LOCKING, trio.Event())
         if name == "setlkw":

@@ -4,6 +4,7 @@ import logging
 from itertools import count
 
 from shoalfs.base.job_names import OTHERS, job_of
+from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.native.load_interface import Metering
 from shoalfs.fs.vfs.meters import Meters
 from shoalfs.mds.messages.jobs import Load
@@ -12,7 +13,8 @@ log = logging.getLogger("shoal.fs.job_load")
 
 
 class JobLoad:
-    def __init__(self, native: Metering, meters: Meters) -> None:
+    def __init__(self, native: Metering, meters: Meters, fence: LossFence) -> None:
+        self._fence = fence
         self._native = native
         self._meters = meters
         self._caps = {meters.client: 0}  # the extension's numbers of the limits that concern this mount
@@ -31,7 +33,10 @@ class JobLoad:
         meters, jobs = self._meters, {}
         for group, uid, cgroup, counts in self._native.take_load():
             jobs[group] = OTHERS if cgroup is None else job_of(cgroup, uid)
-            meters.add(jobs[group], uid, Load(*counts))
+            meters.add(jobs[group], uid, load := Load(*counts))
+            # A cap may hold a change back long after it was counted.
+            if load.changes or load.written_bytes or (meters.rates and load.waited_s):
+                self._fence.changed(uid, jobs[group])
         limited = meters.rates.keys() & jobs.values()
         for name in self._caps.keys() - limited - {meters.client}:
             self._native.set_cap(self._caps.pop(name), 0, 0)

@@ -37,6 +37,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.image_memory import ImageMemory
+from shoalfs.fs.fuse.job_fence import JobFence
 from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
@@ -318,13 +319,15 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     if isinstance(handles.native, KernelInodes):
         known = KnownFiles(vfs.files, vfs.attributes, handles, pages, core.changing, handles.native)
     written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
+    if options.table.after_loss == "fence":
+        core.files.fence = JobFence(options.mountpoint, parts, connection.meters, held)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         nursery.start_soon(mount.losses.watch, parts)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
         kernel.spare = loader.shim.spare
-        nursery.start_soon(JobLoad(loader.shim, connection.meters).run)
+        nursery.start_soon(JobLoad(loader.shim, connection.meters, core.files.fence).run)
         nursery.start_soon(outage_log.run, core.session.outages, options.mountpoint, options.session_file_path)
         nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
         if known is not None:
@@ -396,11 +399,14 @@ def _handlers(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
     )
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
+    late, fence = parts.pending.late, core.files.fence
     abandoned = AbandonedCalls(
-        loader.shim, parts.pending.late, core.session.outages, limit_s, core.metadata.drop_everything, native.interrupt
+        loader.shim, late, fence, core.session.outages, limit_s, core.metadata.drop_everything, native.interrupt
     )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
+    if isinstance(fence, JobFence):
+        nursery.start_soon(fence.run, abandoned.changing_users)
     if options.waits.abort_s:
         log.warning("Linux limits requests to %d s, so longer calls fail: see `shoal doctor`", options.waits.abort_s)
         native.flags |= InitFlags.REQUEST_TIMEOUT
@@ -409,7 +415,7 @@ def _handlers(
         takeover.record_requests(mount.held, operations, native, vfs.listings)
     elif known is None:
         timed = metrics.time_prompt if REGISTRY.is_timing else None
-        native.prompt = PromptOps(loader.shim, vfs, credentials, pages, root, timed)
+        native.prompt = PromptOps(loader.shim, vfs, fence, credentials, pages, root, timed)
     return operations, native
 
 

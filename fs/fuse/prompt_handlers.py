@@ -12,6 +12,7 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Final, NamedTuple
 
+from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Part
@@ -41,6 +42,7 @@ class PromptOps:
         self,
         shim: Shim,
         vfs: Vfs,
+        fence: LossFence,
         credentials: CredentialsCache,
         pages: DirectoryPages,
         root: Root,
@@ -50,6 +52,7 @@ class PromptOps:
         self._vfs = vfs
         self._who = credentials.cached
         self._late = vfs.files.late.files  # changes have to wait for these
+        self._fence = fence
         self._pages = pages
         self._ino = root.to_inode
         self._timed = timed
@@ -97,7 +100,9 @@ class PromptOps:
         _, _, node, uid, gid, pid, _ = first
         self._listed = None
         who = self._who(pid, uid, gid)
-        if who is None or self._late or (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
+        if who is None or self._late or self._fence.is_up:
+            return first
+        if (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
             return first
         request: RawRequest | None = first
         unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:5]
@@ -126,7 +131,7 @@ class PromptOps:
     def _rmdir(self, request: RawRequest) -> bytes | None:
         _, _, node, uid, gid, pid, body = request
         self._listed = None
-        if self._late or (who := self._who(pid, uid, gid)) is None:
+        if self._late or self._fence.is_up or (who := self._who(pid, uid, gid)) is None:
             return None
         return b"" if self._vfs.rmdir_now(who, self._ino(node), body[:-1]) else None
 

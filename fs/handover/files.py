@@ -15,6 +15,7 @@ import msgspec
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.handover import requests
@@ -59,6 +60,7 @@ class KeptFiles:
         file = table.file(msgspec.structs.replace(recorded, mode=recorded.mode & ~(stat.S_ISUID | stat.S_ISGID)))
         assert isinstance(file, KeptFile)
         file.is_outdated = True
+        file.opener.users |= {ANY_USER}
         return file
 
 

@@ -112,6 +112,7 @@ class Succession(Handover):
         self.files = KeptFiles(records, journal, self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.keeps_names = Table[int, bool](records, "keeps names", int, bool)  # see `fs/fuse/name_caching.py`
+        self.fenced_jobs = Table[int, list[tuple[int, str]]](records, "jobs", int, list[tuple[int, str]])  # one row
         self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles)
         if copies is not None:
             first_handle = first_number(inheritance.takeovers)

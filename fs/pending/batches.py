@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
-from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
+from shoalfs.fs.pending.change_queue import Batch, ChangeQueue, request_in
 from shoalfs.fs.pending.file_record import OPEN, Entry, FileRecord
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.mds import messages as m
@@ -117,6 +118,7 @@ class Batches:
         self._cache.drop_write(ino)
         self._metadata.recalls.drop_answers()
         self._losses.note((request.parent,), changes=1)
+        self._files.fence.lost((request.who.uid,))
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
     def lost(self, entries: Collection[Entry], files: Collection[FileRecord], error: ShoalError) -> None:
@@ -127,6 +129,7 @@ class Batches:
         log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
         self._losses.add(inodes, count)
         self._metadata.drop_everything()
+        self._files.fence.lost({uid for entry in (*entries, *files) for uid in self._users_of(entry)})
         for ino in inodes:
             self._cache.drop_write(ino)
         reported = PosixError(errno.EIO, str(error))
@@ -138,3 +141,14 @@ class Batches:
                 data.lose_steps(reported, is_open=self._handles.is_held(ino))
             self._pages.spoiled(ino)
         self._metadata.replies.invalidate(inodes, ())
+
+    def _users_of(self, entry: Entry) -> Collection[int]:
+        """Those whose calls it stands for."""
+        if isinstance(entry, FileRecord):
+            file = self._files.peek(entry.ino)
+            writers = frozenset() if file is None else file.opener.users
+            return writers - {ANY_USER} | {entry.request.who.uid} if entry.is_pending else writers or {ANY_USER}
+        assert entry.step is not None
+        if isinstance(request := request_in(entry.step), m.CommitInline):
+            return {ANY_USER if request.writer is None else request.writer}
+        return {request.who.uid}

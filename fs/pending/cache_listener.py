@@ -45,6 +45,7 @@ class CacheListener:
         self.keep_times = commits.times.keep_times
         self._cache = core.cache
         self._metadata = core.metadata
+        self._files = core.files
         self._queue = queue
         self._commits = commits
         self._closes = closes
@@ -68,6 +69,8 @@ class CacheListener:
                 self._times.written(request.ino)
             if isinstance(request, m.CommitInline | m.CommitExtents):
                 request = self._times.with_kept_time(request)  # the creation of its file may have left some
+            elif self._files.fence.is_up and not session:  # with one, it is applied before a loss or never
+                self._files.fence.check_call()
             (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
             if isinstance(answer, ShoalError):
                 raise answer

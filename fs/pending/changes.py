@@ -125,7 +125,7 @@ class PendingChanges:
         self.make_step = files.rewrite
         native = native if modes.returns_early else None
         self._native: NativeCreates = NativeCreates(native, core, closes, sender, view, commits, leases, files)
-        self.make_room = self._native.make_room
+        self.make_room, self.hold_back_native_creates = self._native.make_room, self._native.hold_back
         below = (core, queue, view, self._native, commits)
         self._creates = LocalCreates(*below, leases, self._entries, files)
         self._names = LocalNames(*below, leases, self._entries)
@@ -266,6 +266,7 @@ class PendingChanges:
     def pages_lost(self, file: FileData) -> None:
         """Stores through a mapping were refused, and their program has no descriptor to get the error."""
         self._sender.losses.add((file.ino, file.committed_inode.parent), changes=1)
+        self._core.files.fence.lost(file.opener.users)
 
     def forget(self, ino: InodeId) -> bool:
         """No handle on the file counts as open any more. Returns whether its write lease is kept for a while, and
@@ -292,6 +293,20 @@ class PendingChanges:
         """Commit the queue up to its last close of an older file, which a lock may have protected."""
         await self.late.wait()
         await self._sender.wait_committed(self._queue.last_rewrite)
+
+    async def wait_accepted(self, pause: Callable[[], Awaitable[None]]) -> None:
+        """Return when all that was accepted so far is committed or lost, without hurrying it. Writes and pending files
+        come first, because they may become steps."""
+        self._core.handles.end_gathering()
+        self._native.hold_back()
+        self._records.commit()
+        pending, files = set(self._queue.files), filter(None, map(self._core.files.peek, self._core.handles.held))
+        writes = [(file.kept, file.kept.count) for file in files if file.kept]
+        while pending & self._queue.files.keys() or not all(kept.have_ended(count) for kept, count in writes):
+            await pause()
+        last = self._queue.last
+        while self._queue.has_up_to(last):
+            await pause()
 
     def end_native_creates(self) -> None:
         """Take over all files that the native extension has created. It creates no more until a lease is granted."""

@@ -117,6 +117,7 @@ class FileChanges:
     def _open(self, file: FileData, made: Made) -> None:
         handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
         handle.is_direct, handle.was_closed = bool(made.flags & os.O_DIRECT), made.is_flushed
+        file.opener.users |= {made.uid}
         self._handles.hold(file.ino)
         self._handles.adopt(made.handle, handle)
         self._core.records.made.opened(made, file.committed_inode)

@@ -26,6 +26,7 @@ class LeasedView:
         self._metadata = core.metadata
         self._queue = queue
         self._handles = core.handles
+        self._files = core.files
         self.at_leader = Tally[InodeId]()  # that requests of this mount are changing
         self.xattrs = KnownXattrs()
         self._ids = core.session.ids
@@ -64,6 +65,8 @@ class LeasedView:
 
     def allowed(self, request: R, maker: m.Credentials | None = None) -> R | None:
         """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""
+        if self._files.fence.is_up and self._files.fence.is_overtaken():
+            return None
         return self._ids.allowed(request, self._rights_of, self._child, maker) if self._ids.maps_ids else request
 
     def allowed_in(self, directory: m.Inode, request: R) -> R | None:
@@ -72,6 +75,8 @@ class LeasedView:
         def rights_of(ino: InodeId) -> m.Inode | None:
             return directory if ino == directory.ino else self._rights_of(ino)
 
+        if self._files.fence.is_up and self._files.fence.is_overtaken():
+            return None
         return self._ids.allowed(request, rights_of, self._child, None) if self._ids.maps_ids else request
 
     def _rights_of(self, ino: InodeId) -> m.Inode | None:

@@ -175,7 +175,7 @@ class NativeCreates:
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
-            closes.late.on_first = self._hold_back
+            closes.late.on_first = self.hold_back
             sender.queue.drain = self.drain
             directories.on_leased = self.grant
             self._reservation.on_shortage = self._limit
@@ -227,16 +227,18 @@ class NativeCreates:
         """Whether Python has to create the files: a call has to wait, or a write has to make room."""
         return self._closes.is_held_up() or len(self._queue.files) >= NEW_FILES_MAX or not self._records.has_room
 
-    def _hold_back(self) -> None:
-        """Changes have to wait for a late close, so the extension is left without files, and without room for any."""
+    def hold_back(self) -> None:
+        """Leave the extension without files. It has no room for new ones while changes have to wait for a late close,
+        or to pass a fence."""
         if self._granted:
-            self._adopt(self._native.take_made(0))
+            if not self._is_adopting:
+                self._adopt(self._native.take_made(0))
             self._limit()
 
     def _limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
         pools = {directory.pool for directory in self._granted.values()}
-        bytes_max = 0 if self._late else self._reservation.spare_bytes(pools) // 2
+        bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
         self._reservation.aside_bytes = self._native.limit_made(bytes_max) if self._is_enabled else 0
 
     def _take_due(self) -> None:
@@ -476,6 +478,7 @@ class NativeCreates:
                 self._queue.remove_file(pending)
                 self._files.refuse(made.ino, error)
         self._sender.losses.add(inodes, len(files) + len(later))
+        self._files.fence.lost({made.uid for made in (*files, *later)})
         self._has_lost = True
         self._rest.cancel()
         self._work.set()

@@ -73,6 +73,7 @@ class Dispatcher:
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
             reserves=lambda: self.parts.reserves if self.parts else False,
             extra=lambda: self.parts.core.files.reservation.report_extra() if self.parts else (0, 0),
+            fenced=lambda: self.parts.core.files.fence.names() if self.parts else (),
             lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
 

@@ -30,6 +30,7 @@ class FileWrites:
     def __init__(self, core: Core, pending: PendingChanges, attributes: Attributes, fresh: set[InodeId]) -> None:
         self._metadata = core.metadata
         self._handles = core.handles
+        self._files = core.files
         self._kernel = core.kernel
         self._changing = core.changing
         self._given = core.handles.mappings.given
@@ -172,7 +173,7 @@ class FileWrites:
 
     async def _append(self, handle: FileHandle, data: Buffer, *, is_sync: bool) -> int:
         """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
-        file, ino = handle.file, handle.file.ino
+        file, ino, fence = handle.file, handle.file.ino, self._files.fence
         if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
                 await self._metadata.request_write_lease(ino, appends=True)
@@ -186,12 +187,15 @@ class FileWrites:
                     file.refresh(known)
                 landed = file.size_bytes
                 is_reserved = self._pending.credits.is_reserved(file, landed + len(data), len(data))
-                if is_reserved and not handle.lost and file.append_in_memory(data, is_new=ino in self._pending):
+                may_keep = is_reserved and not (handle.lost or (fence.is_up and fence.is_overtaken()))
+                if may_keep and file.append_in_memory(data, is_new=ino in self._pending):
                     self._pending.written(ino)
                     return landed
         if is_sync:
             await self._pending.late.wait(besides=file)
         handle.check_locks()
+        if fence.is_up:
+            fence.check_call()
         return await file.append(data)
 
     async def _write_at(
@@ -204,6 +208,8 @@ class FileWrites:
         async def accept(*, is_kept: bool) -> None:
             """The file has room, so nothing comes between the check of the locks and the write."""
             handle.check_locks()
+            if self._files.fence.is_up:
+                self._files.fence.check_call()
             await file.write(offset_bytes, data, is_kept=is_kept)
             self._pending.written(ino)  # while this waited, a program may have got older times
             if is_cached:

@@ -86,6 +86,7 @@ class OpenFiles:
         self._attributes.seen(inode)
         file = self._file_table.file(inode)
         file.refresh(inode, b"")
+        file.opener.users |= {inode.uid}
         self._handles.hold(file.ino)
         self._attributes.watch_unless_leased(inode)
         self.fresh.add(file.ino)
@@ -121,7 +122,7 @@ class OpenFiles:
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
                 raise PosixError(errno.EPERM, "the file is sealed")
             if flags & os.O_ACCMODE != os.O_RDONLY:
-                file.opener.uid = who.uid
+                file.opener.uid, file.opener.users = who.uid, file.opener.users | {who.uid}
             is_open = self._handles.holders(ino) > self._opening[ino]
             keep = not (is_pageless or file.is_mixed) and (ino in self.fresh or self._pages.still_good(inode))
             if is_open:

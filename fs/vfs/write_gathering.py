@@ -63,6 +63,7 @@ class WriteGathering:
         self._copy = copy
         self._handles = core.handles
         self._changing = core.changing
+        self._files = core.files
         self._budget = core.files.budget
         self._reservation = core.files.reservation
         self._counters = core.files.counters
@@ -132,7 +133,7 @@ class WriteGathering:
         ino = inode.ino
         if inode.mode & _SET_ID or (number not in permitted and len(permitted) == GATHERED_HANDLES_MAX):
             return False
-        if inode.is_sealed or (ino in self._pending and self._pending.has_changed(ino)):
+        if self._files.fence.is_up or inode.is_sealed or (ino in self._pending and self._pending.has_changed(ino)):
             return False
         start, end = self._pending.ranges.around(handle.file, offset_bytes)
         if offset_bytes + size_bytes > end or not self._changing.takes_writes_at_once(ino):

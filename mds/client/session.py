@@ -142,6 +142,7 @@ class SessionOwner:
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
     reserves: Callable[[], bool] = bool  # likewise
     lost: Callable[[], int] = int  # likewise
+    fenced: Callable[[], tuple[str, ...]] = tuple  # likewise
     extra: Callable[[], tuple[int, int]] = lambda: (0, 0)  # ``extra_wanted`` and ``extra_held``
 
     def report(self) -> Renew:
@@ -502,6 +503,7 @@ class MdsClient:
                 extra_held=extra_held,
                 locks_lost=self._lost_locks.count,
                 last_locks_lost=self._lost_locks.described(),
+                fenced=self._owner.fenced(),
             )
             try:
                 with self.outages.waiting("the metadata service", is_for_leader=True):

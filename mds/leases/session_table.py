@@ -26,6 +26,8 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.messages import (
+    FENCED_CHARS_MAX,
+    FENCED_REPORTED_MAX,
     LOST_LOCK_CHARS_MAX,
     LOST_LOCKS_REPORTED_MAX,
     SLOW_REPORTED_MAX,
@@ -57,6 +59,7 @@ class _Live:
     waits: tuple[str, ...] = ()  # likewise
     locks_lost: int = 0  # likewise
     last_locks_lost: tuple[str, ...] = ()  # likewise
+    fenced: tuple[str, ...] = ()  # likewise
 
 
 class SessionTable:
@@ -280,13 +283,14 @@ class SessionTable:
         live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in renewal.waits[:WAITS_REPORTED_MAX])
         live.locks_lost, locks = renewal.locks_lost, renewal.last_locks_lost[:LOST_LOCKS_REPORTED_MAX]
         live.last_locks_lost = tuple(lock[:LOST_LOCK_CHARS_MAX] for lock in locks)
+        live.fenced = tuple(name[:FENCED_CHARS_MAX] for name in renewal.fenced[:FENCED_REPORTED_MAX])
 
     def reported(
         self, session: SessionId
-    ) -> tuple[int, tuple[SlowTarget, ...], tuple[str, ...], bool, int, int, tuple[str, ...]]:
+    ) -> tuple[int, tuple[SlowTarget, ...], tuple[str, ...], bool, int, int, tuple[str, ...], tuple[str, ...]]:
         """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, and its losses."""
         live = self._live[session]
-        losses = live.lost, live.locks_lost, live.last_locks_lost
+        losses = live.lost, live.locks_lost, live.last_locks_lost, live.fenced
         return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, *losses
 
     def _drop(self, ino: InodeId) -> None:

@@ -56,6 +56,7 @@ class SessionInfo(Message, frozen=True):
     lost: int = 0  # see Renew
     locks_lost: int = 0  # likewise
     last_locks_lost: tuple[str, ...] = ()  # likewise
+    fenced: tuple[str, ...] = ()  # likewise
 
 
 class RepairStatus(Message, frozen=True):

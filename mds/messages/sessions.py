@@ -30,6 +30,8 @@ class LeasedRange(Message, frozen=True):
 
 
 LOST_LOCK_CHARS_MAX: Final = 250
+FENCED_REPORTED_MAX: Final = 8
+FENCED_CHARS_MAX: Final = 80
 LOST_LOCKS_REPORTED_MAX: Final = 4
 SHOWN_REPORTED_MAX: Final = 256
 SLOW_REPORTED_MAX: Final = 16
@@ -70,6 +72,7 @@ class Renew(Message, frozen=True):
     last_locks_lost: tuple[str, ...] = ()  # at most LOST_LOCKS_REPORTED_MAX of them, as text for operators
     extra_wanted: int = 0  # in addition to its equal share of the reserves; see ``Room.extra``
     extra_held: int = 0  # what it may still be using of earlier ones
+    fenced: tuple[str, ...] = ()  # the jobs and users whose changes get EIO after a loss
 
 
 class Room(Message, frozen=True):

@@ -45,7 +45,7 @@ def faulty_root(
     if session_cluster is None:
         pytest.skip("this is about shoalfs itself")
     switches = tmp_path_factory.mktemp("switches")
-    yield session_cluster.mount("faulty", program=(faulty_mount.__file__, switches)), switches
+    yield session_cluster.mount("faulty", "after_loss=continue", program=(faulty_mount.__file__, switches)), switches
     session_cluster.umount("faulty", may_have_lost=True)  # in order, after all that has happened
 
 

@@ -388,7 +388,7 @@ def evicted(cluster: Cluster, mnt: Path) -> Iterator[Path]:
     """``mnt`` on a mount of its own, with two files."""
     (mnt / "f").write_bytes(b"x" * 100)
     (mnt / "g").write_bytes(b"y" * 100)
-    yield cluster.mount("evicted") / mnt.name
+    yield cluster.mount("evicted", "after_loss=continue") / mnt.name
     cluster.umount("evicted", may_have_lost=True)
 
 

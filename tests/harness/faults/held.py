@@ -60,7 +60,8 @@ class Held:
             processes.send(process, signal.SIGKILL)
         if mountinfo.mounted_at(str(self.point), mountinfo.mounts()) is not None:
             mountpoint.unmount(str(self.point), lazy=True)
-        self.cluster._mounts.pop(self.name).wait()
+        if (process := self.cluster._mounts.pop(self.name, None)) is not None:
+            process.wait()
 
     @property
     def status(self) -> status.Status | None:

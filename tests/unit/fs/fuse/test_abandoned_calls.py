@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.thread_state import Fate
 from shoalfs.fs.fuse import abandoned_calls
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
@@ -32,7 +33,7 @@ class Mount:
         self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
         late = SimpleNamespace(files=(), add_abandoned=lambda handle: None)
         calls = AbandonedCalls(
-            self, late, self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, fates
+            self, late, LossFence(), self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, fates
         )
         calls.watch(self, self.native)
         nursery.start_soon(calls.run)

@@ -1,0 +1,44 @@
+"""LossFence: keeps programs from making further changes after some of theirs were lost.
+
+This one fences nothing, as for a client without a kernel. A mount has that of `fs/fuse/job_fence.py`.
+"""
+
+from collections.abc import Collection
+from contextvars import ContextVar
+from typing import Any, Final
+
+ANY_USER: Final = -1  # in place of one who is not known
+
+CALL: Final[ContextVar[tuple[int, Any]]] = ContextVar("call")
+"""In the handler of a request: :attr:`LossFence.losses` when it began, and the request."""
+
+
+class LossFence:
+    """While it ``is_up``, each change has to pass :meth:`admit`, so the native extension may accept none."""
+
+    is_up = False
+    losses = 0  # how often it has fenced programs
+
+    def changed(self, uid: int, name: str) -> None:
+        """The job of this name has written, or made another change."""
+
+    def lost(self, users: Collection[int]) -> None:
+        """Changes of these users are lost, after their calls had returned."""
+
+    async def admit(self, thread: int, uid: int) -> None:
+        """Before a change. Raises PosixError(EIO) if its caller is fenced."""
+
+    def is_overtaken(self) -> bool:
+        """Whether the current call was admitted before a loss of its user. It must then change nothing."""
+        return False
+
+    def check_call(self) -> None:
+        """Raises PosixError(EIO) if it :meth:`is_overtaken`."""
+
+    def names(self) -> tuple[str, ...]:
+        """Of the fenced jobs and users."""
+        return ()
+
+    def acknowledge(self, uid: int) -> tuple[str, ...]:
+        """Lift the fences that this user may lift. Returns their names."""
+        return ()

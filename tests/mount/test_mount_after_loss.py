@@ -1,0 +1,144 @@
+"""After a loss, the jobs and users that lost something cannot write their markers, and others go on."""
+
+import errno
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+
+from harness.cluster import PATIENT, shoal, wait_until
+from harness.faults.held import Held, needs_resend
+from harness.machine import cgroup
+from harness.refusals import failing
+from harness.users import run_as
+from harness.waits import sync
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
+
+ALICE, BOB = 1000, 1001
+NAME = "losing"
+TEXT = "data" * 10_000  # the end of a lease would commit a file that fits into its inode
+SAVER = """
+import os, sys
+for path in sys.stdin:
+    try:
+        with open(path.strip(), "wb", 0) as file:
+            file.write(bytes(40_000))
+            if "synced" in path:
+                os.fsync(file)
+        print(0)
+    except OSError as error:
+        print(error.errno)
+"""
+
+
+@pytest.fixture
+def here(cluster, mnt, request):
+    """``mnt`` on a mount whose changes stay uncommitted."""
+    mnt.chmod(0o777)
+    yield cluster.mount(NAME, getattr(request, "param", ""), (PATIENT,)) / mnt.name
+    cluster.umount(NAME, may_have_lost=True)
+
+
+def session_of(cluster):
+    return next((one for one in cluster.status()["sessions"] if one["client"].endswith(NAME)), {})
+
+
+def lose(cluster):
+    cluster.run("session", "evict", session_of(cluster)["id"], "--state", cluster.state)
+    wait_until(lambda: session_of(cluster).get("lost_changes"), "the mount reports its loss")
+
+
+def save(path):
+    path.write_text(TEXT)
+
+
+def test_a_user_who_lost_a_file_changes_nothing_until_that_is_acknowledged(cluster, mnt, here):
+    run_as(partial(save, here / "old"), ALICE)
+    run_as(partial(save, here / "synced"), BOB)
+    sync(here)
+    run_as(partial(save, here / "part"), ALICE)
+    lose(cluster)
+    run_as(lambda: [save(here / f"bob{number}") for number in range(30)], BOB)  # the directory is leased again
+    old, marker = here / "old", here / "_SUCCESS"
+    changes = (marker.touch, marker.mkdir, old.unlink, partial(save, old), partial(os.rename, old, marker))
+    for change in (*changes, partial(os.link, old, marker), lambda: os.write(os.open(old, os.O_WRONLY), b"x")):
+        assert failing(run_as, change, ALICE) == errno.EIO
+    assert run_as(old.read_text, ALICE) == TEXT
+    assert not {"part", "_SUCCESS"} & {*os.listdir(mnt)}
+    command = f"`shoal acknowledge {here.parent}`"
+    assert command in shoal("status", "--state", cluster.state).stdout
+    assert command in (cluster.state / f"log/{NAME}.log").read_text()
+    assert run_as(lambda: os.getxattr(here, "system.shoal.acknowledge").decode(), BOB) == '[[],["user:1000"]]'
+    assert "user:1000 may make changes again" in shoal("acknowledge", here).stderr
+    run_as(marker.touch, ALICE)
+    wait_until(lambda: session_of(cluster)["fenced"] == [], "status no longer names the user")
+
+
+def test_a_marker_that_was_waiting_during_the_loss_is_refused(cluster, mnt, here):
+    (here / "other").mkdir()
+    sync(here)
+    assert not os.listdir(mnt / "other")
+    assert not (here / "other/_SUCCESS").exists()
+    save(here / "part")
+    session, process = session_of(cluster)["id"], cluster.process_at(here.parent)
+    os.kill(process.pid, signal.SIGSTOP)
+    try:
+        marking = subprocess.Popen(["mkdir", here / "other/_SUCCESS"])
+        cluster.run("session", "evict", session, "--state", cluster.state)
+    finally:
+        os.kill(process.pid, signal.SIGCONT)
+    marking.wait()
+    wait_until(lambda: session_of(cluster).get("fenced") == ["user:0"], "the mount reports its fence")
+    assert not os.listdir(mnt / "other")
+
+
+def test_a_job_is_fenced_until_it_ends_and_others_of_its_user_go_on(cluster, here):
+    def start(prefix):
+        command = [*prefix, sys.executable, "-uc", SAVER]
+        return stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0))
+
+    def writes(saver, name):
+        saver.stdin.write(bytes(here / name) + b"\n")
+        return {0: True, errno.EIO: False}[int(saver.stdout.readline())]
+
+    with ExitStack() as stack:
+        jobs = [stack.enter_context(cgroup.named(f"slurmstepd.scope/job_{os.getpid()}{one}")) for one in range(2)]
+        if None in jobs:
+            pytest.skip("this user may make no cgroup")
+        loser, other = map(start, jobs)
+        assert writes(other, "synced")
+        time.sleep(8)  # it is at risk for about two seconds after its commit
+        assert writes(loser, "part")
+        lose(cluster)
+        assert session_of(cluster)["fenced"] == [f"slurm:{os.getpid()}0"]
+        assert (writes(loser, "_SUCCESS"), writes(other, "later")) == (False, True)
+        loser.communicate()
+        wait_until(lambda: not session_of(cluster)["fenced"], "the fence has ended with its job")
+        assert writes(start(jobs[0]), "requeued")
+
+
+@pytest.mark.parametrize("here", ["after_loss=continue"], indirect=True)
+def test_an_option_lets_programs_go_on(cluster, mnt, here):
+    save(here / "part")
+    lose(cluster)
+    (here / "_SUCCESS").touch()
+    assert os.listdir(mnt) == ["_SUCCESS"]
+
+
+@needs_resend
+def test_a_loss_during_a_takeover_fences_its_user_in_all_successors(cluster, mnt):
+    mnt.chmod(0o777)
+    with Held(cluster, NAME, program=(PATIENT,)) as held:
+        here = held.point / mnt.name
+        run_as(partial(save, here / "part"), ALICE)
+        for meanwhile in (held.end_session, None):
+            held.kill(meanwhile)
+            assert failing(run_as, (here / "_SUCCESS").touch, ALICE) == errno.EIO
+            run_as(partial(save, here / "other"), BOB)
+        cluster.umount(NAME, may_have_lost=True)
