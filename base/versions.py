@@ -44,6 +44,7 @@ CHANGE_TIMES: Final = Feature("change-times", 13)
 LIMITS: Final = Feature("limits", 13)
 CREATE_SIZES: Final = Feature("create-sizes", 13)
 ENTRY_ROWS: Final = Feature("entry-rows", 14)
+CHAINED_STEPS: Final = Feature("chained-steps", 14)
 NEW_READERS: Final = Feature("new-readers", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
 # Those of a cluster, after the first version.
@@ -67,6 +68,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     LIMITS,
     CREATE_SIZES,
     ENTRY_ROWS,
+    CHAINED_STEPS,
     NEW_READERS,
     USER_LIMITS,
 )

@@ -53,12 +53,12 @@ _UNKNOWN: Final = Job.all_of(ANY_USER)  # is at risk for those of the mount's pr
 
 
 def losers(uid: int, at_risk: Collection[Job]) -> set[Job]:
-    """The jobs that may have made a lost change of this user. If the user has none at risk, another one has written
-    through its descriptor."""
+    """The jobs that may have made a lost change of this user. If the user has none at risk, it has stored through a
+    mapping; or it is root, and has passed its descriptor on."""
     own = {job for job in at_risk if uid in (job.uid, ANY_USER)}
-    if _UNKNOWN in at_risk or not at_risk:
+    if _UNKNOWN in at_risk:
         return own | {Job.all_of(uid)}
-    return own or set(at_risk)
+    return own or {Job.all_of(uid), *(at_risk if uid == 0 else ())}
 
 
 class JobFence(LossFence):
@@ -89,6 +89,7 @@ class JobFence(LossFence):
             self.losses += 1
             self._set(self._fenced | new)
             self._pending.hold_back_native_creates()
+            trio.lowlevel.current_trio_token().run_sync_soon(self._core.handles.end_gathering)  # it may be the caller
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
     async def admit(self, thread: int, uid: int) -> None:

@@ -127,9 +127,9 @@ class Batches:
         inodes.update(file.request.parent for file in files)
         count = len(entries) + sum(file.state is OPEN for file in files)
         log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
+        self._files.fence.lost(self.users_of((*entries, *files)))
         self._losses.add(inodes, count)
         self._metadata.drop_everything()
-        self._files.fence.lost({uid for entry in (*entries, *files) for uid in self._users_of(entry)})
         for ino in inodes:
             self._cache.drop_write(ino)
         reported = PosixError(errno.EIO, str(error))
@@ -142,13 +142,17 @@ class Batches:
             self._pages.spoiled(ino)
         self._metadata.replies.invalidate(inodes, ())
 
+    def users_of(self, entries: Collection[Entry]) -> set[int]:
+        """Those whose calls the entries stand for."""
+        return {uid for entry in entries for uid in self._users_of(entry)}
+
     def _users_of(self, entry: Entry) -> Collection[int]:
-        """Those whose calls it stands for."""
+        file = self._files.peek(entry.ino)
+        writers = frozenset() if file is None else file.opener.users
         if isinstance(entry, FileRecord):
-            file = self._files.peek(entry.ino)
-            writers = frozenset() if file is None else file.opener.users
             return writers - {ANY_USER} | {entry.request.who.uid} if entry.is_pending else writers or {ANY_USER}
         assert entry.step is not None
         if isinstance(request := request_in(entry.step), m.CommitInline):
-            return {ANY_USER if request.writer is None else request.writer}
+            creator = ANY_USER if file is None else file.committed_inode.uid
+            return writers | {creator if request.writer is None else request.writer}
         return {request.who.uid}

@@ -104,7 +104,7 @@ class PendingChanges:
         self._records = core.records
         self._modes = modes
         self.is_eager = modes.is_eager
-        self._sender = sender = QueueSender(core)
+        self._sender = sender = QueueSender(core, self.end_native_creates)
         self._times = sender.times
         self.commit = sender.commit
         self.written = sender.times.written

@@ -477,8 +477,8 @@ class NativeCreates:
             if (pending := self._queue.files.get(made.ino)) is not None and pending.state is OPEN:
                 self._queue.remove_file(pending)
                 self._files.refuse(made.ino, error)
-        self._sender.losses.add(inodes, len(files) + len(later))
         self._files.fence.lost({made.uid for made in (*files, *later)})
+        self._sender.losses.add(inodes, len(files) + len(later))
         self._has_lost = True
         self._rest.cancel()
         self._work.set()

@@ -21,6 +21,7 @@ import trio
 from shoalfs.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError, from_wire
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILE_MS
+from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING, Held
@@ -49,9 +50,9 @@ _committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
 class QueueSender:
     """:meth:`run` must be running while anything is in the queue. :attr:`on_hurry` is called when closed files are
     needed soon, :attr:`on_needed` when a task is about to send them, and
-    :attr:`on_round` regularly while the queue is not empty."""
+    :attr:`on_round` regularly while the queue is not empty. ``take_buffered`` takes over all files of the extension."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, take_buffered: Callable[[], None]) -> None:
         self.queue = ChangeQueue(core.records, self._added)
         self.losses = LostSteps(core.records)
         self.on_hurry: Callable[[], None] = lambda: None
@@ -65,6 +66,7 @@ class QueueSender:
         self._plain = PlainCommits(core)
         self._records = core.records
         self._files = core.files
+        self._take_buffered = take_buffered
         self._batch: Batch | None = None  # that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
         self._must_pause = False  # the last attempt has failed
@@ -380,11 +382,17 @@ class QueueSender:
 
     def lose_all(self, error: ShoalError) -> None:
         """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
-        session, or with a change of their directory."""
+        session, with a change of their directory, or with an earlier change of their user: one may be its marker."""
         queue, self._batch, self._rejected = self.queue, None, None
-        queue.drain(None)  # or the files that were closed last would outlive earlier ones
+        self._take_buffered()  # the last files must not outlive earlier ones
         entries, is_all = list(queue.entries), isinstance(error, SessionGone)
-        files = [one for one in queue.files.values() if is_all or one.state is not OPEN or one.request.parent in queue]
+        users = self._batches.users_of(entries)
+
+        def is_lost(file: FileRecord) -> bool:
+            is_later = bool(users & {file.request.who.uid, ANY_USER}) and file.number > entries[0].number
+            return is_all or is_later or file.state is not OPEN or file.request.parent in queue
+
+        files = [*filter(is_lost, queue.files.values())]
         if entries or files:
             self._batches.lost(entries, files, error)
         for file in files:

@@ -130,6 +130,7 @@ class Attributes:
             await self._pending.ranges.give_up(request.ino)
             if handle is not None and self._handles.has(handle):
                 self._handles.file(handle).check_locks()
+            self._file_table.fence.check_call()
             return await file.setattr(request)
 
     async def _check_empty_chown(self, request: m.SetAttr) -> None:

@@ -169,6 +169,7 @@ class OpenFiles:
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
         """For O_TRUNC. A small file is then truncated when its new bytes are committed, if at all."""
         ino, inode, session = file.ino, file.committed_inode, self._session
+        self._file_table.fence.check_call()
         if flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_DSYNC) and self._pending.sizes.resize(file, 0):
             return  # no committed byte is cut off
         is_small = inode.storage is m.Storage.INLINE or (
@@ -190,6 +191,7 @@ class OpenFiles:
             may_wait = False
         with file.kept.paused():
             await self._pending.ranges.give_up(ino)
+            self._file_table.fence.check_call()
             await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True), may_wait=may_wait)
         self._metadata.offer_bare(ino)  # the kernel asks before the first write
 

@@ -404,8 +404,10 @@ class MdsClient:
         One call at a time, each with a higher ``number`` than the one before. Raises ShoalError if the outcome is
         unknown: a call with the same number and the same steps finds it out, and applies nothing twice.
         """
-        session = self.session
-        sent = [command_of(Op.STEPS, Steps(tuple(one)), STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
+        session, sent, after = self.session, [], None
+        for at, steps in enumerate(commands):
+            sent.append(command_of(Op.STEPS, Steps(tuple(steps), after), STEPS_SLOTS[at], number))
+            after = STEPS_SLOTS[at], number, len(steps)
         self._ledger.sending(session, sent)
         try:
             reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body

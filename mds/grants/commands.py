@@ -112,7 +112,7 @@ def _admitted_steps(reach: Reach, session: SessionId, request: m.Steps) -> m.Ste
             made[step.ino] = directories[asked.parent]
             if isinstance(asked, m.Mkdir):
                 directories[step.ino] = made[step.ino]
-    return m.Steps(tuple(steps)) if reach.restricted.maps_ids else request
+    return m.Steps(tuple(steps), request.after) if reach.restricted.maps_ids else request
 
 
 def _check_chunks(reach: Reach, session: SessionId, extents: Iterable[m.Extent]) -> None:

@@ -95,6 +95,9 @@ class Step(Message, frozen=True):
 
 class Steps(Message, frozen=True):
     steps: tuple[Step, ...]  # at most STEPS_TOGETHER_MAX
+    # The slot, sequence number and count of the steps before them. From cluster version 14 on, none of these is tried
+    # unless all of those were applied.
+    after: tuple[int, int, int] | None = None
 
 
 class Effect(enum.Enum):

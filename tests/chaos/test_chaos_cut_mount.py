@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from chaos.test_chaos_leases import TTL_S, assert_waited_for_lease
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse, shoal, wait_until
 from harness.daemons.data_cluster import DataCluster, data_cluster
 from harness.machine.hosts import require_hosts
 
@@ -125,6 +125,8 @@ def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
         assert writer.call("read", "kept") == "theirs"
         with open(here / "locked", "rb") as mine:
             fcntl.flock(mine, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        assert writer.call("write", "kept", "fenced") == {"errno": errno.EIO}
+        assert shoal("acknowledge", here).returncode == 0
         assert writer.call("write", "kept", "works again") == 11
         assert (here / "kept").read_text() == "works again"
         assert writer.call("close", "kept") is None

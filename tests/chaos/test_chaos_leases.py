@@ -214,7 +214,7 @@ def test_mount_stopped_for_less_than_its_lease_loses_nothing(cluster: Cluster):
 
 
 def test_evicted_mount_continues_without_its_uncommitted_writes(cluster: Cluster):
-    other = cluster.mount("other")
+    other = cluster.mount("other", "after_loss=continue")
     theirs = os.open(other / "f", os.O_RDWR | os.O_CREAT)
     os.fsync(theirs)
     pid = cluster._mounts["other"].pid

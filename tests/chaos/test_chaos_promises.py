@@ -60,7 +60,7 @@ def test_promises_hold_on_a_slow_link_and_under_two_faults():
     require_fuse()
     require_hosts()
     # The host that is cut off stores nothing: a chunk may have one copy for a while, and an fsync fails without it.
-    with data_cluster(2, spare=1) as cluster:
+    with data_cluster(2, spare=1, mount={"after_loss": "continue"}) as cluster:
         _, slow, cut = cluster.hosts.hosts
         points = [cluster.point, cluster.mount_on(cut), cluster.mount_on(slow)]
         run("tc", "-n", slow.netns, "qdisc", "add", "dev", "eth0", "root", *SLOW_LINK)

@@ -19,8 +19,8 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import STEP_OUTCOMES_BYTES_MAX
-from shoalfs.base.versions import CHANGE_TIMES, PROMISES
+from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_OUTCOMES_BYTES_MAX
+from shoalfs.base.versions import CHAINED_STEPS, CHANGE_TIMES, PROMISES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
@@ -38,6 +38,7 @@ from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.ops.namespace.setxattr import setxattr
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.unlink import unlink
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
@@ -58,6 +59,12 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     """Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply."""
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
+    if (
+        request.after
+        and CHAINED_STEPS.is_in(context.cluster_version)
+        and not _are_applied(txn, context, *request.after)
+    ):
+        return m.Stepped((), (), (), ())
     context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
     outcomes: list[m.Outcome] = []
     has_name: dict[InodeId, bool] = {}  # of each inode that was changed
@@ -98,6 +105,15 @@ def _extents_with(txn: ReadTxn, step: m.Step, run: FileRun) -> int:
         return len(request_of(step).extents) + load(txn, step.ino).extents
     except ShoalError:
         return 0  # the step itself meets the same error
+
+
+def _are_applied(txn: ReadTxn, context: Context, slot: int, seq: int, count: int) -> bool:
+    """Whether the recorded reply to this command of the session has so many steps, and no refusal."""
+    recorded = records.RECORDED.load(txn, keys.slot(context.session, slot)) if 0 <= slot < STEP_COMMANDS_MAX else None
+    if recorded is None or (recorded.seq, recorded.op, recorded.outcome.code) != (seq, m.Op.STEPS, 0):
+        return False
+    outcomes = msgspec.msgpack.decode(recorded.outcome.body, type=m.Stepped).outcomes
+    return len(outcomes) == count > 0 and not outcomes[-1].code
 
 
 def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[InodeId, bool]) -> m.Outcome:

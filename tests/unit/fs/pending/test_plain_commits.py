@@ -88,16 +88,20 @@ async def test_bytes_that_do_not_fit_into_the_inode_go_into_a_chunk(mounts, capl
         assert str(LayoutConflict("the file is too large")) in caplog.text
 
 
-async def test_a_file_that_the_step_did_not_mean_is_not_replaced(mounts):
+@pytest.mark.parametrize(("parts", "is_closed"), [(0, True), (0, False), (20, True)])
+async def test_no_marker_passes_a_file_whose_name_is_taken(mounts, parts, is_closed):
+    """Twenty parts need two commands."""
     async with mounts() as (one, two):
         await granted(one, ROOT_INODE)
-        await one.write_file(b"f", b"mine")
-        make(one, ROOT_INODE, b"_SUCCESS")
+        await one.write_file(b"f", b"mine" if parts else LARGE)
+        for number in range(parts):
+            await one.write_file(b"%d" % number, bytes(20_000))
+        make(one, ROOT_INODE, b"_SUCCESS", close=is_closed)
         await one.session.mutate(m.Op.CREATE, m.Create(ROOT, ROOT_INODE, b"f", 0o644, True), m.Created)
         await one.sender.wait_committed(one.queue.last)
         assert await two.read_file(b"f") == b""
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"_SUCCESS") is None
-        assert one.pending.counts.lost == 2
+        assert one.pending.counts.lost == 2 + parts
 
 
 async def test_a_file_whose_step_cannot_be_made_becomes_pending(mounts, monkeypatch, caplog):
