@@ -220,6 +220,8 @@ class Program:
                 yield (kind,)
         for file in [file for file in fds if file not in before and chance.random() < 0.9]:
             yield from self._close(file)
+        if self._names and chance.random() < 0.3:
+            yield "look", self._mount_for(self._names[-1]), self._names[-1]
         for _ in range(chance.randrange(3) if self._names else 0):
             yield from self._on_name(self._names[-1])
 
