@@ -19,7 +19,8 @@ PYTHON_LIMITS = {
         "CREATE_EXTENTS_MAX": (1, 2, 4),
         "UNITS_EXTENTS_MAX": (2, 4),
         "EXTENTS_CACHED_MAX": (2, 8),
-        "EXTENT_ROWS_MAX": (4, 8),
+        "STEP_ITEMS_MAX": (2, 8),
+        "ENTRY_ITEMS_MAX": (8, 16),
         "CLONE_EXTENTS_MAX": (2, 4),
         "NEW_FILES_MAX": (3, 16),
         "NEW_FILE_MS": (20, 200),
@@ -78,14 +79,17 @@ SEEDS_PER_EXTENSION = 10  # share their C limits, because compiling takes longer
 def _replace(path: Path, pattern: str, value: object) -> None:
     """Put ``value`` in the place of what follows the pattern's first group."""
     text, count = re.subn(pattern, rf"\g<1>{value}", path.read_text(), flags=re.MULTILINE)
-    assert count == 1, f"{path} has {count} places like {pattern}: update {__file__}"
+    if count != 1:
+        raise LookupError(f"{path} has {count} places like {pattern}: update {__file__}")
     path.write_text(text)
 
 
-def _shrink(package: Path, limits: dict, definition: str, chance: random.Random) -> list[str]:
-    chosen, share = [], chance.choice(SHRUNKEN_SHARES)
+def _shrink(package: Path, limits: dict, definition: str, seed: int) -> list[str]:
+    """Each limit is drawn by itself, so that a seed keeps its meaning when the list grows."""
+    chosen, share = [], random.Random(seed).choice(SHRUNKEN_SHARES)
     for module, constants in limits.items():
         for name, values in constants.items():
+            chance = random.Random(f"{seed} {module} {name}")
             is_chosen, value = chance.random() < share, chance.choice(values)
             _replace(package / module, definition.format(name), value if is_chosen else r"\g<2>")
             chosen += [f"{Path(module).stem}.{name}={value}"] * is_chosen
@@ -95,10 +99,10 @@ def _shrink(package: Path, limits: dict, definition: str, chance: random.Random)
 def install(directory: Path, seed: int, extensions: Path) -> list[str]:
     """Make ``directory`` a ``release`` for commands. ``extensions``: where compiled ones are kept for other seeds.
     Returns what the seed has drawn."""
-    package, chance = shutil.copytree(Path(shoalfs.__file__).parent, directory / "shoalfs"), random.Random(seed)
-    chosen = _shrink(package, PYTHON_LIMITS, r"^({}(?:: Final)? = )(\(\n.*\n\)|.*)", chance)
-    chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", random.Random(group := seed // SEEDS_PER_EXTENSION))
-    version = NEWEST_VERSION - chance.choice((0, 0, 1, 2))  # an older one: as before `upgrade finish`
+    package = shutil.copytree(Path(shoalfs.__file__).parent, directory / "shoalfs")
+    chosen = _shrink(package, PYTHON_LIMITS, r"^({}(?:: Final)? = )(\(\n.*\n\)|.*)", seed)
+    chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", group := seed // SEEDS_PER_EXTENSION)
+    version = NEWEST_VERSION - (0, 1, 2, 0)[seed % 4]  # an older one: as before `upgrade finish`
     _replace(package / "mds/model/store_format.py", r"(Format\(cluster_id, FORMAT_VERSION, )NEWEST_VERSION", version)
     if not (compiled := extensions / str(group)).exists():
         compiled.mkdir()
