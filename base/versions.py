@@ -47,6 +47,7 @@ ENTRY_ROWS: Final = Feature("entry-rows", 14)
 CHAINED_STEPS: Final = Feature("chained-steps", 14)
 NEW_READERS: Final = Feature("new-readers", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
+PACKED_MERGES: Final = Feature("packed-merges", 14)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -71,6 +72,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     CHAINED_STEPS,
     NEW_READERS,
     USER_LIMITS,
+    PACKED_MERGES,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -72,6 +72,11 @@ def _of_cluster(status: MdsStatus) -> Iterator[Family]:
     crowded = {entry.pool for entry in status.nearly_full}
     pools = {pool.name: pool.id in crowded for pool in status.map.pools}
     yield gauge("pool_nearly_full", "1 if each group of the pool has a nearly full target.", pools, "pool")
+    counted = {usage.pool: usage.parts for usage in status.pool_usage}
+    parts = {(pool.name, name): part for pool in status.map.pools for name, part in counted.get(pool.id, {}).items()}
+    yield gauge("pool_used_bytes", "Used space of the pool's targets, by what uses it.", parts, "pool", "part")
+    compacted_bytes = status.counters.get("compacted_bytes", 0)
+    yield counter("compacted_bytes", "Rewritten on the orders of this leader, to compact files.", compacted_bytes)
 
 
 def _of_snapshots(found: SnapshotStatus) -> Iterator[Family]:

@@ -79,6 +79,7 @@ class Condition(NamedTuple):
     scrub: ScrubReport = ScrubReport()
     reads: int = 0
     writes: int = 0
+    stored_bytes: int | None = None
 
 
 @dataclass(eq=False)
@@ -200,6 +201,7 @@ class ReportState:
             scrub=condition.scrub,
             reads=condition.reads,
             writes=condition.writes,
+            stored_bytes=condition.stored_bytes,
         )
 
     def answered(self, sent: Heartbeat, reply: HeartbeatReply) -> None:

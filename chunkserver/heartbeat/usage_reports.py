@@ -65,6 +65,7 @@ class UsageReports:
                 b"".join([row.chunk_hash for _, row in inventory]),
                 reads=counters["gets"],
                 writes=counters["puts"],
+                stored_bytes=usage.used_bytes - usage.foreign_bytes,
             )
         finally:
             self._under_way.pop(uuid).set()

@@ -409,7 +409,8 @@ class ChunkStore:
             # What others store on the same filesystem reduces the free space, not what is used here.
             used = self._used_bytes()
             capacity = min(self._size_limit_bytes, used + space.free_bytes)
-        return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes)
+        foreign = max(0, used - self._used_bytes())
+        return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes, foreign)
 
     # --- failure and the end -----------------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ class Usage(NamedTuple):
     segments: int
     quarantined: int
     dead_bytes: int = 0  # disk space of deleted and quarantined chunks
+    foreign_bytes: int = 0  # the part of ``used_bytes`` that is not in segments
 
 
 class Reads(Protocol):

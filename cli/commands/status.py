@@ -17,7 +17,7 @@ from shoalfs.cli.commands import pool, raft, session
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import backups, certificates, connections, ports, snapshots
+from shoalfs.cli.reports import backups, certificates, connections, ports, snapshots, space
 from shoalfs.cli.reports.diagnosis import (
     full_pools,
     full_targets,
@@ -255,7 +255,10 @@ def as_json(
             for node, address in found.raft.members
         ],
         "readers": list(found.raft.readers),
-        "pools": [row | {"replicas": row["data"] + row["parity"]} for row in pool.describe(found)],
+        "pools": [
+            row | {"replicas": row["data"] + row["parity"], "space": space.as_json(found, row["id"])}
+            for row in pool.describe(found)
+        ],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
         "groups": len(found.map.groups),
         "sessions": session.as_rows(found),
@@ -310,6 +313,8 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
         kind = f", {tier['media']}" if len(exact["tiers"]) > 1 else ""
         used = f"{size(tier['used_bytes'])} of {size(tier['capacity_bytes'])} used"
         print_line(f"{'' if number else 'storage':<10} {used}{kind}")
+    for number, line in enumerate(space.lines(found)):
+        print_line(f"{'' if number else 'space':<10} {line}")
     print_line(f"metadata   {metadata(found)}")
     print_line(f"redundancy {redundancy(found)}")
     print_line(f"snapshots  {snapshots.summary(found.snapshots)}")

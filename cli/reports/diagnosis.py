@@ -9,6 +9,7 @@ from typing import Final
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
 from shoalfs.cli.readable import duration, size
+from shoalfs.cli.reports import space
 from shoalfs.mds.messages import BEING_OPENED, OBJECT_STORE, Absence, ClusterMap, MdsStatus, Pool, Target, TargetState
 
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
@@ -251,25 +252,11 @@ def is_out(target: Target) -> bool:
 
 
 def full_pools(found: MdsStatus) -> list[str]:
-    """Pools that are nearly full, with what happens to removed files."""
+    """Pools that are nearly full, with what frees their space."""
     names = {pool.id: pool.name for pool in found.map.pools}
-    reasons: list[str] = []
-    for full in found.nearly_full:
-        text = f"pool {names[full.pool]} is {full.percent} % full: add a target, or remove files"
-        if found.upkeep.deletions_held:
-            text += "; no space is freed while deletion is suspended (`shoal gc release`)"
-        elif found.trashed:
-            kept = f" ({size(found.trashed_bytes)})" if found.trashed_bytes else ""
-            text += (
-                f"; {found.trashed} removed files{kept} are in the trash, and the oldest are being purged: `shoal "
-                "trash purge --all` purges all"
-            )
-        elif found.garbage_chunks:
-            text += f"; {found.garbage_chunks} chunks of removed files are waiting for deletion"
-        if held_bytes := found.snapshots.held_bytes:
-            text += f"; snapshots hold {size(held_bytes)}: `shoal snapshot list`"
-        reasons.append(text)
-    return reasons
+    return [
+        f"pool {names[one.pool]} is {one.percent} % full: {space.advice(found, one.pool)}" for one in found.nearly_full
+    ]
 
 
 def state_of(target: Target) -> str:

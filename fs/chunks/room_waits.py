@@ -30,8 +30,13 @@ class _Shortage:
     lock: trio.Lock = field(default_factory=trio.Lock)
     outlook: RoomOutlook = field(default_factory=lambda: RoomOutlook(0, is_freeing=False))
     asked_s: float = -inf
-    freeing_s: float = -inf  # when space was last being freed
-    served_s: float = -inf  # when a writer that waited last got some
+    # Both count answers, so an election or a stalled machine does not shorten the wait.
+    idle: int = 0  # in a row that said that nothing is being freed
+    starved: int = 0  # that said otherwise, since a writer that waited last got space
+
+    @property
+    def has_hope(self) -> bool:
+        return self.idle * _POLL_S < SETTLE_S and self.starved * _POLL_S < STARVED_S
 
 
 class RoomWaits:
@@ -39,7 +44,7 @@ class RoomWaits:
 
     def __init__(self, metadata: Metadata, forget_full: Callable[[], None]) -> None:
         self._metadata = metadata
-        self._forget_full = forget_full
+        self.forget_full = forget_full
         self._shortages = defaultdict[PoolId, _Shortage](_Shortage)
 
     async def run(self, pool: PoolId, size_bytes: int, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -61,33 +66,34 @@ class RoomWaits:
                 if self._metadata.session != request.session:
                     raise SessionGone
                 if shortage.outlook.available_bytes >= size_bytes:
-                    self._forget_full()
+                    self.forget_full()
                     try:
                         result = await attempt()
                     except ShoalError as error:
                         if error.errno != errno.ENOSPC:
                             raise
                     else:
-                        shortage.served_s = shortage.freeing_s = trio.current_time()
+                        shortage.idle = shortage.starved = 0
                         return result
                 if is_last:
                     raise refusal
-                await trio.sleep_until(shortage.asked_s + _POLL_S)
 
     async def _has_hope(self, shortage: _Shortage, request: MakeRoom) -> bool:
         """Get a new outlook. Writers that wait together share a request."""
-        began_s = trio.current_time()
+        seen_s = shortage.asked_s
         async with shortage.lock:
-            if shortage.asked_s <= began_s:
+            if shortage.asked_s == seen_s:
+                if shortage.has_hope:
+                    await trio.sleep_until(shortage.asked_s + _POLL_S)
                 try:
                     shortage.outlook = (await self._metadata.read(MAKE_ROOM, request)).body
                 except UnknownMethod:  # a node of the release before has become the leader
                     return False
                 before_s, shortage.asked_s = shortage.asked_s, trio.current_time()
                 if shortage.asked_s > before_s + _FORGOTTEN_S:
-                    shortage.served_s = shortage.freeing_s = shortage.asked_s
-                elif shortage.outlook.is_freeing:
-                    shortage.freeing_s = shortage.asked_s
+                    shortage.idle = shortage.starved = 0
+                if shortage.outlook.is_freeing:
+                    shortage.idle, shortage.starved = 0, shortage.starved + 1
                 else:
-                    shortage.served_s = shortage.asked_s  # nothing is freed that others could take
-        return shortage.asked_s < min(shortage.freeing_s + SETTLE_S, shortage.served_s + STARVED_S)
+                    shortage.idle += 1
+        return shortage.has_hope

@@ -1,4 +1,4 @@
-"""ExtentMover: moves the chunks of files to another pool, while programs use them.
+"""ExtentMover: moves the chunks of files to another pool, or compacts them, while programs use them.
 
 The steps for a batch of extents, and what remains if this client dies before the next step:
 
@@ -36,11 +36,12 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, chunk_pg
 from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX, MIB
-from shoalfs.fs.base.gather import settle_all
+from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.mds.messages import GET_EXTENTS, Committed, Extent, ExtentMap, GetExtents, Inode, MergeExtents, Op, Storage
+from shoalfs.mds.messages.space import Compact
 
 BATCH_BYTES: Final = 64 * MIB  # synced together: an object store makes one object of them
 
@@ -56,6 +57,9 @@ OUTAGES: Final = (
 )
 """Errors that say nothing about a file: servers were away, and a later attempt may succeed."""
 
+_PACKED_BATCH_BYTES: Final = 8 * MIB  # the memory that compaction takes from a mount, for each file
+_PACKED_PIECES_MAX: Final = 4_096  # in one chunk
+_PIECES_AT_A_TIME: Final = 8
 _RUNS_AT_A_TIME: Final = 32
 _NEIGHBOURS: Final = 16  # runs that are fetched together, ahead of their pace
 _PAGE_EXTENTS: Final = 1_000
@@ -82,14 +86,15 @@ class Control:
 
 
 class Run(NamedTuple):
-    """Adjacent extents of a file that become one chunk."""
+    """Extents of a file that become one chunk. Unless ``is_packed``, they are adjacent."""
 
     inode: Inode
     pieces: tuple[Extent, ...]
+    is_packed: bool = False
 
     @property
     def length_bytes(self) -> int:
-        return self.pieces[-1].end_bytes - self.pieces[0].offset_bytes
+        return sum(piece.length_bytes for piece in self.pieces)
 
 
 def runs(inode: Inode, extents: Iterable[Extent], stays: Callable[[ChunkId], bool]) -> Iterator[Run]:
@@ -107,6 +112,19 @@ def runs(inode: Inode, extents: Iterable[Extent], stays: Callable[[ChunkId], boo
             run.append(extent)
     if run:
         yield Run(inode, tuple(run))
+
+
+def packed(inode: Inode, extents: Iterable[Extent]) -> Iterator[Run]:
+    """As :func:`runs`, for all of these extents, whatever lies between them."""
+    run, size_bytes = list[Extent](), 0
+    for extent in extents:
+        if run and (size_bytes + extent.length_bytes > inode.chunk_bytes or len(run) == _PACKED_PIECES_MAX):
+            yield Run(inode, tuple(run), is_packed=True)
+            run, size_bytes = [], 0
+        run.append(extent)
+        size_bytes += extent.length_bytes
+    if run:
+        yield Run(inode, tuple(run), is_packed=True)
 
 
 def batches(found: Iterable[Run], limit_bytes: int = BATCH_BYTES) -> list[list[Run]]:
@@ -169,6 +187,28 @@ class ExtentMover:
         for inode in left:
             outcomes[inode.ino] = busy if isinstance(refused[inode.ino], LayoutConflict) else refused[inode.ino]
         return [outcomes[inode.ino] for inode in inodes]
+
+    async def compact(self, order: Compact) -> int:
+        """Returns how many bytes were rewritten. Raises ShoalError; some may have been rewritten then."""
+        chunks, offset, moved_bytes = set(order.chunks), order.start_bytes, 0
+        if order.with_inline:
+            chunks.add(ChunkId(0))
+        self._writer.room.forget_full()  # the last order may have freed some space
+        waiting: list[Extent] = []
+        while offset < order.end_bytes:
+            request = GetExtents(order.ino, offset, order.end_bytes - offset, _PAGE_EXTENTS)
+            page = (await self._metadata.read(GET_EXTENTS, request)).body
+            waiting += [one for one in page.extents if one.chunk in chunks and offset <= one.offset_bytes]
+            offset = order.end_bytes if page.eof or not page.extents else page.extents[-1].end_bytes
+            ready = list(packed(msgspec.structs.replace(page.inode, pool=order.pool), waiting))
+            waiting = list(ready.pop().pieces) if ready and offset < order.end_bytes else []
+            for batch in batches(ready, _PACKED_BATCH_BYTES):
+                for outcome in await self._move_batch(batch, Control()):
+                    if isinstance(outcome, int):
+                        moved_bytes += outcome
+                    elif not isinstance(outcome, LayoutConflict):  # which says that programs have replaced it all
+                        raise outcome
+        return moved_bytes
 
     async def _pass(
         self,
@@ -255,7 +295,7 @@ class ExtentMover:
             await control.pace(run.length_bytes)
             began = trio.current_time()
             await self._fetch_neighbours(batch, at)
-            payload = [view for piece in run.pieces for view in await self._reader.read(piece)]
+            payload = await self._read(run)
             try:
                 stored = await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
             except ShoalError as error:
@@ -265,6 +305,17 @@ class ExtentMover:
             return stored
 
         return await settle_all([partial(store, at, run) for at, run in enumerate(batch)], _RUNS_AT_A_TIME)
+
+    async def _read(self, run: Run) -> list[memoryview]:
+        if not run.is_packed:
+            return [view for piece in run.pieces for view in await self._reader.read(piece)]
+        data = bytearray()  # a view of a few bytes would keep the whole block that it was read with
+        for at in range(0, len(run.pieces), _PIECES_AT_A_TIME):
+            for views in await all_of(
+                [partial(self._reader.read, one) for one in run.pieces[at : at + _PIECES_AT_A_TIME]]
+            ):
+                data += b"".join(views)
+        return [memoryview(data)]
 
     async def _fetch_neighbours(self, batch: Sequence[Run], at: int) -> None:
         """Small files that went out together lie side by side in one object, and come back with one request."""
@@ -276,12 +327,19 @@ class ExtentMover:
     async def _replace(self, run: Run, stored: Stored) -> int:
         length = run.length_bytes
         assert length <= CHUNK_BYTES_MAX, run
-        start = run.pieces[0].offset_bytes
-        extent = Extent(start, length, stored.chunk, 0, length, stored.chunk_hash, stored.fragments)
-        request = MergeExtents(
-            run.inode.ino, tuple(piece.without_data() for piece in run.pieces), extent, stored.receipts
-        )
-        await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
+        at_bytes, is_linked = 0, False
+        for first in range(0, len(run.pieces), MERGED_EXTENTS_MAX):  # only a packed run takes several commands
+            pieces = tuple(piece.without_data() for piece in run.pieces[first : first + MERGED_EXTENTS_MAX])
+            start, size_bytes = pieces[0].offset_bytes, sum(piece.length_bytes for piece in pieces)
+            extent = Extent(start, size_bytes, stored.chunk, at_bytes, length, stored.chunk_hash, stored.fragments)
+            at_bytes += size_bytes
+            request = MergeExtents(run.inode.ino, pieces, extent, stored.receipts, run.is_packed)
+            try:
+                await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
+                is_linked = True
+            except LayoutConflict:
+                if at_bytes == length and not is_linked:
+                    raise
         self._writer.committed(stored)
         return length
 

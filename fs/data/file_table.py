@@ -128,9 +128,11 @@ class FileTable:
             if not file.is_dirty:
                 file.forget()
 
-    def mover(self) -> ExtentMover:
-        """Moves the chunks of files to other pools."""
-        return ExtentMover(self._services.metadata, self._services.writer, self._services.reader)
+    def mover(self, *, in_reserves: bool = False) -> ExtentMover:
+        """Moves the chunks of files to other pools, or compacts them."""
+        return ExtentMover(
+            self._services.metadata, self.writer.in_reserves if in_reserves else self.writer, self.reader
+        )
 
     @property
     def dirty_bytes(self) -> int:

@@ -114,6 +114,13 @@ class FileView:
         committed all of the file."""
         return self._contents.is_own and not self._contents.mixed and not self.is_dirty
 
+    def compacted(self) -> None:
+        """Its extents were replaced. The next open drops the kernel's pages, too: no chunk that is known here says any
+        more what they contain (`fs/meta/given_pages.py`)."""
+        if not self._contents.is_inline:
+            self._contents.mixed = True
+            self._contents.forget()
+
     def pages_dropped(self) -> None:
         """The kernel has dropped all pages of this file."""
         self._contents.mixed = False

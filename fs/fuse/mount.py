@@ -155,6 +155,7 @@ class MountOptions:
             ordered_close=self.table.close == "ordered",
             creates_locally=not self.is_held or self.table.close == self.table.names == "ordered",
             notes_reads=not (self.table.no_atime or self.table.read_only),
+            is_read_only=self.table.read_only,
             reports_opens=not self.no_open,
         )
 

@@ -54,6 +54,11 @@ class Mappings:
             self.on_garbage()
         return needed
 
+    def compacted(self, ino: InodeId) -> None:
+        if (given := self.given.get(ino)) is not None:
+            given.holds_garbage = True
+            self.on_garbage()
+
     def is_mappable(self, ino: InodeId) -> bool:
         return ino in self._handles
 

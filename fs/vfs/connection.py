@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from shoalfs.base.errors import Overloaded
+from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import PUT, PUT_CHAIN, PUT_MANY
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
@@ -19,7 +21,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, open_session
 from shoalfs.mds.messages.change_log import LIST_UNFINISHED
-from shoalfs.mds.messages.space import LIST_NEEDED
+from shoalfs.mds.messages.space import COMPACT, FORGET_EXTENTS, LIST_NEEDED, Compact, Compacted
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.service import Call, Service
@@ -59,6 +61,8 @@ class Dispatcher:
         self.service.add(m.LIST_WRITTEN, self._list_written)
         self.service.add(LIST_UNFINISHED, self._list_unfinished)
         self.service.add(LIST_NEEDED, self._list_needed)
+        self.service.add(COMPACT, self._compact)
+        self.service.add(FORGET_EXTENTS, self._forget_extents)
         self.owner = SessionOwner(
             opens=handles.reported,
             writes=lambda: self.parts.pending.leased_inodes() if self.parts else (),
@@ -94,6 +98,23 @@ class Dispatcher:
     async def _list_needed(self, call: Call, request: m.ChunkList, payload: memoryview) -> m.ChunkList:
         await self._ledger.wait_restored()
         return m.ChunkList(tuple(self._handles.mappings.needed_among(request.chunks)))
+
+    async def _compact(self, call: Call, order: Compact, payload: memoryview) -> Compacted:
+        await self._ledger.wait_restored()
+        if self.parts is None:
+            raise Overloaded("the client is starting")
+        if not (order.is_own or self.parts.compacts_for_others):
+            return Compacted(None)
+        return Compacted(await self.parts.core.files.mover(in_reserves=order.may_use_reserves).compact(order))
+
+    async def _forget_extents(self, call: Call, request: m.InodeList, payload: memoryview) -> Nothing:
+        await self._ledger.wait_restored()
+        for ino in request.inos:
+            if self.parts and (file := self.parts.core.files.peek(ino)) is not None:
+                file.compacted()
+                self._handles.invalidator.contents(ino)
+                self._handles.mappings.compacted(ino)
+        return Nothing()
 
     async def _list_written(self, call: Call, request: m.InodeList, payload: memoryview) -> m.InodeList:
         """Report to the leader which of these files are open for writing here."""

@@ -67,6 +67,7 @@ class PartOptions:
     reports_opens: bool = True  # the kernel reports when files are opened and closed
     admit: Callable[[Inode], bool] | None = None  # if it does not: see LoadedFiles
     clock: Callable[[], float] | None = None  # of leases; None: the same as `boot_time`
+    is_read_only: bool = False
 
 
 class Handover:
@@ -106,6 +107,7 @@ class Parts:
         engine: ReadEngine,
     ) -> None:
         self._handover = handover or Handover()
+        self.compacts_for_others = options.has_page_cache and not options.is_read_only  # a mount, and not a job
         self._has_page_cache = options.has_page_cache
         self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
         core = self.core

@@ -564,6 +564,7 @@ class MdsService:
         for command, outcome in zip(request.commands, outcomes, strict=True):
             if command.op in _REMEMBERED and not outcome.code:
                 self._remember(request.session, command, outcome)
+        self._state.on_mutated(request, outcomes)
         leased = self._quotas.applied(request, outcomes, leased)
         stored = reads.stored_inodes(self._txn, directories) if directories else ()
         return StoredMutated(index, tuple(outcomes), leased, stored)
@@ -623,6 +624,7 @@ class MdsService:
         counters = dict(self.counters) | {
             "entries": self._batcher.entries,
             "commands": self._batcher.commands,
+            "compacted_bytes": self._state.pressure.compacted_bytes,
             "recalls_sent": self._coherence.recalls.sent,
             "recalls_told": self._coherence.recalls.items_recalled,
         }
@@ -651,6 +653,7 @@ class MdsService:
             nearly_full=self._state.nearly_full,
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),
+            pool_usage=self._state.pool_usage(txn),
             deletions_delayed=self._state.garbage.delay_reason,
             held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),

@@ -22,7 +22,8 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.service import LeaderLocks
-from shoalfs.mds.messages import Absence, GetMap, MapUpdate, NearlyFull
+from shoalfs.mds.messages import Absence, GetMap, MapUpdate, Mutate, NearlyFull, Outcome
+from shoalfs.mds.messages.admin import PoolUsage
 from shoalfs.mds.model.history.coverage import NO_HISTORY, History
 from shoalfs.mds.model.history.view import with_snapshots
 from shoalfs.mds.query import scans
@@ -74,6 +75,9 @@ class LeaderState:
     history: Callable[[], History] = lambda: NO_HISTORY
     schedule_failures: dict[str, str] = field(default_factory=dict)
     readers: Callable[[], tuple[str, ...]] = lambda: ("",)  # as in DirectoriesLeased
+    # Set by `mds/space/service.py`.
+    on_mutated: Callable[[Mutate, list[Outcome]], None] = lambda request, outcomes: None
+    pool_usage: Callable[[ReadTxn], tuple[PoolUsage, ...]] = lambda txn: ()
     _index: MapIndex | None = None
 
     def shown(self, txn: BulkTxn) -> BulkTxn:

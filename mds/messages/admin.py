@@ -110,6 +110,24 @@ class NearlyFull(Message, frozen=True):
     percent: int
 
 
+class PoolUsage(Message, frozen=True):
+    """What the targets of a pool report as used, in parts; with all copies and fragments (`mds/space/census.py`)."""
+
+    pool: PoolId
+    files_bytes: int
+    trash_bytes: int
+    snapshots_bytes: int  # that only they have
+    removed_open_bytes: int
+    garbage_bytes: int
+    other_bytes: int  # of other pools on the same targets, and of other programs on the same disks
+    age_ms: int = 0
+
+    @property
+    def parts(self) -> dict[str, int]:
+        names = ("files", "trash", "snapshots", "removed_open", "garbage", "other")
+        return {name: getattr(self, f"{name}_bytes") for name in names}
+
+
 class StoreRoom(Message, frozen=True):
     """How full the leader's metadata store is: rows take ``used_bytes`` of ``bytes_max``; its file may be larger.
     ``disk_free_bytes``: where that file is. ``is_full``: operations that enlarge the store are refused."""
@@ -144,6 +162,7 @@ class MdsStatus(Message, frozen=True):
     deletions_delayed: str = ""  # why the mass-deletion limit delays deletion; empty: it does not
     snapshots: SnapshotStatus = SnapshotStatus()
     held_back: tuple[str, ...] = ()  # the limits that make calls wait now
+    pool_usage: tuple[PoolUsage, ...] = ()  # of the pools that the leader has counted
 
 
 class ListPoolUsers(Message, frozen=True):

@@ -94,6 +94,7 @@ class TargetReport(Message, frozen=True):
     scrub: ScrubReport = ScrubReport()
     reads: int = 0  # of chunks or parts of them, since its server opened the target
     writes: int = 0
+    stored_bytes: int | None = None  # the part of ``used_bytes`` that is chunks, also deleted ones; None: unknown
 
 
 class Heartbeat(Message, frozen=True):

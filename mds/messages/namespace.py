@@ -334,12 +334,16 @@ class MergeExtents(Message, frozen=True):
     """Replace extents by one with the same bytes: many small ones, or also a single one whose chunk is in another pool.
     Raises LayoutConflict unless ``pieces`` are contiguous and all that the file has in the range of ``extent``. The
     chunk needs ``min_ack`` durable receipts, because the bytes may have been synced. Programs see no change. Inline
-    ``pieces`` come without their data."""
+    ``pieces`` come without their data.
+
+    ``is_packed``: there may be gaps between the pieces, and ``extent`` has their bytes without these. What has changed
+    since they were read is left out."""
 
     ino: InodeId
     pieces: tuple[Extent, ...]
     extent: Extent
     receipts: tuple[Receipt, ...]
+    is_packed: bool = False
 
 
 class Committed(Message, frozen=True):

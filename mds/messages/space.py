@@ -2,10 +2,11 @@
 
 from typing import Final
 
-from shoalfs.base.ids import PoolId, SessionId
-from shoalfs.base.method import Message, Method
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId
+from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.messages.cluster import ChunkList
 from shoalfs.mds.messages.methods import CLIENTS, MDS
+from shoalfs.mds.messages.tiers import InodeList
 
 
 class MakeRoom(Message, frozen=True):
@@ -21,6 +22,25 @@ class RoomOutlook(Message, frozen=True):
     is_freeing: bool  # more will become available without an operator
 
 
+class Compact(Message, frozen=True):
+    """Pack the extents of these chunks that begin in this range of the file into new chunks of the pool."""
+
+    ino: InodeId
+    pool: PoolId
+    start_bytes: int
+    end_bytes: int
+    chunks: tuple[ChunkId, ...]
+    with_inline: bool = False  # and the inline extents there
+    may_use_reserves: bool = False
+    is_own: bool = False  # the client is the last that has written to the file
+
+
+class Compacted(Message, frozen=True):
+    size_bytes: int | None  # that it has copied; None: it compacts no files of other clients
+
+
 MAKE_ROOM: Final = Method(520, "mds.make_room", MakeRoom, RoomOutlook, roles=CLIENTS)
 LIST_NEEDED: Final = Method(521, "client.list_needed", ChunkList, ChunkList, roles=frozenset({MDS}))
 """These garbage chunks are to be deleted before their time. The reply has those that the client still needs."""
+COMPACT: Final = Method(522, "client.compact", Compact, Compacted, roles=frozenset({MDS}))
+FORGET_EXTENTS: Final = Method(523, "client.forget_extents", InodeList, Nothing, roles=frozenset({MDS}))

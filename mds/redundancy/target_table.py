@@ -44,6 +44,7 @@ class Usage(msgspec.Struct, frozen=True, gc=False):
     scrub: ScrubReport
     counts: tuple[Counts, Counts]  # the last two that are far enough apart for a rate
     waiting_peers: int = 0  # of its server
+    stored_bytes: int | None = None
 
 
 def _rate(count: int, passed_ms: int) -> int:
@@ -93,6 +94,7 @@ class TargetTable:
             report.scrub,
             counts,
             waiting_peers,
+            stored_bytes=report.stored_bytes,
         )
         if report.failed:
             self._failed.add(report.target)

@@ -1,8 +1,9 @@
-"""SpaceService: answers writers that have found no room, and deletes garbage early while space is short."""
+"""SpaceService: answers writers that have found no room, and runs early deletion, compaction and the census."""
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -12,20 +13,38 @@ from shoalfs.base.ids import ChunkId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Clock
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.messages.admin import PoolUsage
 from shoalfs.mds.messages.space import LIST_NEEDED, MAKE_ROOM, MakeRoom, RoomOutlook
+from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.query import scans
+from shoalfs.mds.redundancy import deletion_guard
+from shoalfs.mds.space.census import PAGE_ROWS, Census, Rows, find_candidates
+from shoalfs.mds.space.compaction import Compaction
 from shoalfs.mds.space.reclaim import Reclaim
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
 
 log = logging.getLogger("shoal.mds.space")
 
+CENSUS_ROWS_PER_S: Final = 5_000
+
+_HURRIED_ROWS: Final = 10_000
 _REST_S: Final = 1.0
 _PRESSED_REST_S: Final = 0.1
 _REST_S_PER_SESSION: Final = 0.002  # asking one takes a tenth of that
 _ASK_MS: Final = 2_000
 _BATCH_CHUNKS: Final = 2_000
+
+
+@dataclass
+class _Leadership:
+    term: int
+    reclaim: Reclaim
+    compaction: Compaction
+    census: Census | None = None  # the last complete one
+    counted_index: int = -1  # of the log, when that began
 
 
 class SpaceService:
@@ -45,34 +64,96 @@ class SpaceService:
         self._clock = clock
         self._lead = lead
         self._term = term
-        self._reclaims: dict[int, Reclaim] = {}  # of the last term
+        self._last: _Leadership | None = None
+        state.on_mutated = lambda request, outcomes: self._now().compaction.candidates.applied(
+            request, outcomes, clock.now_ms()
+        )
+        state.pool_usage = self._pool_usage
         service.add(MAKE_ROOM, self._make_room)
 
-    def _reclaim(self) -> Reclaim:
-        if (term := self._state.term) not in self._reclaims:
-            self._reclaims = {term: Reclaim(self._state, self._clock.now_ms)}
-        return self._reclaims[term]
+    def _now(self) -> _Leadership:
+        if self._last is None or self._last.term != self._state.term:
+            reclaim = Reclaim(self._state, self._clock.now_ms)
+            compaction = Compaction(self._store, self._state, self._clock.now_ms, reclaim.may_delete)
+            self._last = _Leadership(self._state.term, reclaim, compaction)
+        return self._last
+
+    def _pool_usage(self, txn: ReadTxn) -> tuple[PoolUsage, ...]:
+        if (census := (own := self._now()).census) is None:
+            return ()
+        return census.usage(self._clock.now_ms(), is_current=own.counted_index == load_applied(txn).index)
 
     async def _make_room(self, call: Call, request: MakeRoom, payload: memoryview) -> RoomOutlook:
         await self._lead()
         self._state.sessions.check(request.session, call.connection.proved)
         with self._store.read() as txn:
-            return self._reclaim().make_room(txn, request)
+            return self._now().reclaim.make_room(txn, request)
 
     async def run(self) -> None:
         """Until cancelled."""
-        state = self._state
         while True:
-            await next_period(_PRESSED_REST_S if state.pressure.is_on(self._clock.now_ms()) else _REST_S)
+            await next_period(_REST_S)
+            if not 0 < self._state.term == self._term():
+                continue
+            own = self._now()
+            async with trio.open_nursery() as nursery:
+                for work in (self._delete_early, own.compaction.one_pass, self._notify, self._count):
+                    nursery.start_soon(self._repeat, work)
+                while self._term() == own.term:
+                    await next_period(_REST_S)
+                nursery.cancel_scope.cancel()
+
+    async def _repeat(self, work: Callable[[], Awaitable[bool | None]]) -> None:
+        """``work`` returns True if more of it is waiting."""
+        complaint = ""
+        while True:
             try:
-                while 0 < state.term == self._term() and await self._delete_early():
-                    pass
-            except ShoalError as error:
-                log.warning("early deletion of garbage was interrupted, and is repeated: %s", error)
+                if await work():
+                    continue
+            except Exception as error:  # this writes no row, so one that makes no sense need not stop the node
+                if complaint != repr(error):
+                    log.warning(
+                        "work on the space of pools was interrupted, and is repeated: %r: run `shoal fsck`", error
+                    )
+                complaint = repr(error)
+            await next_period(_PRESSED_REST_S if self._state.pressure.is_on(self._clock.now_ms()) else _REST_S)
+
+    async def _notify(self) -> None:
+        await self._now().compaction.notify()
+        await next_period(_REST_S * (1 + self._state.sessions.count // 50))
+
+    async def _count(self) -> None:
+        """Take a census, if anything has changed since the last one."""
+        own, state, now_ms = self._now(), self._state, self._clock.now_ms
+        with self._store.read() as txn:
+            if (applied := load_applied(txn).index) == own.counted_index:
+                return
+            index = state.map_index(txn)
+        if not deletion_guard.all_heard(index, state.targets):
+            return
+        census, began_s = Census(index, state.targets, now_ms()), trio.current_time()
+        rows = len(index.targets) + await self._paced(census.count(self._store.read, state.garbage.freed))
+        own.census, own.counted_index = census, applied
+        rows += await self._paced(
+            find_candidates(self._store.read, lambda ino: own.compaction.candidates.add(ino, now_ms()))
+        )
+        await trio.sleep_until(began_s + max(_REST_S, rows / CENSUS_ROWS_PER_S))
+
+    async def _paced(self, work: Rows) -> int:
+        """Returns the number of rows. It hurries at first, so that the figures of a small store are of one moment; and
+        while a write depends on finding waste."""
+        rows = rested = 0
+        for count in work:
+            rows += count
+            if rows - rested >= PAGE_ROWS:
+                hurries = rows < _HURRIED_ROWS or self._clock.now_ms() < self._state.pressure.last_resort_until_ms
+                await trio.sleep((rows - rested) / CENSUS_ROWS_PER_S / (10 if hurries else 1))
+                rested = rows
+        return rows
 
     async def _delete_early(self) -> bool:
         """One batch. Returns whether more are waiting."""
-        reclaim, term = self._reclaim(), self._state.term
+        reclaim, term = self._now().reclaim, self._state.term
         with self._store.read() as txn:
             if not scans.counts(txn).garbage_chunks or (grace_ms := reclaim.grace_ms(txn)) is None:
                 return False

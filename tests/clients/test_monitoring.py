@@ -90,7 +90,7 @@ def check_names():
     def has_met_a_leader():  # during an election nobody serves what is about the whole cluster
         families = [family for address in PROCESSES for family in scrape(address) if family.name.startswith("shoal_")]
         served.update(family.name + "_total" * (family.type == "counter") for family in families)
-        return "shoal_inodes" in served
+        return {"shoal_inodes", "shoal_pool_used_bytes"} <= served
 
     wait_until(has_met_a_leader, "a node leads")
     assert set(re.findall(r"`(shoal_\w+)", (DOCS / "operations/monitoring.md").read_text())) == served

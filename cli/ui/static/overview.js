@@ -49,6 +49,11 @@ function figures(cluster, now) {
 
 const gauge = (title, value, meter, detail) => h(".gauge", h(".spread", h("span", title), h("span", value)), meter, h("small", detail));
 
+const PARTS = { files: "Files", trash: "trash", snapshots: "snapshots", removed_open: "removed but open", garbage: "garbage", other: "other data" };
+
+const parts = (space) => h("div", space ? Object.entries(PARTS).map(([key, title]) => `${title} ${size(space[`${key}_bytes`])}`).join(", ")
+  : "Counting what uses it…");
+
 function pool(one) {
   let forecast = one.growth_bytes_per_s == null ? "Measuring its growth…" : "Not growing";
   if (one.full_in_s != null) {
@@ -56,7 +61,7 @@ function pool(one) {
     forecast = `Full in ${when} at ${size(3600 * one.growth_bytes_per_s)} an hour`;
   }
   return gauge([h("b", one.name), h("span.tag", one.replicas === 1 ? "one copy" : one.redundancy), one.media && h("span.tag", one.media)],
-    `${size(one.used_bytes)} of ${size(one.capacity_bytes)}`, bar(share(one.used_bytes, one.capacity_bytes), one.name), forecast);
+    `${size(one.used_bytes)} of ${size(one.capacity_bytes)}`, bar(share(one.used_bytes, one.capacity_bytes), one.name), [parts(one.space), forecast]);
 }
 
 function metadata({ used_bytes, bytes_max, disk_free_bytes }) {

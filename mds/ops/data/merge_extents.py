@@ -1,5 +1,5 @@
 """MERGE_EXTENTS: replace extents of a file by one, with the same bytes in a new chunk: many small ones, inline ones,
-or some whose chunks are to move to another pool.
+or some whose chunks are to move to another pool. Compaction also packs extents that are not adjacent.
 
 A client that has cached the old extents goes on reading the old chunks, which are garbage from now on, but stay for the
 grace period. So no cache is invalidated, and the data version stays. The new chunk has the bytes that the client read.
@@ -14,8 +14,9 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import PoolId, chunk_pg
-from shoalfs.base.limits import MERGED_EXTENTS_MAX
-from shoalfs.mds.messages import NOT_CUT_OFF, Committed, Extent, MergeExtents, Storage
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX
+from shoalfs.base.versions import PACKED_MERGES
+from shoalfs.mds.messages import NOT_CUT_OFF, Committed, Extent, Inode, MergeExtents, Storage
 from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_replacement
@@ -32,6 +33,8 @@ def merge_extents(txn: Txn, context: Context, request: MergeExtents) -> Committe
         raise BadMessage(f"1 to {MERGED_EXTENTS_MAX} extents are merged at a time")
     if any(piece.length_bytes <= 0 for piece in pieces):
         raise BadMessage("an extent that is merged has no bytes")
+    if request.is_packed and PACKED_MERGES.is_in(context.cluster_version):
+        return _link(txn, context, inode, _packed(txn, context, inode, request))
     if any(one.end_bytes != other.offset_bytes for one, other in pairwise(pieces)):
         raise BadMessage("extents that are merged lie one behind the other")
     if (extent.offset_bytes, extent.end_bytes) != (pieces[0].offset_bytes, pieces[-1].end_bytes):
@@ -46,11 +49,41 @@ def merge_extents(txn: Txn, context: Context, request: MergeExtents) -> Committe
         raise LayoutConflict("the extents have changed")
     if _places(found, extent) != _places(pieces, extent):
         raise LayoutConflict("the extents have changed")
+    return _link(txn, context, inode, [extent])
+
+
+def _packed(txn: ReadTxn, context: Context, inode: Inode, request: MergeExtents) -> list[Extent]:
+    """The replacements of the rows that are still pieces, or parts of them. Each replaces one whole row, so the file
+    gets no more extents. Raises LayoutConflict if there are none."""
+    pieces, extent = request.pieces, request.extent
+    is_inside = pieces[0].offset_bytes >= 0 and pieces[-1].end_bytes <= FILE_SIZE_BYTES_MAX
+    if not is_inside or any(one.end_bytes > other.offset_bytes for one, other in pairwise(pieces)):
+        raise BadMessage("extents that are packed lie within a file, in order")
+    if extent.length_bytes != sum(piece.length_bytes for piece in pieces):
+        raise BadMessage("the packed extent is as long as its pieces together")
+    check_replacement(txn, context.session, inode.ino, extent, request.receipts)
+    found: list[Extent] = []
+    at_bytes, rows_left = extent.chunk_offset_bytes, context.bounds.rows_max
+    for piece in pieces if inode.storage is Storage.EXTENTS else ():
+        copy = msgspec.structs.replace(extent, offset_bytes=piece.offset_bytes, chunk_offset_bytes=at_bytes)
+        at_bytes += piece.length_bytes
+        for row in islice(extents.visible(txn, inode, piece.offset_bytes, piece.end_bytes), rows_left):
+            rows_left -= 1
+            is_within = piece.offset_bytes <= row.offset_bytes and row.end_bytes <= piece.end_bytes
+            if is_within and row.without_data() == piece.part(row.offset_bytes, row.end_bytes):
+                found.append(copy.part(row.offset_bytes, row.end_bytes))
+    if not found:
+        raise LayoutConflict("the extents have changed")
+    return found
+
+
+def _link(txn: Txn, context: Context, inode: Inode, replacements: Sequence[Extent]) -> Committed:
     edit = extents.Edit(txn, inode, context.bounds.rows_max)
-    edit.link(extent)
+    for extent in replacements:
+        edit.link(extent)
     merged = msgspec.structs.replace(inode, version=inode.version + 1, **edit.settle(context.now_ns, merged=True))
     inodes.store(txn, merged)
-    return Committed(merged, extent.offset_bytes, inode.data_version)
+    return Committed(merged, replacements[0].offset_bytes, inode.data_version)
 
 
 def _pool(txn: ReadTxn, extent: Extent) -> PoolId | None:

@@ -5,6 +5,7 @@ quick one, and tests can bound them by the number of calls alone. Nor does its p
 """
 
 import sys
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,4 +19,5 @@ for timer in ("pending.queue_sender._PAUSE_S", "pending.closed_files._PAUSE_S", 
 for timer in ("directory_leases._WITHIN_S", "directory_leases._IDLE_S", "queue_sender._OPEN_S"):
     patch.setattr(f"shoalfs.fs.pending.{timer}", NEVER_S)
 patch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", NEVER_S)
+patch.setattr("shoalfs.fs.data.extent_mover.ExtentMover.compact", AsyncMock(return_value=0))  # the leader's timer
 sys.exit(main(sys.argv[1:]))

@@ -8,9 +8,9 @@ from shoalfs.cli.readable import duration
 from shoalfs.cli.reports.diagnosis import full_pools, full_targets, notes, stuck_groups, targets_away
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
+from shoalfs.mds.messages.admin import PoolUsage
 
 RAFT = m.RaftStatus(1, 1, "tcp:m:1", 1, 1, 1, ((1, "tcp:m:1"),))
-OLDEST_GO = "and the oldest are being purged: `shoal trash purge --all` purges all"
 HOT, COLD = m.Pool(1, "hot", 2, 1), m.Pool(2, "cold", 3, 3, 2)
 
 
@@ -97,27 +97,24 @@ def test_groups_that_cannot_move_are_told_with_the_ways_out():
 
 
 @pytest.mark.parametrize(
-    ("fields", "told"),
+    ("mebibytes", "is_held", "begins", "command"),
     [
-        ({}, ""),
-        ({"garbage_chunks": 7}, "; 7 chunks of removed files are waiting for deletion"),
-        (
-            {"trashed": 3, "trashed_bytes": 2 << 20},
-            f"; 3 removed files (2.0 MiB) are in the trash, {OLDEST_GO}",
-        ),
-        (
-            {"trashed": 3, "trashed_bytes": None},
-            f"; 3 removed files are in the trash, {OLDEST_GO}",
-        ),
-        (
-            {"trashed": 3, "upkeep": m.Upkeep(deletions_held=True)},
-            "; no space is freed while deletion is suspended (`shoal gc release`)",
-        ),
+        (None, False, "add a target, or remove files", ""),
+        ((900, 1, 1, 1, 1, 0), False, "add a target, or remove files, which take 900", "shoal du"),
+        ((900, 70, 20, 20, 20, 0), False, "the trash has 70", "shoal trash purge --all"),
+        ((900, 20, 70, 20, 20, 0), False, "snapshots hold 70", "shoal snapshot list"),
+        ((900, 20, 20, 70, 20, 0), False, "removed files that are still open take 70", "lsof +L1"),
+        ((900, 20, 20, 20, 70, 0), False, "garbage takes 70", "shoal gc now"),
+        ((900, 90, 20, 20, 70, 0), True, "garbage takes 70", "shoal gc release"),
+        ((10, 0, 0, 0, 0, 900), False, "other pools or programs use 900", "shoal du"),
     ],
 )
-def test_a_pool_that_is_nearly_full(fields, told):
-    found = status(TargetState.UP, nearly_full=(m.NearlyFull(1, 96),), **fields)
-    assert full_pools(found) == [f"pool hot is 96 % full: add a target, or remove files{told}"]
+def test_advice_for_a_full_pool_begins_with_the_largest_part_that_can_be_freed(mebibytes, is_held, begins, command):
+    usage = (PoolUsage(1, *(part << 20 for part in mebibytes)),) if mebibytes else ()
+    upkeep = m.Upkeep(deletions_held=is_held)
+    (line,) = full_pools(status(TargetState.UP, nearly_full=(m.NearlyFull(1, 96),), pool_usage=usage, upkeep=upkeep))
+    assert line.startswith(f"pool hot is 96 % full: {begins}")
+    assert f"{line}``".split("`")[1] == command
 
 
 @pytest.mark.parametrize(

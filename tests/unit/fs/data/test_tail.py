@@ -91,6 +91,7 @@ async def make_log(client, name=b"log", flags=os.O_RDWR | os.O_APPEND):
 @pytest.fixture(autouse=True)
 def tails_stay(monkeypatch):
     monkeypatch.setattr(compactor, "TAIL_S", 3_600)
+    monkeypatch.setattr("shoalfs.mds.space.candidates.REST_MS", 3_600_000)
 
 
 @asynccontextmanager

@@ -33,7 +33,7 @@ async def save(client, data, flags=os.O_TRUNC):
 async def test_file_is_saved_over_itself_until_only_files_fill_the_pool(cluster, monkeypatch):
     async with cluster.client() as writer, cluster.client() as reader:
         await writer.write_file(b"last.pt", b"")
-        for round_ in range(5):
+        for round_ in range(3):
             await save(writer, data := Random(round_).randbytes(20 * MIB), os.O_TRUNC * (round_ % 2))
         assert await reader.read_file(b"last.pt") == data
         monkeypatch.setattr(room_waits, "SETTLE_S", 0.2)

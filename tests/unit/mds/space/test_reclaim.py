@@ -17,6 +17,7 @@ class Leader(Desk):
     def __init__(self):
         super().__init__()
         self.now_ms = 0
+        self.state.targets.lead(-GRACE_MS)
         self.reclaim = Reclaim(self.state, lambda: self.now_ms)
         self.targets = [target.id for target in self.md.map().targets]
         self.fill(98)
@@ -131,5 +132,5 @@ def test_removed_file_stays_until_the_session_that_has_it_open_is_silent(leader)
         leader.now_ms += 5_000
         assert leader.is_freeing()
         assert sessions.accepts(holder)
-    assert leader.is_freeing()
+    assert all(leader.is_freeing() for _ in range(30))
     assert sessions.expire(leader.now_ms) == [holder]

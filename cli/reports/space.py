@@ -1,0 +1,53 @@
+"""What uses the space of each pool, and how to free it. Pure."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from shoalfs.base.ids import PoolId
+from shoalfs.cli.readable import size
+from shoalfs.mds.messages import MdsStatus
+
+_TITLES: Final = {"removed_open": "removed but open", "other": "other data on its disks"}
+_REMEDIES: Final = {
+    "trash": "the trash has {}, and its oldest files are being purged: `shoal trash purge --all` purges all",
+    "snapshots": "snapshots hold {}: see `shoal snapshot list`, then `shoal snapshot remove`",
+    "removed_open": "removed files that are still open take {}: find their programs with `lsof +L1` on the machines "
+    "in `shoal session list`",
+    "garbage": "garbage takes {}, and is being deleted: `shoal gc now` deletes it without waiting for clients",
+}
+_WORTH_PERCENT: Final = 1  # of what is used; a smaller part is not named
+_OLD_MS: Final = 60_000
+
+
+def as_json(found: MdsStatus, pool: PoolId) -> dict[str, int] | None:
+    """None: the leader has not counted yet."""
+    usage = next((one for one in found.pool_usage if one.pool == pool), None)
+    if usage is None:
+        return None
+    return {f"{name}_bytes": part for name, part in usage.parts.items()} | {"counted_ms_ago": usage.age_ms}
+
+
+def lines(found: MdsStatus) -> Iterator[str]:
+    """One for each pool."""
+    counted = {usage.pool: usage for usage in found.pool_usage}
+    for pool in found.map.pools:
+        if (usage := counted.get(pool.id)) is None:
+            yield f"{pool.name}: not counted yet"
+            continue
+        parts = ", ".join(f"{_TITLES.get(name, name)} {size(part)}" for name, part in usage.parts.items())
+        yield f"{pool.name}: {parts}" + (f" (as of {usage.age_ms // 60_000} min ago)" if usage.age_ms > _OLD_MS else "")
+
+
+def advice(found: MdsStatus, pool: PoolId) -> str:
+    """For a full pool: the parts that can be freed without removing a file, the largest first."""
+    parts = next((one.parts for one in found.pool_usage if one.pool == pool), {})
+    least_bytes = sum(parts.values()) * _WORTH_PERCENT // 100
+    names = sorted((name for name in _REMEDIES if parts.get(name, 0) > least_bytes), key=lambda name: -parts[name])
+    if found.upkeep.deletions_held:
+        kept = f"garbage takes {size(parts['garbage'])}, but " if "garbage" in names else ""
+        return f"{kept}no space is freed while deletion is suspended: run `shoal gc release`, or add a target"
+    steps = [_REMEDIES[name].format(size(parts[name])) for name in names]
+    if parts and parts["other"] > parts["files"]:
+        steps.append(f"other pools or programs use {size(parts['other'])} of its disks")
+    files = f", which take {size(parts['files'])}: see `shoal du`" if parts else ""
+    return "; ".join([*steps, f"{'or ' if steps else ''}add a target, or remove files{files}"])

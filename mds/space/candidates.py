@@ -1,0 +1,117 @@
+"""Candidates: the files that may be worth compacting, and when each is looked at. Pure; leader memory.
+
+Commits name them at once. The census finds all others: those of an earlier leader or release, those that a snapshot or
+a clone no longer shares, and those that found no place here.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
+from shoalfs.base.limits import MIB
+from shoalfs.mds import messages as m
+from shoalfs.mds.space.file_layout import Need
+
+REST_MS: Final = 5_000  # a file that has not changed for so long is at rest
+FILES_MAX: Final = 10_000
+CREDIT_MS: Final = 24 * 3_600_000  # after this time a file may be put in order once more
+
+_BUSY_BYTES_MIN: Final = 64 * MIB  # a file that never rests is looked at after so many written bytes, or its size
+_LOOK_MS: Final = 500  # between two looks at one file, at least
+_RETRY_MS_MAX: Final = 600_000
+_decode_commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
+_decode_allocate: Final = msgspec.msgpack.Decoder(m.Allocate).decode
+_OPS: Final = frozenset({m.Op.COMMIT_EXTENTS, m.Op.ALLOCATE})
+
+
+@dataclass(slots=True)
+class Candidate:
+    ino: InodeId
+    since_ms: int
+    changed_ms: int
+    writer: SessionId = NO_SESSION
+    written_bytes: int = 0  # by programs, since ``since_ms``
+    ordered_bytes: int = 0  # rewritten for the sake of readers, likewise
+    busy_bytes: int = _BUSY_BYTES_MIN  # the ``written_bytes`` from which it is due without a rest
+    served: int = 0  # the highest need for which it was looked at since it last changed
+    was_resting: bool = False  # at that look
+    looked_ms: int = 0
+    next_ms: int = 0
+    failures: int = 0
+
+    def rests(self, now_ms: int) -> bool:
+        return now_ms - self.changed_ms >= REST_MS
+
+    def may_order(self, live_bytes: int) -> bool:
+        """Rewriting for readers is limited to what programs wrote, and one pass over the file."""
+        return self.ordered_bytes < self.written_bytes + live_bytes
+
+    def is_due(self, need: Need, now_ms: int) -> bool:
+        if now_ms < (self.looked_ms + _LOOK_MS if need is Need.LAST else self.next_ms):
+            return False
+        if self.rests(now_ms) and not self.was_resting:
+            return True
+        return self.served < need and (need > Need.NONE or self.written_bytes >= self.busy_bytes)
+
+    def begin_look(self, need: Need, now_ms: int, inode: m.Inode) -> None:
+        self.served, self.was_resting = need, self.rests(now_ms)
+        self.busy_bytes = self.written_bytes + max(_BUSY_BYTES_MIN, inode.used_bytes)
+        self.looked_ms, self.next_ms = now_ms, now_ms + _LOOK_MS + inode.extents // 4
+
+    def again(self) -> None:
+        self.served, self.was_resting = 0, False
+
+    def failed(self, now_ms: int) -> None:
+        self.again()
+        self.failures += 1
+        self.next_ms = now_ms + min(_RETRY_MS_MAX, _LOOK_MS << min(self.failures, 16))
+
+
+class Candidates:
+    def __init__(self) -> None:
+        self._files: dict[InodeId, Candidate] = {}
+
+    def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], now_ms: int) -> None:
+        for command, outcome in zip(request.commands, outcomes, strict=True):
+            if command.op not in _OPS or outcome.code:
+                continue
+            try:
+                body = (_decode_allocate if command.op == m.Op.ALLOCATE else _decode_commit)(command.body)
+            except msgspec.DecodeError:
+                continue  # the outcome is the recorded one of an earlier command
+            if (file := self.add(body.ino, now_ms)) is not None:
+                file.changed_ms, file.writer = now_ms, request.session
+                if isinstance(body, m.CommitExtents):
+                    file.written_bytes += sum([extent.length_bytes for extent in body.extents])
+
+    def add(self, ino: InodeId, now_ms: int) -> Candidate | None:
+        """None: there are too many."""
+        if (file := self._files.get(ino)) is not None:
+            file.again()
+        elif len(self._files) < FILES_MAX:
+            file = self._files[ino] = Candidate(ino, now_ms, now_ms)
+        return file
+
+    def due(self, need: Need, now_ms: int) -> list[Candidate]:
+        for file in self._files.values():
+            if now_ms - file.since_ms > CREDIT_MS:
+                self._files[file.ino] = Candidate(file.ino, now_ms, file.changed_ms, file.writer)
+        return [file for file in self._files.values() if file.is_due(need, now_ms)]
+
+    def settle(self, file: Candidate, *, may_gain: bool) -> None:
+        """A look has found nothing to do. While there is room, the file stays for a higher need, or for its counts."""
+        is_worth = (may_gain or file.ordered_bytes) and 2 * len(self._files) < FILES_MAX
+        if file.served and file.was_resting and not is_worth:
+            self.remove(file)
+
+    def remove(self, file: Candidate) -> None:
+        self._files.pop(file.ino, None)
+
+    def retry_failed(self) -> None:
+        """A new client may be able to compact them."""
+        for file in self._files.values():
+            if file.failures:
+                file.next_ms = 0

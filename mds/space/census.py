@@ -1,0 +1,140 @@
+"""Census: reads all chunk records and extents, a page at a time, to divide the used space of each pool. Pure.
+
+No counter has these sums, and none could have them for the stores of earlier releases. Garbage is what targets store
+beyond the chunks in use, so it includes what no record names, such as chunks that were never committed. Pools that
+share targets divide it by their numbers of garbage chunks.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Final
+
+from shoalfs.base.fragments import fragment_bytes
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.mds import messages as m
+from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.messages.admin import PoolUsage
+from shoalfs.mds.redundancy.target_table import TargetTable
+from shoalfs.mds.space.file_layout import FileLayout, taken_bytes
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import BulkTxn
+
+PAGE_ROWS: Final = 250
+
+Read = Callable[[], AbstractContextManager[BulkTxn]]
+Rows = Iterator[int]
+"""Yields the number of rows that it has read since the last time. No transaction is open then."""
+
+
+def _pages(read: Read, first: bytes, end: bytes) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
+    while True:
+        with read() as txn:
+            found, values = txn.page(first, end, PAGE_ROWS)
+        yield found, values
+        if len(found) < PAGE_ROWS:
+            return
+        first = found[-1] + b"\0"
+
+
+def find_candidates(read: Read, found: Callable[[InodeId], object]) -> Rows:
+    """Call ``found`` for each file that compaction may improve. Raises DamagedRecord."""
+    ino, layout = InodeId(0), None
+    for row_keys, values in _pages(read, *keys.all_of(b"X")):
+        for key, extent in zip(row_keys, records.EXTENT.decode_all(row_keys, values), strict=True):
+            if keys.first_field(key) != ino:
+                if layout is not None and layout.may_gain:
+                    found(ino)
+                ino, layout = InodeId(keys.first_field(key)), None
+                if extent.length_bytes == extent.chunk_bytes:
+                    continue  # most files have nothing else
+            layout = layout or FileLayout(CHUNK_BYTES_DEFAULT)
+            layout.add(extent)
+        yield len(row_keys)
+    if layout is not None and layout.may_gain:
+        found(ino)
+
+
+class Census:
+    """All sizes are those on the disks. Methods raise DamagedRecord."""
+
+    def __init__(self, index: MapIndex, targets: TargetTable, now_ms: int) -> None:
+        self._index = index
+        self._targets = targets
+        self._began_ms = now_ms
+        self._stored_before = {t: usage.stored_bytes for t in index.targets if (usage := targets.usage(t))}
+        self._linked = defaultdict[PoolId, Counter[TargetId]](Counter)
+        self._snapshots, self._trash, self._open = Counter[PoolId](), Counter[PoolId](), Counter[PoolId]()
+        self._garbage_chunks = Counter[PoolId]()
+
+    def count(self, read: Read, freed: Container[ChunkId]) -> Rows:
+        """``freed``: garbage that takes no space any more."""
+        for found, values in _pages(read, *keys.all_of(b"K")):
+            by_group = Counter[PgId]()
+            for key, use in zip(found, records.CHUNK_USE.decode_all(found, values), strict=True):
+                if (pool := self._pool_of(chunk := ChunkId(keys.first_field(key)))) is not None:
+                    by_group[chunk_pg(chunk)] += _piece_bytes(pool, use)
+                    if use.held_bytes:
+                        self._snapshots[pool.id] += _piece_bytes(pool, use) * pool.replicas
+            for number, size_bytes in by_group.items():
+                group = self._index.groups[number]
+                self._linked[group.pool].update(dict.fromkeys(group.targets, size_bytes))
+            yield len(found)
+        for table, sums in ((b"Q", self._trash), (b"O", self._open)):
+            for found, _ in _pages(read, *keys.all_of(table)):
+                for key in found:
+                    yield from self._count_file(read, InodeId(keys.first_field(key)), sums)
+        for found, _ in _pages(read, *keys.all_of(b"Z")) if len(self._index.pools) > 1 else ():
+            chunks = (ChunkId(keys.first_field(key)) for key in found)
+            pools = filter(None, (self._pool_of(chunk) for chunk in chunks if chunk not in freed))
+            self._garbage_chunks.update(pool.id for pool in pools)
+            yield len(found)
+
+    def _count_file(self, read: Read, ino: InodeId, sums: Counter[PoolId]) -> Rows:
+        """Extents of several files divide their chunk equally."""
+        for found, values in _pages(read, *keys.under(b"X", ino)):
+            with read() as txn:
+                for extent in records.EXTENT.decode_all(found, values):
+                    use = records.CHUNK_USE.load(txn, keys.chunk_use(extent.chunk))
+                    if use is not None and not use.held_bytes and (pool := self._pool_of(extent.chunk)) is not None:
+                        sums[pool.id] += _piece_bytes(pool, use) * pool.replicas // max(1, use.extents - use.kept)
+            yield 3 * (1 + len(found))  # each takes a search
+
+    def _pool_of(self, chunk: ChunkId) -> m.Pool | None:
+        group = self._index.groups.get(chunk_pg(chunk))
+        return None if group is None else self._index.pools[group.pool]
+
+    def usage(self, now_ms: int, *, is_current: bool) -> tuple[PoolUsage, ...]:
+        """With the targets' last reports. Unless the metadata are unchanged (``is_current``), what the targets have
+        gained since the census began counts as files."""
+        used, stored, garbage = Counter[PoolId](), Counter[PoolId](), Counter[PoolId]()
+        for number, target in self._index.targets.items():
+            if (report := self._targets.usage(number)) is None:
+                continue
+            pools = [pool for pool in self._index.pools.values() if pool.uses(target)]
+            linked_bytes = sum([self._linked[pool.id][number] for pool in pools])
+            now_bytes = min(linked_bytes, report.used_bytes) if report.stored_bytes is None else report.stored_bytes
+            then_bytes = now_bytes if is_current else min(now_bytes, self._stored_before.get(number) or 0)
+            garbage_bytes = max(0, then_bytes - linked_bytes)
+            weights = [1 + 1_000 * self._garbage_chunks[pool.id] * pool.replicas // pool.data for pool in pools]
+            for pool, weight in zip(pools, weights, strict=True):
+                used[pool.id] += report.used_bytes
+                garbage[pool.id] += garbage_bytes * weight // sum(weights)
+                own_bytes = self._linked[pool.id][number] + 1
+                stored[pool.id] += (now_bytes - garbage_bytes) * own_bytes // (linked_bytes + len(pools))
+        age_ms = 0 if is_current else now_ms - self._began_ms
+        return tuple(self._divided(pool, used[pool], stored[pool], garbage[pool], age_ms) for pool in self._index.pools)
+
+    def _divided(self, pool: PoolId, used_bytes: int, linked_bytes: int, garbage_bytes: int, age_ms: int) -> PoolUsage:
+        snapshots = min(self._snapshots[pool], linked_bytes)
+        trash = min(self._trash[pool], linked_bytes - snapshots)
+        opened = min(self._open[pool], linked_bytes - snapshots - trash)
+        files, other = linked_bytes - snapshots - trash - opened, max(0, used_bytes - linked_bytes - garbage_bytes)
+        return PoolUsage(pool, files, trash, snapshots, opened, garbage_bytes, other, age_ms)
+
+
+def _piece_bytes(pool: m.Pool, use: records.ChunkUse) -> int:
+    """On each of its targets."""
+    size_bytes = fragment_bytes(use.chunk_bytes, pool.data) if pool.data > 1 else use.chunk_bytes
+    return size_bytes if pool.media == m.OBJECT_STORE else taken_bytes(size_bytes)

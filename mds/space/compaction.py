@@ -1,0 +1,227 @@
+"""Compaction: looks at the files that are due, and has clients rewrite them (`fs/data/extent_mover.py`).
+
+The leader decides, because only it knows what is shared; a client copies, because the leader handles no chunk data. The
+file's last writer is asked first, then any mount. Nothing depends on an order: one that fails is planned again.
+"""
+
+import errno
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+import msgspec
+import trio
+
+from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MIB, reserve_bytes
+from shoalfs.base.versions import PACKED_MERGES
+from shoalfs.mds import messages as m
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.messages.space import COMPACT, FORGET_EXTENTS, Compact
+from shoalfs.mds.model import extents
+from shoalfs.mds.redundancy import deletion_guard
+from shoalfs.mds.space.candidates import Candidate, Candidates
+from shoalfs.mds.space.compaction_plan import Planner, batches
+from shoalfs.mds.space.file_layout import FileLayout, Need
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.rpc.server import Connection
+
+log = logging.getLogger("shoal.mds.compaction")
+
+ORDER_BYTES_MAX: Final = 64 * MIB
+FILES_AT_ONCE: Final = 4
+YIELD_FACTOR: Final = 3  # unless writers wait, the pause after an order is so many times as long as the order
+
+_ORDER_MS: Final = 60_000
+_NOTICE_MS: Final = 2_000
+_PAGE_ROWS: Final = 500
+_PAGE_REST_S: Final = 0.02  # reading a page takes a tenth of that
+_FAILURES_MAX: Final = 3  # clients that try one order
+
+
+class Compaction:
+    """Of one leadership. ``may_delete``: whether the old chunks can be freed afterwards."""
+
+    def __init__(
+        self, store: LmdbStore, state: LeaderState, now_ms: Callable[[], int], may_delete: Callable[[ReadTxn], bool]
+    ) -> None:
+        self._store = store
+        self._state = state
+        self._now_ms = now_ms
+        self._may_delete = may_delete
+        self.candidates = Candidates()
+        self._changed: set[InodeId] = set()  # of which clients have not been notified
+        self._unwilling: set[SessionId] = set()  # they compact no files of others
+        self._newest = 0  # of the sessions at the last pass
+
+    async def one_pass(self) -> None:
+        """Look at all files that are due. Raises ShoalError."""
+        newest = max(self._state.sessions.live(), default=0)
+        if newest > self._newest:
+            self.candidates.retry_failed()
+        self._newest = max(newest, self._newest)
+        if not newest or not self.candidates.due(Need.LAST, self._now_ms()) or (need := self._need()) is None:
+            return
+        due = iter(self.candidates.due(need, self._now_ms()))
+        async with trio.open_nursery() as nursery:
+            for _ in range(FILES_AT_ONCE):
+                nursery.start_soon(self._work, due, need)
+
+    def _need(self) -> Need | None:
+        """None: no file is compacted now."""
+        state, now_ms = self._state, self._now_ms()
+        with self._store.read() as txn:
+            version = records.FORMAT.require(txn, keys.FORMAT).cluster_version
+            if not PACKED_MERGES.is_in(version) or not self._may_delete(txn):
+                return None
+            is_short = state.pressure.is_on(now_ms) or deletion_guard.is_space_short(
+                state.map_index(txn), state.targets
+            )
+        return Need.LAST if now_ms < state.pressure.last_resort_until_ms else Need.SHORT if is_short else Need.NONE
+
+    async def _work(self, due: Iterator[Candidate], need: Need) -> None:
+        for file in due:
+            try:
+                if not await self._look(file, need):
+                    return
+            except ShoalError as error:
+                log.log(
+                    logging.DEBUG if file.failures else logging.INFO, "inode %d is compacted later: %s", file.ino, error
+                )
+                file.failed(self._now_ms())
+
+    async def _look(self, file: Candidate, need: Need) -> bool:
+        """Returns False if the need has changed meanwhile."""
+        with self._store.read() as txn:
+            inode = records.INODE.load(txn, keys.inode(file.ino))
+        if inode is None or not inode.extents or not (inode.nlink or self._state.sessions.may_be_open(file.ino)):
+            self.candidates.remove(file)
+            await trio.lowlevel.checkpoint()
+            return True
+        file.begin_look(need, self._now_ms(), inode)
+        layout, has_moved = await self._layout(inode), False
+        for orders, is_for_readers in self._orders(file, inode, layout, need):
+            if orders and self._need() is not need:
+                file.again()
+                return False
+            for order in orders:
+                moved_bytes = await self._carry_out(file, order)
+                file.ordered_bytes += is_for_readers * moved_bytes
+                has_moved |= moved_bytes > 0
+            await self._pause(0 if orders else _PAGE_REST_S)
+        file.failures = 0
+        if has_moved:
+            file.again()
+        self.candidates.settle(file, may_gain=layout.may_gain)
+        return True
+
+    async def _layout(self, inode: m.Inode) -> FileLayout:
+        layout, offset_bytes = FileLayout(inode.chunk_bytes), 0
+        while True:
+            with self._store.read() as txn:
+                page = list(islice(extents.visible(txn, inode, offset_bytes, FILE_SIZE_BYTES_MAX), _PAGE_ROWS))
+            for extent in page:
+                layout.add(extent)
+            await self._pause(_PAGE_REST_S * (len(page) + 50) / _PAGE_ROWS)
+            if len(page) < _PAGE_ROWS:
+                return layout
+            offset_bytes = page[-1].end_bytes
+
+    def _orders(
+        self, file: Candidate, inode: m.Inode, layout: FileLayout, need: Need
+    ) -> Iterator[tuple[Sequence[Compact], bool]]:
+        """Each time with whether they are for readers. Those come first, because they free most waste as well; but
+        only at their end, so they need room for the whole file."""
+        state = self._state
+
+        def planner(txn: ReadTxn) -> Planner:
+            return Planner(txn, state.map_index(txn), state.history(), inode, layout)
+
+        with self._store.read() as txn:
+            index = state.map_index(txn)
+        if not layout.may_gain or inode.pool not in index.pools:
+            return
+        space, before_bytes = state.targets.space(index, index.pools[inode.pool], self._now_ms()), file.ordered_bytes
+        has_room = space.available_bytes > layout.live_bytes or not layout.wasteful(need)
+        windows = layout.ragged_windows()[::-1] if layout.is_ragged and has_room else []
+        while windows and file.rests(self._now_ms()) and file.may_order(layout.live_bytes):
+            if state.pressure.is_on(self._now_ms()) or state.nearly_full:
+                file.was_resting = False  # it stays due
+                break
+            with self._store.read() as txn:
+                orders, rest = planner(txn).ordering(windows.pop())
+            windows += [] if rest is None else [rest]
+            yield orders, True
+        if file.ordered_bytes > before_bytes:
+            return  # the layout is outdated
+        room_bytes = max(space.available_bytes, reserve_bytes(space.capacity_bytes)) // (2 * FILES_AT_ONCE)
+        for batch in batches(layout.wasteful(need), min(max(MIB, room_bytes), ORDER_BYTES_MAX)):
+            with self._store.read() as txn:
+                orders = planner(txn).emptying(batch)
+            yield [msgspec.structs.replace(one, may_use_reserves=need > Need.NONE) for one in orders], False
+
+    async def _carry_out(self, file: Candidate, order: Compact) -> int:
+        """Returns how many bytes were rewritten. Raises ShoalError."""
+        pressure, began_s = self._state.pressure, trio.current_time()
+        pressure.compacting += (is_promising := not file.failures)
+        try:
+            moved_bytes = await self._send(file, order)
+        finally:
+            pressure.compacting -= is_promising
+            self._changed.add(file.ino)
+        pressure.compacted_bytes += moved_bytes
+        await self._pause(YIELD_FACTOR * (trio.current_time() - began_s))
+        return moved_bytes
+
+    async def _send(self, file: Candidate, order: Compact) -> int:
+        live, errors = self._state.sessions.live(), list[ShoalError]()
+        self._unwilling.intersection_update(live)
+        # Those that have renewed last come first: they are alive, and take turns in that way.
+        others = [session for session in reversed(live) if session not in self._unwilling and session != file.writer]
+        for session in [file.writer, *others] if file.writer in live else others:
+            if (link := self._link(session)) is None:
+                continue
+            request = msgspec.structs.replace(order, is_own=session == file.writer)
+            try:
+                if (
+                    moved_bytes := (await link.call(COMPACT, request, timeout_ms=_ORDER_MS)).body.size_bytes
+                ) is not None:
+                    return moved_bytes
+                self._unwilling.add(session)
+            except UnknownMethod:
+                self._unwilling.add(session)
+            except ShoalError as error:
+                if error.errno not in (errno.EACCES, errno.EROFS):  # its grants do not cover the file
+                    errors.append(error)
+                if len(errors) == _FAILURES_MAX or error.errno in (errno.ENOSPC, errno.ESTALE):
+                    break
+        raise errors[-1] if errors else PosixError(errno.EAGAIN, "no mount can write to it")
+
+    def _link(self, session: SessionId) -> Connection | None:
+        return None if self._state.coherence is None else self._state.coherence.recalls.link(session)
+
+    async def _pause(self, pause_s: float) -> None:
+        """Leave the time to jobs, unless they are waiting for space."""
+        until_s = trio.current_time() + pause_s
+        await trio.lowlevel.checkpoint()
+        while trio.current_time() < until_s and not self._state.pressure.is_on(self._now_ms()):  # noqa: ASYNC110 - no event
+            await trio.sleep_until(min(until_s, trio.current_time() + 0.5))
+
+    async def notify(self) -> None:
+        """Have clients fetch the extents of compacted files again. One that misses this does so when a chunk is
+        gone."""
+        request, self._changed = m.InodeList(tuple(self._changed)), set()
+
+        async def send(link: Connection) -> None:
+            with suppress(ShoalError):
+                await link.call(FORGET_EXTENTS, request, timeout_ms=_NOTICE_MS)
+
+        if request.inos:
+            async with trio.open_nursery() as nursery:
+                for link in filter(None, map(self._link, self._state.sessions.live())):
+                    nursery.start_soon(send, link)

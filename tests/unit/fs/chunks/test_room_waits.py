@@ -1,0 +1,59 @@
+"""How long a writer waits in a full pool."""
+
+import errno
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from shoalfs.base.errors import PosixError
+from shoalfs.fs.chunks.room_waits import SETTLE_S, STARVED_S, RoomWaits
+from shoalfs.mds.client.outages import Outages
+from shoalfs.mds.messages import Room
+from shoalfs.mds.messages.space import RoomOutlook
+
+
+class FullPool:
+    session, room = 1, Room(makes_room=True)
+
+    def __init__(self, *, is_freeing=False):
+        self.outages, self.waits = Outages(trio.current_time), RoomWaits(self, lambda: None)
+        self.is_freeing, self.delays_s, self.asked = is_freeing, {}, 0
+
+    async def read(self, method, request):
+        self.asked += 1
+        await trio.sleep(self.delays_s.get(self.asked, 0))
+        return SimpleNamespace(body=RoomOutlook(0, self.is_freeing))
+
+    async def store(self):
+        raise PosixError(errno.ENOSPC)
+
+    async def waited_s(self):
+        began_s = trio.current_time()
+        with pytest.raises(PosixError):
+            await self.waits.run(1, 100, self.store)
+        return pytest.approx(trio.current_time() - began_s, abs=0.3)
+
+
+async def test_only_the_first_write_waits_in_a_pool_that_stays_full(autojump_clock):
+    pool = FullPool()
+    assert [await pool.waited_s(), await pool.waited_s()] == [SETTLE_S, 0]
+
+
+async def test_wait_ends_if_others_take_all_that_is_freed(autojump_clock):
+    assert await FullPool(is_freeing=True).waited_s() == STARVED_S
+
+
+async def test_election_uses_up_no_patience(autojump_clock):
+    pool = FullPool()
+    pool.delays_s[2] = 5
+    assert await pool.waited_s() == SETTLE_S + 5
+
+
+async def test_writers_share_their_requests(autojump_clock):
+    pool = FullPool()
+    async with trio.open_nursery() as nursery:
+        for _ in range(20):
+            nursery.start_soon(pool.waited_s)
+    assert pool.asked <= 10 * SETTLE_S + 20
+    assert trio.current_time() == pytest.approx(SETTLE_S, abs=0.3)

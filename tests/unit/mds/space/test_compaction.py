@@ -1,0 +1,198 @@
+"""Which files are compacted, what that leaves, and how the used space is divided."""
+
+import os
+from random import Random
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from harness.in_process.metadata import ROOT, Metadata
+from harness.in_process.vfs_world import world
+from shoalfs.base.errors import BadMessage, LayoutConflict
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.mds import messages as m
+from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.redundancy.target_table import TargetTable
+from shoalfs.mds.space import candidates
+from shoalfs.mds.space.census import Census, find_candidates
+from shoalfs.mds.space.compaction_plan import Planner
+from shoalfs.mds.space.file_layout import FileLayout, Need, taken_bytes
+from unit.mds.ops.data.test_merge_extents import in_pieces, inode_of, pieces_of
+
+
+@pytest.fixture
+def md():
+    md = Metadata()
+    md.add_targets()
+    yield md
+    assert md.findings() == []
+
+
+def snapshot(md):
+    md.do(m.ConfirmSnapshot(md.do(m.CreateSnapshot("s", ROOT_INODE, b"/"), session=0).generation), session=0)
+
+
+def punched(md, live_bytes=MIB, name=b"f"):
+    """Four chunks of 4 MiB, with so much left of each."""
+    ino = md.create(name).ino
+    for at in range(0, 16 * MIB, 4 * MIB):
+        md.commit(ino, md.extent(md.chunk(), at, 4 * MIB).part(at, at + live_bytes))
+    return ino
+
+
+def orders(md, ino, need=Need.NONE):
+    layout = FileLayout(4 * MIB)
+    for extent in pieces_of(md, ino):
+        layout.add(extent)
+    index, inode = MapIndex(md.map()), inode_of(md, ino)
+    with md.store.read() as txn:
+        planner = Planner(txn, index, md.machine.history, inode, layout)
+        return planner.ordering(0)[0] if layout.is_ragged else planner.emptying(layout.wasteful(need))
+
+
+@pytest.mark.parametrize(("percent", "needs"), [(50, 3), (70, 2), (90, 1), (95, 0), (100, 0)])
+def test_fuller_chunks_are_emptied_only_for_a_higher_need(md, percent, needs):
+    ino = punched(md, 4 * MIB * percent // 100)
+    assert [need for need in Need if orders(md, ino, need)] == list(Need)[3 - needs :]
+
+
+@pytest.mark.parametrize("make", [punched, lambda md: in_pieces(md, 20, 64 * KIB)], ids=["wasteful", "ragged"])
+@pytest.mark.parametrize("sharer", ["snapshot", "clone"])
+def test_shared_chunks_stay(md, make, sharer):
+    ino = make(md)
+    assert orders(md, ino)
+    if sharer == "snapshot":
+        snapshot(md)
+    else:
+        copy, size = md.create(b"copy").ino, inode_of(md, ino).size_bytes
+        md.do(m.CloneRange(ino=copy, offset_bytes=0, source=ino, source_offset_bytes=0, length_bytes=size))
+    assert not orders(md, ino, Need.LAST)
+
+
+def test_chunks_from_after_a_snapshot_are_compacted(md):
+    ino = punched(md)
+    snapshot(md)
+    md.commit(ino, new := md.extent(md.chunk(), 0, 4 * MIB).part(0, KIB))
+    assert [order.chunks for order in orders(md, ino)] == [(new.chunk,)]
+
+
+def packing(md, ino):
+    pieces = pieces_of(md, ino)
+    extent = md.extent(md.chunk(), 0, sum(piece.length_bytes for piece in pieces))
+    return m.MergeExtents(ino, pieces, extent, md.receipts(extent.chunk), is_packed=True)
+
+
+def places(extents):
+    """Where each byte is stored."""
+    each = ((one, at) for one in extents for at in range(one.length_bytes))
+    return {one.offset_bytes + at: (one.chunk, one.chunk_offset_bytes + at) for one, at in each}
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_packing_replaces_exactly_the_bytes_that_are_unchanged(md, seed):
+    chance, ino = Random(seed), md.create(b"f").ino
+
+    def write(times):
+        for _ in range(times):
+            md.write(ino, chance.randrange(300), chance.randrange(1, 30))
+
+    write(20)
+    request = packing(md, ino)
+    write(5)
+    before, now = inode_of(md, ino), places(pieces_of(md, ino))
+    md.do(request)
+    read = enumerate(places(request.pieces).items())
+    moved = {offset: (request.extent.chunk, at) for at, (offset, place) in read if now[offset] == place}
+    assert places(pieces_of(md, ino)) == now | moved
+    assert replace(inode_of(md, ino), version=before.version, extents=before.extents) == before
+    with pytest.raises(LayoutConflict):
+        md.do(request)
+
+
+def test_malformed_packing_is_refused(md):
+    request = packing(md, punched(md))
+    first, *rest = request.pieces
+    for pieces in (
+        rest,
+        [*rest, first],
+        [replace(first, offset_bytes=-1), *rest],
+        [*rest, replace(first, offset_bytes=1 << 63)],
+    ):
+        with pytest.raises(BadMessage):
+            md.do(replace(request, pieces=tuple(pieces)))
+
+
+def test_census_finds_wasteful_and_ragged_files(md):
+    expected, found = [punched(md, name=b"holes"), in_pieces(md, 20)], []
+    punched(md, 4 * MIB, b"whole")
+    assert sum(find_candidates(md.store.read, found.append)) == 28
+    assert found == expected
+
+
+def test_census_divides_what_the_targets_report(md):
+    stored = dict.fromkeys((target.id for target in md.map().targets), 0)
+
+    def file(name, mebibytes):
+        ino, extent = md.create(name).ino, md.extent(md.chunk(), 0, mebibytes * MIB)
+        md.commit(ino, extent)
+        for receipt in md.receipts(extent.chunk):
+            stored[receipt.target] += taken_bytes(extent.chunk_bytes)
+        return ino
+
+    kept = file(b"kept", 3)
+    snapshot(md)
+    for ino in (kept, file(b"cut", 5)):
+        md.do(m.SetAttr(ROOT, ino, size_bytes=0))
+    for name, mebibytes in ((b"open", 4), (b"trashed", 2)):
+        file(name, mebibytes)
+        md.do(m.Unlink(ROOT, ROOT_INODE, name))
+        md.do(m.Upkeep(trash_retention_ms=1 << 30), session=0)
+    file(b"file", 1)
+    targets = TargetTable()
+
+    def report(more_bytes):
+        for target, size in stored.items():
+            targets.report(
+                m.TargetReport(target, 1, 1 << 40, size + more_bytes + 4 * MIB, 1, stored_bytes=size + more_bytes), 0
+            )
+
+    def parts(**options):
+        return [part // MIB for part in census.usage(0, **options)[0].parts.values()]
+
+    report(0)
+    census = Census(MapIndex(md.map()), targets, 0)
+    list(census.count(md.store.read, ()))
+    assert parts(is_current=True) == [2, 4, 6, 8, 10, 12]
+    report(MIB)
+    assert parts(is_current=False) == [5, 4, 6, 8, 10, 12]
+
+
+@pytest.mark.long
+async def test_file_is_compacted_after_its_writer_and_its_leader_are_gone(tmp_path, monkeypatch):
+    monkeypatch.setattr(candidates, "REST_MS", 1 << 40)
+    chance = Random(1)
+    content = bytearray(chance.randbytes(3 * MIB))
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster:
+        async with cluster.client() as writer:
+            ino = await writer.write_file(b"table", bytes(content))
+            number, _ = await writer.open(b"table", os.O_WRONLY)
+            for at in range(0, len(content), 8 * KIB):
+                content[at : at + 100] = data = chance.randbytes(100)
+                await writer.vfs.files.write(number, at, data)
+            await writer.close(number)
+            await writer.parts.commit_all()
+        await cluster.stop_mds()
+        await cluster.start_mds()
+        async with cluster.client() as reader:
+            assert await reader.read_file(b"table") == content
+            file = reader.data_path.find(ino)
+            before = file.committed_inode
+            assert before.extents > 256
+            monkeypatch.setattr(candidates, "REST_MS", 0)
+            with trio.fail_after(60):
+                while len(await file.committed.extents(0, len(content))) > 1:
+                    await trio.sleep(0.1)
+            assert replace(file.committed_inode, version=before.version, extents=before.extents) == before
+            assert await reader.read_file(b"table") == content
