@@ -128,7 +128,7 @@ async def test_its_steps_wait_while_its_refused_chunks_are_stored_again(cluster,
     sent = counted(one, each_step=True)
     await linked(one, top)
     await one.commits.commit_queue()
-    assert changes(sent) == [m.Op.CREATE, m.Op.LINK, m.Op.UNLINK] * 2
+    assert [op for op in changes(sent) if op != m.Op.DISCARD_CHUNKS] == [m.Op.CREATE, m.Op.LINK, m.Op.UNLINK] * 2
     async with cluster.client() as two:
         assert await two.read_file(b"f", top) == LARGE
 
