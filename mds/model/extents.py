@@ -192,6 +192,7 @@ class Edit:
         self.used_bytes = inode.used_bytes
         self.cut_off_bytes = inode.cut_off_bytes
         self._before: Extent | None = None  # the extent before the range that was changed last
+        self._is_at_end = False  # no row of the file follows that
 
     def link(self, extent: Extent) -> int:
         """Link ``extent`` over what is there. Returns the offset up to which this is done: the extent's end, unless
@@ -226,10 +227,13 @@ class Edit:
             seen_bytes = min(end_bytes, self.cut_off_bytes)
         if first_bytes >= seen_bytes:
             return end_bytes
-        if first_bytes >= self._inode.size_bytes:  # an append: one search shows that nothing is there
-            last = self._before = _before(self._txn, self._inode.ino, seen_bytes)
-            if last is None or last.end_bytes <= first_bytes:
+        if first_bytes >= self._inode.size_bytes:  # an append: one search shows that nothing is there, for a whole run
+            if not self._is_at_end:
+                self._before = _before(self._txn, self._inode.ino, FILE_SIZE_BYTES_MAX)
+            if self._before is None or self._before.end_bytes <= first_bytes:
+                self._is_at_end = True
                 return end_bytes
+        self._is_at_end = False
         before = self._before = _before(self._txn, self._inode.ino, first_bytes)
         rows = _overlapping(self._txn, self._inode.ino, before, first_bytes, seen_bytes)
         found = list(islice(rows, self.rows_left + 1))
