@@ -4,7 +4,8 @@ The cluster is founded, loses its power, is mounted, rests, and loses its leader
 (tests/harness/scale/story.py). For each stage: how long it took, how many Raft terms began, and the processor time of
 the leader's thread in percent of that time, in all and by kind. What no kind has is receiving, sending and Raft.
 "Asked": status, df and lookups. In brackets: the longest single call, or turn of the loop, in ms. MiB: the leader's
-memory, without the pages of its store. This is done at a tenth of the size, and at all of it.
+memory, without the pages of its store. "Stall": its longest turn with all waits for disks and processors, in ms.
+This is done at a tenth of the size, and at all of it.
 
 With --day, the stages are the routine work of a large job (tests/harness/scale/day.py), on a store that is larger than
 the nodes' memory. The last column has the waits of a quiet client in ms: the median, the 99th percentile, the longest.
@@ -53,7 +54,10 @@ def show(stage: Stage) -> None:
     head = f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{told['memory_bytes'] >> 20:6}"
     waits = sorted(stage.waits_s)
     quiet = "".join(f"{1000 * waits[round((len(waits) - 1) * share)]:6.0f}" for share in (0.5, 0.99, 1) if waits)
-    print(f"{head}{cell(told['busy_s'], 'turns')}{kinds}{quiet}", flush=True)
+    print(
+        f"{head}{cell(told['busy_s'], 'turns')}{kinds}{1000 * told['longest_s'].get('stalls', 0):12.0f}{quiet}",
+        flush=True,
+    )
 
 
 def sum_up(stages: list[Stage]) -> None:
@@ -124,7 +128,10 @@ def main() -> None:
         if servers < 6 or not files:
             parser.error("the stages need 6 servers and a file")
         print(f"\n{servers * DISKS_PER_SERVER} disks, {mounts} mounts, {files} files, {options.nodes} nodes")
-        print(f"{'':13}{'s':>6}{'terms':>6}{'MiB':>6}" + "".join(f"{one:>12}" for one in ("all", *KINDS)), flush=True)
+        print(
+            f"{'':13}{'s':>6}{'terms':>6}{'MiB':>6}" + "".join(f"{one:>12}" for one in ("all", *KINDS, "stall")),
+            flush=True,
+        )
         kept = (
             options.directory / f"{kind.__name__.lower()}-{servers}-{files}-{options.nodes}" if options.keep else None
         )

@@ -31,6 +31,8 @@ async def _synced(call, request, payload):
 
 
 class Day(Story):
+    awaits_comparison = False  # of all replicas by a new leader: that takes minutes, and the day goes on meanwhile
+
     def __init__(self, directory, size, nursery, network):
         super().__init__(directory, size, nursery, network)
         self.quiet = Reporter("quiet_client.py", self.addresses, directory / "quiet.log")

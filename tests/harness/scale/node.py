@@ -48,7 +48,7 @@ class Meter(trio.abc.Instrument):
     def __init__(self):
         self._begin()
         self._turn_began = self._collection_began = time.thread_time()
-        self._collected_s = 0.0
+        self._collected_s, self._woken = 0.0, time.monotonic()
         self.is_asked = False
 
     def _begin(self):
@@ -68,6 +68,10 @@ class Meter(trio.abc.Instrument):
     def before_io_wait(self, timeout):
         """Once in each turn, and not for each task: a look at this clock is a system call."""
         self._turn_began = self.note("turns", self._turn_began, time.thread_time())
+        self.note("stalls", self._woken, time.monotonic())
+
+    def after_io_wait(self, timeout):
+        self._woken = time.monotonic()
 
     def collecting(self, phase, _):
         if threading.current_thread() is not threading.main_thread():

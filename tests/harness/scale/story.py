@@ -124,6 +124,8 @@ def _copy_synced(source, destination):
 
 
 class Story:
+    awaits_comparison = True
+
     def __init__(self, directory, size, nursery, network):
         members = {number: f"unix:{directory}/{number}.sock" for number in range(1, size.nodes + 1)}
         self.size, self.nursery, self.addresses = size, nursery, list(members.values())
@@ -301,7 +303,7 @@ class Story:
         racks = {target.id: target.rack for target in map_.targets}
         found = {
             "disks not up": self.size.servers * DISKS_PER_SERVER - len(self.dead) - states["UP"],
-            "percent not compared": 100 - repair.checked_percent,
+            "percent not compared": 100 - repair.checked_percent if self.awaits_comparison else 0,
             "copies missing": repair.missing_chunks,
             "groups moving": repair.groups_moving,
             "mounts waiting": sum(mount.term != self.status.raft.term for mount in self.mounts),
