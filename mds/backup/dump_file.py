@@ -12,12 +12,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
 import msgspec
+import outcome
 import trio
 
 from shoalfs.base.errors import StorageFailed
@@ -90,13 +92,30 @@ async def in_thread(store: LmdbStore, scratch: Path, work: Callable[[Source], T]
     undo_log = UndoLog(scratch / secrets.token_hex(8), store.lacks_disk)
     store.undo_logs.append(undo_log)
     try:
-        return await trio.to_thread.run_sync(work, Source(store, undo_log))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_empty_after_failure, undo_log)
+            result = await trio.to_thread.run_sync(outcome.capture, work, Source(store, undo_log))
+            nursery.cancel_scope.cancel()
+        return result.unwrap()
     finally:
         store.undo_logs.remove(undo_log)
         undo_log.close()
         store.forget_dead_readers()
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(partial(shutil.rmtree, undo_log.directory, ignore_errors=True))
+
+
+async def _empty_after_failure(undo_log: UndoLog) -> None:
+    """The thread may hang in a write, as to a dead NFS server. A log that has filled the disk must not wait for it."""
+
+    def empty() -> None:
+        with suppress(OSError):  # the directory is removed when the thread has ended
+            for path in undo_log.directory.iterdir():
+                path.unlink(missing_ok=True)
+
+    while not undo_log.failure:  # noqa: ASYNC110 - the store, which sets it, knows no event loop
+        await trio.sleep(_LOOK_MS / 1000)
+    await trio.to_thread.run_sync(empty)
 
 
 def name(cluster_id: bytes, index: int, now_s: float) -> str:

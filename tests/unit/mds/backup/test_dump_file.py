@@ -1,6 +1,8 @@
 """A dump by another process is of one state of the store, or it fails."""
 
 import io
+import os
+import time
 from contextlib import closing
 
 import pytest
@@ -52,3 +54,18 @@ async def test_dump_fails_before_it_fills_the_disk(md, tmp_path, monkeypatch):
     monkeypatch.setattr(md.store, "lacks_disk", lambda: True)
     with pytest.raises(StorageFailed, match="nearly full"):
         await dumped(md, tmp_path)
+
+
+async def test_dump_that_hangs_in_its_output_frees_the_disk(md, tmp_path, monkeypatch):
+    monkeypatch.setattr(undo_log, "FILE_BYTES", 0)
+    monkeypatch.setattr(md.store, "lacks_disk", lambda: True)
+
+    def work(source):
+        trio.from_thread.run_sync(md.mkdir, b"later")
+        for _ in range(600):
+            if not (left := os.listdir(source.undo_log.directory)):
+                break
+            time.sleep(0.05)
+        return left
+
+    assert await dump_file.in_thread(md.store, tmp_path, work) == []
