@@ -48,6 +48,7 @@ CHAINED_STEPS: Final = Feature("chained-steps", 14)
 NEW_READERS: Final = Feature("new-readers", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
+COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,

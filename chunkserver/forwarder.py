@@ -5,12 +5,12 @@ connect to anything but a chunkserver of its cluster. The server fetches the clu
 again after a target could not be reached. At other times it does not wait for the metadata service.
 
 Two rules keep servers from waiting for each other, each with its memory full of chunks for the other. Chunks that are
-being passed on take at most FORWARDED_BYTES_MAX, which leaves memory for chunks that end here. And a chunk that does
+being passed on take at most half of the buffers, which leaves memory for chunks that end here. And a chunk that does
 not fit is refused at once, so that its sender can use another way.
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -70,20 +70,21 @@ class Addresses:
 
 class Forwarder:
     """``counters``: chunks that other targets stored, that they did not store, and that were refused for lack of
-    memory."""
+    memory. ``further_bytes``: as of the server's service; half of them are for forwarding."""
 
-    def __init__(self, network: Network, addresses: Addresses) -> None:
+    def __init__(self, network: Network, addresses: Addresses, further_bytes: Callable[[], int] = int) -> None:
+        self._further_bytes = further_bytes
         self.counters: Counter[str] = Counter()
         self._network = network
         self._addresses = addresses
-        self._held_bytes = 0  # Invariant: at most FORWARDED_BYTES_MAX
+        self._held_bytes = 0
 
     async def forward(self, request: PutChain, payload: memoryview, timeout_s: float) -> tuple[ChainLink, ...]:
         """Store the chunk on ``request.targets``, none of which is here. Returns the result of each, errors of
         peers included. ``timeout_s`` is that of the sender. The payload must not change meanwhile."""
         if not request.targets:
             return ()
-        if self._held_bytes + len(payload) > FORWARDED_BYTES_MAX:
+        if self._held_bytes + len(payload) > FORWARDED_BYTES_MAX + self._further_bytes() // 2:
             self.counters["forwards_refused"] += len(request.targets)
             full = Overloaded("the server is already forwarding as much as it can")
             return tuple(failed(target, full) for target in request.targets)

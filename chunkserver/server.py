@@ -20,6 +20,7 @@ from shoalfs.base.errors import PeerUnreachable, TargetDown, UserError
 from shoalfs.base.limits import DISK_CALL_MS_MAX, OPEN_TIMEOUT_MS, TARGETS_PER_SERVER_MAX
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver import metrics
+from shoalfs.chunkserver.buffer_sizes import further_bytes
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
@@ -106,9 +107,9 @@ async def run(
             opening.start_soon(report_absent_targets, leader, options.node, manager.targets, OPEN_TIMEOUT_MS)
             await manager.open_configured(options.targets)
             opening.cancel_scope.cancel()
-        service = ChunkService(
-            options.node, manager.targets, Forwarder(network, Addresses(leader)), options.local_reads
-        )
+        forwarder = Forwarder(network, Addresses(leader), further := lambda: further_bytes(len(manager.targets.living)))
+        service = ChunkService(options.node, manager.targets, forwarder, options.local_reads)
+        service.rpc.further_bytes = further
         service.rpc.add(ADD_TARGET, manager.answer_add)
         service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, service.rpc, manager.targets)))
         gate = Gate(leader, service.rpc) if options.listen.startswith("tcp:") else None  # else there is no certificate

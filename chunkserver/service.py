@@ -35,6 +35,7 @@ from shoalfs.chunkserver.client.local_messages import (
     SegmentOpened,
 )
 from shoalfs.chunkserver.client.messages import (
+    FETCH_MANY,
     GET,
     GET_MANY,
     LIST,
@@ -47,12 +48,15 @@ from shoalfs.chunkserver.client.messages import (
     ChainLink,
     ChainStored,
     ChunkRead,
+    ChunksFetched,
     ChunksListed,
     ChunksRead,
     ChunksStored,
     ChunksSynced,
     ChunkStored,
     ChunksVerified,
+    FetchChunks,
+    FetchedChunk,
     FoundChunk,
     GetChunk,
     GetChunks,
@@ -96,6 +100,7 @@ class ChunkService:
         self.rpc.add(PUT_MANY, self._put_many)
         self.rpc.add(GET, self._get)
         self.rpc.add(GET_MANY, self._get_many)
+        self.rpc.add(FETCH_MANY, self._fetch_many)
         self.rpc.add(LOCATE, self._locate)
         self.rpc.add(OPEN_SEGMENT, self._open_segment)
         self.rpc.add(SYNC, self._sync)
@@ -227,12 +232,27 @@ class ChunkService:
         reply = ChunkRead(came.offset_bytes, header.chunk_bytes, came.head.hashes, header.ino, header.offset_bytes)
         return reply, came.pieces
 
-    async def _get_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, list[Buffer]]:
+    async def _read_many(self, call: Call, request: GetChunks | FetchChunks) -> list[Blocks | ShoalError]:
         _check_ids(*request.chunks)
         if not 0 < len(request.chunks) <= GET_MANY_CHUNKS_MAX:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are read at a time")
         target = self._read_target(call, request.target, len(request.chunks) * _ACCESS_BYTES)
-        found = await target.get_many(request.chunks)
+        return await target.get_many(request.chunks)
+
+    async def _fetch_many(
+        self, call: Call, request: FetchChunks, payload: memoryview
+    ) -> tuple[ChunksFetched, list[Buffer]]:
+        found = await self._read_many(call, request)
+        reply = [
+            FetchedChunk(code=wire_code(one))
+            if isinstance(one, ShoalError)
+            else FetchedChunk(one.chunk_bytes, one.ino, one.file_offset_bytes)
+            for one in found
+        ]
+        return ChunksFetched(tuple(reply)), [one.data for one in found if not isinstance(one, ShoalError)]
+
+    async def _get_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, list[Buffer]]:
+        found = await self._read_many(call, request)
         reply = [
             FoundChunk(code=wire_code(one))
             if isinstance(one, ShoalError)

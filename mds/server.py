@@ -298,7 +298,7 @@ async def _serve(
         service.gate = CrowdGate(raft.is_overdue, MDS)
         machine.on_progress = raft.pace.progressed
         batcher = _group_commit(store, map_rows, machine, raft)
-        state, comparers = _leader_state(options.table), Comparers(store, directory / STORE)
+        state, comparers = _leader_state(options.table, options.busy_s), Comparers(store, directory / STORE)
         metadata = MdsService(store, raft, batcher, state, _now_ms, comparers, raft.is_overdue)
         metadata.install(service)
         state.map_rows, state.history = map_rows, lambda: machine.history
@@ -418,21 +418,22 @@ def _registers_quickly(map_rows: MapCache, command: Command) -> bool:
 
 
 def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> None:
-    state.repairs.bytes_per_s = int(config.mds.repair_bytes_per_s)
+    state.repairs.bytes_per_s = config.mds.repair_bytes_per_s
     state.scrub_bytes_per_s = int(config.mds.scrub_bytes_per_s)
     state.scrub_period_ms = config.mds.scrub_period_ms
     state.background_percent = config.mds.background_percent
     plan.out_ms = config.mds.target_out_ms
 
 
-def _leader_state(table: MdsTable) -> LeaderState:
+def _leader_state(table: MdsTable, busy_s: Callable[[], float]) -> LeaderState:
     return LeaderState(
         SessionTable(table.session_ttl_ms, table.session_courtesy_ms),
-        repairs=ReReplication(int(table.repair_bytes_per_s)),
+        repairs=ReReplication(table.repair_bytes_per_s),
         evictions=MisplacedReplicas(table.garbage_grace_ms),
         scrub_period_ms=table.scrub_period_ms,
         scrub_bytes_per_s=int(table.scrub_bytes_per_s),
         background_percent=table.background_percent,
+        busy_s=busy_s,
     )
 
 

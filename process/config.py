@@ -37,7 +37,6 @@ from shoalfs.base.limits import (
     INLINE_BYTES_MAX,
     MIB,
     READ_CACHE_BYTES_DEFAULT,
-    REPAIR_BYTES_PER_S_DEFAULT,
     SCRUB_BYTES_PER_S_DEFAULT,
     SCRUB_PERIOD_MS_DEFAULT,
     SESSION_TTL_MS,
@@ -134,12 +133,13 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     them, or a new leader has to serve others. 0: it ends with its TTL."""
     target_out_ms: Annotated[int, Meta(ge=1_000)] = TARGET_OUT_MS_DEFAULT
     """A target that is down for this long is marked out, and its data is re-replicated to other targets."""
-    repair_bytes_per_s: ByteSize = ByteSize(REPAIR_BYTES_PER_S_DEFAULT)
-    """Bandwidth limit per target for re-replication and for moving chunks."""
+    repair_bytes_per_s: ByteSize | None = None
+    """Bandwidth limit per target for re-replication and for moving chunks. Not set: 64 MiB while clients use the
+    target's server, and no limit otherwise."""
     background_percent: Annotated[int, Meta(ge=10, le=80)] = BACKGROUND_PERCENT_DEFAULT
-    """Share of the leader's thread that background work may use, by estimated cost. Heartbeats and session renewals
-    come first; the rest goes to finding missing copies and scheduling their re-replication. Raise it to restore the
-    redundancy of a large cluster sooner."""
+    """Share of a busy leader's thread that background work may use, by estimated cost. Heartbeats and session renewals
+    come first; the rest goes to finding missing copies and scheduling their re-replication, which also gets the
+    leader's idle time. Raise it to restore the redundancy of a busy cluster sooner."""
     scrub_period_ms: Annotated[int, Meta(ge=1_000)] = SCRUB_PERIOD_MS_DEFAULT
     """Scrubbing verifies every stored byte once in this period."""
     scrub_bytes_per_s: ByteSize = ByteSize(SCRUB_BYTES_PER_S_DEFAULT)
@@ -164,7 +164,7 @@ class MdsTable(_Table, frozen=True, kw_only=True):
             raise ValueError(f"inline_bytes: expected 0 to {INLINE_BYTES_MAX}")
         if self.store_bytes_max < STORE_BYTES_MAX_MIN:
             raise ValueError("store_bytes_max: expected 64MiB or more")
-        if not self.repair_bytes_per_s or not self.scrub_bytes_per_s:
+        if self.repair_bytes_per_s == 0 or not self.scrub_bytes_per_s:
             raise ValueError("repair_bytes_per_s, scrub_bytes_per_s: expected more than 0: nothing would ever be done")
         if self.peers and self.node not in self.peers:
             raise ValueError(f"peers: expected an entry for this node, {self.node}")

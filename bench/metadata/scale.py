@@ -58,6 +58,8 @@ def show(stage: Stage) -> None:
         f"{head}{cell(told['busy_s'], 'turns')}{kinds}{1000 * told['longest_s'].get('stalls', 0):12.0f}{quiet}",
         flush=True,
     )
+    if stage.copied_bytes_per_s:
+        print(f"{'':13}orders for {stage.copied_bytes_per_s / 2**30:.1f} GiB/s", flush=True)
 
 
 def sum_up(stages: list[Stage]) -> None:

@@ -7,6 +7,7 @@ hashed in a thread, small data in place.
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
 import msgspec
@@ -15,7 +16,9 @@ import trio
 from shoalfs.base.buffers import Payload
 from shoalfs.base.checksum import chunk_hash, damaged_block, hashes_fit
 from shoalfs.base.errors import (
+    BadMessage,
     ChunkCorrupt,
+    ChunkMissing,
     PeerUnreachable,
     ProtocolViolation,
     ShoalError,
@@ -34,8 +37,10 @@ from shoalfs.base.limits import (
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
 from shoalfs.base.method import A, Method, Q
+from shoalfs.base.versions import COPY_BATCHES
 from shoalfs.chunkserver.client.chain import checked, error_of
 from shoalfs.chunkserver.client.messages import (
+    FETCH_MANY,
     GET,
     GET_MANY,
     LIST,
@@ -48,6 +53,7 @@ from shoalfs.chunkserver.client.messages import (
     ChainLink,
     ChunksListed,
     ChunkStored,
+    FetchChunks,
     FoundChunk,
     GetChunk,
     GetChunks,
@@ -66,7 +72,7 @@ from shoalfs.chunkserver.client.messages import (
 from shoalfs.chunkserver.client.node_cache import NodeCache
 from shoalfs.chunkserver.client.put_batcher import PutBatcher
 from shoalfs.mds.client.permits import Permits
-from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
+from shoalfs.mds.messages import OBJECT_STORE, CopySource, Receipt, Target
 from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.native.payloads import hash_blocks
 from shoalfs.transport.rpc.client_pool import Network
@@ -293,16 +299,39 @@ class ChunkClient:
             raise ProtocolViolation(f"{target.address} answered for {len(body.chunks)} chunks of {len(wanted)}")
         return _cut(target, wanted, body.chunks, payload)
 
-    async def fetch(self, source: CopySource, order: CopyOrder) -> Fetched:
-        """Fetch the whole chunk that ``order`` names from one of its sources. Raises ChunkMissing, and ChunkCorrupt if
-        wrong bytes came."""
-        request = GetChunk(source.target, order.chunk, 0, order.chunk_bytes)
-        body, payload = await self.call(source.address, GET, request, timeout_ms=COLD_GET_TIMEOUT_MS)
-        if body.offset_bytes or len(payload) != order.chunk_bytes:
-            raise ChunkCorrupt(f"target {source.target} answered with another range of chunk {order.chunk:#x}")
-        if await hash_chunk(payload) != order.chunk_hash:
-            raise ChunkCorrupt(f"target {source.target} has another chunk {order.chunk:#x} than the file")
-        return Fetched(payload, body.ino, body.file_offset_bytes)
+    async def fetch(self, source: CopySource, wanted: Sequence[Wanted]) -> Sequence[Fetched | ShoalError]:
+        """For a chunkserver: whole chunks in their order, or their errors (ChunkMissing, ChunkCorrupt). Several must be
+        within the limits of GET_MANY."""
+        if len(wanted) == 1 or not await self._sends_batches(source.address):
+            return [await self._fetch_one(source, one) for one in wanted]
+        chunks, sizes_bytes, _ = zip(*wanted, strict=True)
+        request = FetchChunks(source.target, chunks, sum(sizes_bytes))
+        body, payload = await self.call(source.address, FETCH_MANY, request, timeout_ms=COLD_GET_TIMEOUT_MS)
+        if len(body.chunks) != len(wanted):
+            raise ProtocolViolation(f"{source.address} answered for {len(body.chunks)} chunks of {len(wanted)}")
+        ends = accumulate([one.chunk_bytes for one in body.chunks], initial=0)
+        parts = [payload[start:end] for start, end in pairwise(ends)]
+        hashes = map(chunk_hash, hash_blocks([[part] for part in parts]))
+        return [
+            from_wire(came.code, f"target {source.target} does not give chunk {one.chunk:#x}")
+            if came.code
+            else _if_wanted(source, one, Fetched(part, came.ino, came.file_offset_bytes), digest)
+            for one, came, part, digest in zip(wanted, body.chunks, parts, hashes, strict=True)
+        ]
+
+    async def _sends_batches(self, address: str) -> bool:
+        try:
+            return COPY_BATCHES.is_in((await self._network.hello(address)).version)
+        except UserError as error:  # as in call()
+            raise PeerUnreachable(str(error)) from error
+
+    async def _fetch_one(self, source: CopySource, wanted: Wanted) -> Fetched | ShoalError:
+        request = GetChunk(source.target, wanted.chunk, 0, wanted.chunk_bytes)
+        try:
+            body, payload = await self.call(source.address, GET, request, timeout_ms=COLD_GET_TIMEOUT_MS)
+        except (ChunkMissing, ChunkCorrupt, BadMessage) as error:  # the last: its chunk is shorter
+            return error
+        return _if_wanted(source, wanted, Fetched(payload, body.ino, body.file_offset_bytes), await hash_chunk(payload))
 
     async def sync(
         self, target: Target, chunks: Sequence[ChunkId], *, timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT
@@ -338,6 +367,12 @@ class ChunkClient:
     async def status(self, address: str) -> ServerStatus:
         """The status of this chunkserver."""
         return (await self.call(address, SERVER_STATUS, GetServerStatus())).body
+
+
+def _if_wanted(source: CopySource, wanted: Wanted, came: Fetched, digest: bytes) -> Fetched | ChunkCorrupt:
+    if len(came.data) == wanted.chunk_bytes and digest == wanted.chunk_hash:
+        return came
+    return ChunkCorrupt(f"target {source.target} has another chunk {wanted.chunk:#x} than the file")
 
 
 def _check_receipt(target: Target, put: PutChunk, receipt: Receipt) -> None:

@@ -139,6 +139,29 @@ class ChunksRead(Message, frozen=True):
     chunks: tuple[FoundChunk, ...]  # those requested, in their order
 
 
+class FetchChunks(Message, frozen=True):
+    """As GetChunks, from a chunkserver that makes copies. ``size_bytes``: of all together."""
+
+    target: TargetId
+    chunks: tuple[ChunkId, ...]
+    size_bytes: int
+
+
+class FetchedChunk(Message, frozen=True):
+    """As FoundChunk, with what a copy needs for its header."""
+
+    chunk_bytes: int = 0
+    ino: InodeId = InodeId(0)
+    file_offset_bytes: int = 0
+    code: int = 0
+
+
+class ChunksFetched(Message, frozen=True):
+    """As ChunksRead, for a chunkserver that makes copies."""
+
+    chunks: tuple[FetchedChunk, ...]
+
+
 class SyncChunks(Message, frozen=True):
     """Put these chunks on disk if they are not yet; the receipts are durable. For a missing chunk the answer is
     ChunkMissing, or it has no receipt if ``skips_missing``."""
@@ -242,7 +265,8 @@ class TargetAdded(Message, frozen=True):
 
 
 _CLIENTS: Final = frozenset({"client", "admin"})
-_CLIENTS_AND_PEERS: Final = _CLIENTS | {"chunkserver"}  # chunkservers fetch missing copies, and pass chunks on
+_PEERS: Final = frozenset({"chunkserver"})  # they fetch missing copies, and pass chunks on
+_CLIENTS_AND_PEERS: Final = _CLIENTS | _PEERS
 _ADMIN: Final = frozenset({"admin"})
 
 PUT: Final = Method(200, "chunk.put", PutChunk, ChunkStored, CHUNK_BYTES_MAX, 0, _CLIENTS, fetched_bytes=lambda _: 0)
@@ -269,4 +293,14 @@ GET_MANY: Final = Method(
 )
 PUT_MANY: Final = Method(
     211, "chunk.put_many", PutChunks, ChunksStored, PUT_LARGE_BYTES_MAX, 0, _CLIENTS, fetched_bytes=lambda _: 0
+)
+FETCH_MANY: Final = Method(
+    212,
+    "chunk.fetch_many",
+    FetchChunks,
+    ChunksFetched,
+    0,
+    GET_MANY_BYTES_MAX,
+    _PEERS,
+    fetched_bytes=lambda fetch: fetch.size_bytes,
 )

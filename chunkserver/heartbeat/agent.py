@@ -2,16 +2,15 @@
 
 All decisions are in :mod:`~shoalfs.chunkserver.heartbeat.report_state`. This module does what takes time: calls,
 deletions, copies. No target waits for the disk of another: each has tasks of its own that query it, verify it and
-delete from it, and copies to a disk that does not answer do not count towards the limit of concurrent copies.
+delete from it, and its own share of the copies (copier.py).
 
-A heartbeat is sent early when all ordered copies are done, or when the metadata service waits for an inventory. While
+A heartbeat is sent early when most ordered copies are done, or when the metadata service waits for an inventory. While
 the service cannot be reached, the server goes on serving its chunks, and this module goes on trying.
 """
 
 import logging
 import math
 import time
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NoReturn
@@ -32,9 +31,9 @@ from shoalfs.base.errors import (
     from_wire,
 )
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS, MIB
+from shoalfs.base.limits import HEARTBEAT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.chunkserver.heartbeat import replicator
+from shoalfs.chunkserver.heartbeat.copier import Copier
 from shoalfs.chunkserver.heartbeat.report_state import ReportState, reports_of_absent
 from shoalfs.chunkserver.heartbeat.scrubber import Scrubber
 from shoalfs.chunkserver.heartbeat.usage_reports import UsageReports
@@ -47,7 +46,6 @@ from shoalfs.mds.messages import (
     GET_MAP,
     HEARTBEAT,
     MUTATE,
-    CopyOrder,
     GetMap,
     Heartbeat,
     Op,
@@ -58,7 +56,6 @@ from shoalfs.mds.messages import (
 from shoalfs.transport.waiting import sleep
 
 BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done early
-YIELDING_BYTES: Final = 2 * MIB  # of the copies under way, beside those of clients
 
 _log: Final = logging.getLogger("shoal.chunkserver.heartbeat")
 _LOOK_S: Final = 5.0
@@ -77,10 +74,6 @@ async def report_absent_targets(leader: LeaderFinder, node: str, targets: Target
             except ShoalError as error:
                 _log.info("cannot report missing targets to the metadata service: %s", error)
         await sleep(ABSENCE_REPORT_MS / 1000)
-
-
-def _fetched_bytes(order: CopyOrder) -> int:
-    return order.chunk_bytes * (1 if order.sources or order.rebuild is None else order.rebuild.data)
 
 
 class HeartbeatLoop:
@@ -103,7 +96,6 @@ class HeartbeatLoop:
         self._node = node
         self._rack = rack
         self._address = address
-        self._peers = peers
         self._manager = manager
         self._targets = manager.targets.living
         self._membership = ReportState(node)
@@ -111,9 +103,7 @@ class HeartbeatLoop:
         self._looks = UsageReports(self._membership, lambda uuid: self._scrubbers[uuid].report)
         self._scopes: dict[bytes, trio.CancelScope] = {}  # of the targets' tasks
         self._orders_came = trio.Event()
-        self._copies_came = trio.Event()
-        self._copying: Counter[bytes] = Counter()  # copies under way, by their target
-        self._copying_bytes: Counter[bytes] = Counter()  # that they fetch
+        self._copier = Copier(self._membership, self._targets, peers, self._wake)
         self._refusals: dict[bytes, str] = {}  # why a target is not registered, as logged last
         self._look_at = -math.inf  # when to check again whether a failed target was removed
         self._something_came = trio.Event()  # reasons for an early heartbeat: copies are done, a target was added
@@ -155,7 +145,7 @@ class HeartbeatLoop:
         cluster's: no client will ever request what is stored here."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._note_added)
-            nursery.start_soon(self._copy_forever, nursery)
+            nursery.start_soon(self._copier.run, nursery)
             nursery.start_soon(report_absent_targets, self._leader, self._node, self._manager.targets)
             reachable, known = True, False
             while True:
@@ -186,7 +176,10 @@ class HeartbeatLoop:
     async def _note_added(self) -> NoReturn:
         while True:
             await self._manager.targets.changed.wait()
-            self._something_came.set()
+            self._wake()
+
+    def _wake(self) -> None:
+        self._something_came.set()
 
     async def _wait_for_next_beat(self, began: float) -> None:
         """Wait until the next heartbeat is due, or less if there is something to report."""
@@ -195,6 +188,8 @@ class HeartbeatLoop:
             while not self._membership.has_results and self._targets.keys() == self._scopes.keys():
                 self._something_came = trio.Event()
                 await self._something_came.wait()
+            if self._membership.has_results:
+                await trio.sleep_until(began + self._membership.results_pause_ms / 1000)
 
     async def _beat(self, nursery: trio.Nursery) -> None:
         """Register targets if necessary, and report the others. Raises ShoalError if the metadata service does not
@@ -219,14 +214,14 @@ class HeartbeatLoop:
         members = [self._targets[uuid] for uuid in self._scopes if self._membership.is_registered(uuid)]
         await self._looks.look(members, nursery)
         conditions = {target.uuid: self._looks.take(target) for target in members}
-        heartbeat = msgspec.structs.replace(self._membership.heartbeat(conditions), waiting_peers=self._waiting_peers())
+        heartbeat = self._membership.heartbeat(conditions, self._waiting_peers(), is_idle=not self._copier.has_clients)
         if not heartbeat.targets:
             return
         reply = await self._leader.call(HEARTBEAT, heartbeat)
         self._membership.answered(heartbeat, reply.body)
         self._orders_came.set()
         self._orders_came = trio.Event()
-        self._copies_came.set()
+        self._copier.take_orders(is_congested=heartbeat.waiting_peers > 0)
 
     async def _register(self, target: Target) -> None:
         """Register a target. Raises TargetRemoved.
@@ -280,34 +275,3 @@ class HeartbeatLoop:
         finally:
             self._membership.end_deleting(target.uuid, deleted)
         return bool(deleted)
-
-    async def _copy_forever(self, nursery: trio.Nursery) -> NoReturn:
-        while True:
-            while (work := self._begin_copy()) is not None:
-                self._copying[work[0]] += 1
-                self._copying_bytes[work[0]] += _fetched_bytes(work[1])
-                nursery.start_soon(self._copy, self._targets[work[0]], work[1])
-            self._copies_came = trio.Event()
-            await self._copies_came.wait()
-
-    def _begin_copy(self) -> tuple[bytes, CopyOrder] | None:
-        """The next copy. COPIES_AT_ONCE_MAX run at a time, besides at most as many to each disk that does not
-        answer. While clients use this server, another begins only if those under way are small."""
-        stalled = {uuid for uuid, target in self._targets.items() if target.is_stalled}
-        if sum(count for uuid, count in self._copying.items() if uuid not in stalled) >= COPIES_AT_ONCE_MAX:
-            return None
-        under_way_bytes = sum(size for uuid, size in self._copying_bytes.items() if uuid not in stalled)
-        if under_way_bytes >= YIELDING_BYTES and any(target.jobs.is_busy for target in self._targets.values()):
-            return None
-        return self._membership.begin_copy(stalled)
-
-    async def _copy(self, target: Target, order: CopyOrder) -> None:
-        uuid = target.uuid
-        try:
-            copied, failures = await replicator.carry_out(target, order, self._peers)
-        finally:
-            self._copying[uuid] -= 1
-            self._copying_bytes[uuid] -= _fetched_bytes(order)
-        self._membership.end_copy(uuid, order.chunk, copied=copied, failures=failures)
-        self._copies_came.set()
-        self._something_came.set()

@@ -2,12 +2,9 @@
 
 The states of a target:
 
-=============  =========================================  =================================
 state          what the next heartbeat does               leaves it
-=============  =========================================  =================================
 unregistered   registers it                               registered() -> registered
 registered     reports it, with results and inventory     an order with known=False
-=============  =========================================  =================================
 
 A failed target is never registered, which would declare it up. If it is registered already, its failure is reported.
 
@@ -18,7 +15,8 @@ the newest map that was known before it was collected; while a deletion of an ol
 reply.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
@@ -30,6 +28,7 @@ from shoalfs.base.limits import (
     INVENTORY_PER_HEARTBEAT_MAX,
     ORDERS_PER_HEARTBEAT_MAX,
 )
+from shoalfs.chunkserver.heartbeat.copy_queue import CopyQueue
 from shoalfs.mds.messages import (
     INVENTORY_CHUNKS_MAX,
     CopyFailed,
@@ -51,6 +50,7 @@ _NO_TARGET: Final = TargetId(0)
 _NO_CHUNK: Final = ChunkId(0)  # below all ids
 _ALL_IDS: Final = (1 << 64) - 1
 _FAILURES_REPORTED_MAX: Final = 256
+_COPIES_REPORTED_MAX: Final = 8_000  # 72 KB
 
 
 class InventoryRange(NamedTuple):
@@ -97,7 +97,7 @@ class _Member:
     scrub: ScrubOrder | None = None
     delete: dict[ChunkId, None] = field(default_factory=dict)  # ordered by the last reply, in its order
     deleted: dict[ChunkId, None] = field(default_factory=dict)  # carried out, not yet reported
-    copies: dict[ChunkId, CopyOrder] = field(default_factory=dict)  # ordered by the last reply, not begun
+    copies: CopyQueue = field(default_factory=CopyQueue)  # ordered by the last reply, not begun
     copying: set[ChunkId] = field(default_factory=set)
     copied: dict[ChunkId, None] = field(default_factory=dict)  # carried out, not yet reported
     failures: dict[tuple[ChunkId, TargetId], CopyFailed] = field(default_factory=dict)  # likewise
@@ -111,6 +111,7 @@ class ReportState:
         self._node = node
         self._members = {uuid: _Member() for uuid in uuids}
         self._pause_ms = HEARTBEAT_MS
+        self.results_pause_ms = 0  # as in the last reply
 
     @property
     def _sharers(self) -> int:
@@ -165,21 +166,24 @@ class ReportState:
 
     # --- heartbeats --------------------------------------------------------------------------------------------------
 
-    def heartbeat(self, conditions: dict[bytes, Condition]) -> Heartbeat:
+    def heartbeat(
+        self, conditions: dict[bytes, Condition], waiting_peers: int = 0, *, is_idle: bool = False
+    ) -> Heartbeat:
         """The heartbeat to send now. :meth:`answered` gets it together with the reply. Without a reply nothing
         changes."""
         reports: list[TargetReport] = []
         room = INVENTORY_CHUNKS_MAX
+        copiers = max(1, sum(bool(member.copied or member.failures) for member in self._members.values()))
         for uuid, member in self._members.items():
             if member.id:
                 condition = conditions[uuid]
                 if len(condition.inventory) > room:  # a slow disk has listed its share of an earlier heartbeat
                     condition = condition._replace(part=None, inventory=(), hashes=b"")
                 room -= len(condition.inventory)
-                reports.append(self._report(member, condition))
-        return Heartbeat(self._node, tuple(reports))
+                reports.append(self._report(member, condition, copiers, is_idle))
+        return Heartbeat(self._node, tuple(reports), waiting_peers)
 
-    def _report(self, member: _Member, condition: Condition) -> TargetReport:
+    def _report(self, member: _Member, condition: Condition, copiers: int, is_idle: bool) -> TargetReport:
         part, inventory = condition.part or _NO_PART, condition.inventory
         through = inventory[-1] if len(inventory) >= part.chunks_max else _ALL_IDS
         return TargetReport(
@@ -195,18 +199,20 @@ class ReportState:
             inventory_through=through if condition.part is not None else _NO_CHUNK,
             inventory_hashes=condition.hashes,
             map_epoch=part.map_epoch,
-            copied=tuple(islice(member.copied, ORDERS_PER_HEARTBEAT_MAX // self._sharers)),
-            not_copied=tuple(islice(member.failures.values(), _FAILURES_REPORTED_MAX // self._sharers)),
+            copied=tuple(islice(member.copied, _COPIES_REPORTED_MAX // copiers)),
+            not_copied=tuple(islice(member.failures.values(), _FAILURES_REPORTED_MAX // copiers)),
             damaged=tuple(islice(member.damaged, DAMAGED_REPORTED_MAX // self._sharers)),
             scrub=condition.scrub,
             reads=condition.reads,
             writes=condition.writes,
             stored_bytes=condition.stored_bytes,
+            is_idle=is_idle,
         )
 
     def answered(self, sent: Heartbeat, reply: HeartbeatReply) -> None:
         """Process the service's reply to ``sent``."""
         self._pause_ms = min(reply.pause_ms or HEARTBEAT_MS, HEARTBEAT_MS_MAX)
+        self.results_pause_ms = reply.results_pause_ms
         by_id = {member.id: member for member in self._members.values() if member.id}
         for report in sent.targets:
             member = by_id.get(report.target)
@@ -247,34 +253,35 @@ class ReportState:
 
     # --- copies ------------------------------------------------------------------------------------------------------
 
-    def begin_copy(self, passed_over: Collection[bytes] = ()) -> tuple[bytes, CopyOrder] | None:
-        """The next chunk to copy, and the target that gets it. Targets in ``passed_over`` are left out.
-        :meth:`end_copy` follows."""
-        for uuid, member in self._members.items():
-            if uuid in passed_over:
-                continue
-            for chunk in member.copies:
-                member.copying.add(chunk)
-                return uuid, member.copies.pop(chunk)
-        return None
+    def has_copies(self, uuid: bytes) -> bool:
+        """Whether the target has orders that it has not begun."""
+        return uuid in self._members and bool(self._members[uuid].copies)
 
-    def end_copy(self, uuid: bytes, chunk: ChunkId, *, copied: bool, failures: Iterable[CopyFailed]) -> None:
-        """``copied``: the chunk is on disk with the ordered hash."""
+    def begin_copies(self, uuid: bytes, fetching: Counter[str] | None = None) -> list[CopyOrder]:
+        """The target's next batch, as :meth:`CopyQueue.take`. If there is one, :meth:`end_copies` follows."""
+        member = self._members[uuid]
+        orders = member.copies.take(fetching or Counter()) if member.copies else []
+        member.copying.update([order.chunk for order in orders])
+        return orders
+
+    def end_copies(
+        self, uuid: bytes, orders: Iterable[CopyOrder], copied: Iterable[ChunkId], failures: Iterable[CopyFailed] = ()
+    ) -> None:
+        """``copied``: those that are on disk with the ordered hash."""
         member = self._members.get(uuid)
         if member is None:
             return
-        member.copying.discard(chunk)
-        if copied:
-            member.copied[chunk] = None
+        member.copying.difference_update([order.chunk for order in orders])
+        member.copied.update(dict.fromkeys(copied))
         for failed in failures:
             if len(member.failures) < ORDERS_PER_HEARTBEAT_MAX:
-                member.failures[chunk, failed.source] = failed
+                member.failures[failed.chunk, failed.source] = failed
 
     @property
     def has_results(self) -> bool:
-        """Whether copies are done and none is left to do: then a heartbeat is sent early."""
-        members = self._members.values()
-        return any(m.copied or m.failures for m in members) and not any(m.copies or m.copying for m in members)
+        """Whether a target has done most of its copies: then a heartbeat is sent early, before it runs out of work."""
+        done = (one for one in self._members.values() if one.copied or one.failures)
+        return any(len(one.copied) + len(one.failures) > len(one.copies) + len(one.copying) for one in done)
 
     # --- scrubbing ---------------------------------------------------------------------------------------------------
 
@@ -305,7 +312,7 @@ def _take(member: _Member, orders: TargetOrders, map_epoch: int) -> None:
     if not orders.known:
         member.id = _NO_TARGET
         member.delete.clear()
-        member.copies.clear()
+        member.copies = CopyQueue()
         return
     member.map_epoch = map_epoch
     member.after = ChunkId(orders.inventory_after)
@@ -315,4 +322,4 @@ def _take(member: _Member, orders: TargetOrders, map_epoch: int) -> None:
     ordered = orders.delete[:ORDERS_PER_HEARTBEAT_MAX]
     member.delete = dict.fromkeys(chunk for chunk in ordered if chunk not in member.deleted)
     busy = member.copying | member.copied.keys() | {chunk for chunk, _ in member.failures}
-    member.copies = {order.chunk: order for order in orders.copy[:ORDERS_PER_HEARTBEAT_MAX] if order.chunk not in busy}
+    member.copies = CopyQueue(order for order in orders.copy[:ORDERS_PER_HEARTBEAT_MAX] if order.chunk not in busy)

@@ -37,7 +37,8 @@ _GONE = {TargetState.SYNCING: 1, TargetState.DRAINING: 2, TargetState.DOWN: 3, T
 class Roster:
     """The targets of ``pool`` that can take new data, with precomputed sums, so that a choice looks at each of them
     once. ``memberships``: how many groups each target is a member of, updated by :meth:`moved`; without it, no target
-    is crowded. ``usable``: choose from these targets instead."""
+    is crowded. ``usable``: choose from these targets instead. ``receiving``: how many groups each target is
+    copying; the caller may set it."""
 
     def __init__(
         self,
@@ -49,6 +50,7 @@ class Roster:
         if usable is None:
             usable = [target for target in targets.values() if target.state in TAKES_NEW_DATA and pool.uses(target)]
         self.targets = targets
+        self.receiving: Mapping[TargetId, int] = {}
         self._of_other_class = {target.id for target in targets.values() if not pool.uses(target)}
         self.usable = len(usable)
         self._places: dict[tuple[str, str], list[Target]] = {}  # rack and node -> targets there
@@ -88,8 +90,8 @@ class Roster:
 
     def choose(self, number: PgId, members: Sequence[Target], passed_over: Collection[TargetId]) -> Target | None:
         """The target that is to join these members of a group. Those that share least with the members come first;
-        among these, rendezvous hashing decides, but a crowded one is chosen only if all are crowded. None: all are in
-        ``passed_over``."""
+        among these, those that are copying least, and then rendezvous hashing decides. A crowded one is chosen only if
+        all are crowded. None: all are in ``passed_over``."""
         nodes, racks = _names(members)
         by_closeness: tuple[list[list[Target]], ...] = [], [], []
         for (rack, node), there in self._places.items():
@@ -97,8 +99,18 @@ class Roster:
         for places in by_closeness:
             free = [target for target in chain.from_iterable(places) if target.id not in passed_over]
             if free:
+                if self.receiving and (best := self._best(number, self._least_busy(free), spare_crowded=True)):
+                    return best
                 return self._best(number, free, spare_crowded=True) or self._best(number, free, spare_crowded=False)
         return None
+
+    def _least_busy(self, targets: list[Target]) -> list[Target]:
+        """A repair lasts until the target with the most to copy is done."""
+        if idle := [target for target in targets if target.id not in self.receiving]:
+            return idle
+        loads = [self.receiving[target.id] / _weight(target) for target in targets]
+        least = min(loads)
+        return [target for target, load in zip(targets, loads, strict=True) if load == least]
 
     def has_farther(self, target: Target, members: Sequence[Target]) -> bool:
         """Whether another target shares less with the members than ``target``, which is not one of them."""

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import ChunkId, TargetId, chunk_pg
-from shoalfs.base.limits import BAD_REPLICAS_MAX, COPIES_ORDERED_MAX, INVENTORY_HURRIED_MAX
+from shoalfs.base.limits import BAD_REPLICAS_MAX, INVENTORY_HURRIED_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
@@ -19,12 +19,11 @@ from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.heartbeat import id_count
 from shoalfs.mds.redundancy import deletion_guard, used_chunks
-from shoalfs.mds.redundancy.inventory_pace import Pace, hurried_us_per_s, usual_count
+from shoalfs.mds.redundancy.inventory_pace import IdleTime, Pace, hurried_us_per_s, results_pause_ms, usual_count
 from shoalfs.mds.redundancy.map_planner import is_whole
-from shoalfs.mds.redundancy.re_replication import Comparison
+from shoalfs.mds.redundancy.re_replication import ORDERS_BYTES_MAX, Comparison
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
-COPIES_PER_REPLY_MAX: Final = 256  # for all targets of one server, so that its orders fit one message
 STRAYS_MAX: Final = 100_000  # that wait to be added to the garbage; the next sweep finds more
 BESIDE_CHUNKS_MIN: Final = INVENTORY_HURRIED_MAX  # a server with fewer chunks is not worth a process
 
@@ -54,6 +53,7 @@ class Heartbeats:
         self._now_ms = now_ms
         self._beside = beside
         self._pace = Pace()
+        self._idle = IdleTime()
         self._comparing: set[TargetId] = set()  # with a part that is being compared beside this thread
 
     def heartbeat(self, txn: BulkTxn, request: m.Heartbeat) -> m.HeartbeatReply:
@@ -64,6 +64,9 @@ class Heartbeats:
         is_large = sum(report.chunks for report in known.values()) >= BESIDE_CHUNKS_MIN
         beside = self._beside if is_large and self._beside is not None and self._beside.works else None
         waiting = request.waiting_peers
+        if state.busy_s is not None:
+            self._idle.measure(now_ms, state.busy_s, is_used_up=self._pace.is_used_up)
+        self._pace.earn(now_ms, us_per_s := self._spare_us_per_s(index))
         asked = [found for report in known.values() if (found := self._hear(txn, index, report, now_ms, waiting))]
         if asked:
             self._compare(txn, asked, beside)
@@ -71,7 +74,7 @@ class Heartbeats:
             self._pace.heard_of_copies()
         parts = self._next_parts(txn, index, known, request, beside)
         scrub = m.ScrubOrder(state.scrub_period_ms, upkeep.scrub_requested_ns or 0, state.scrub_bytes_per_s)
-        copies_max = min(COPIES_PER_REPLY_MAX // max(1, len(request.targets)), COPIES_ORDERED_MAX)
+        orders_bytes = ORDERS_BYTES_MAX // max(1, sum(map(state.repairs.has_missing, known)))
         may_delete = not upkeep.deletions_held and (state.garbage.has_orders or state.evictions.has_any)
         answers = partial(state.targets.answers, now_ms=now_ms)
         orders: list[m.TargetOrders] = []
@@ -81,14 +84,14 @@ class Heartbeats:
                 orders.append(m.TargetOrders(target, known=False))
                 continue
             delete = self._deletions(txn, index, target, now_ms) if may_delete else ()
-            copy = state.repairs.orders(txn, index, target, now_ms, answers, copies_max)
+            copy = state.repairs.orders(txn, index, target, now_ms, answers, orders_bytes)
             after, count, is_paused = parts[target]
             orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
         has_orders = any(one.delete or one.copy or not one.known for one in orders)
         pause_ms = peer_pace.heartbeat_pause_ms(now_ms, index.servers, has_orders=has_orders)
         if state.pressure.is_on(now_ms):
             pause_ms = pause_ms or peer_pace.pressed_pause_ms(index.servers)
-        return m.HeartbeatReply(index.epoch, tuple(orders), pause_ms)
+        return m.HeartbeatReply(index.epoch, tuple(orders), pause_ms, results_pause_ms(index.servers, us_per_s))
 
     def _hear(
         self, txn: ReadTxn, index: MapIndex, report: m.TargetReport, now_ms: int, waiting_peers: int
@@ -161,7 +164,7 @@ class Heartbeats:
             afters[target], is_urgent = repairs.next_part(index, target)
             if is_urgent and len(index.targets) > SMALL_POOL_TARGETS_MAX and repairs.pass_empty(txn, index, target):
                 afters[target], is_urgent = repairs.next_part(index, target)
-            if is_urgent:
+            if is_urgent and not repairs.has_enough_to_copy(target):
                 urgent.append(target)
         counts: dict[TargetId, int] = {}
         is_beside, awaited = beside is not None, any(map(index.is_awaited, urgent))
@@ -181,7 +184,7 @@ class Heartbeats:
     def _spare_us_per_s(self, index: MapIndex) -> int:
         sessions = self._state.sessions
         requests_per_s = peer_pace.requests_per_s(index.servers, sessions.count, sessions.ttl_ms)
-        return hurried_us_per_s(self._state.background_percent, requests_per_s)
+        return hurried_us_per_s(self._state.background_percent, requests_per_s) + self._idle.us_per_s
 
     def answers(self, target: TargetId) -> bool:
         """Whether a target has sent a heartbeat recently, and is in service."""

@@ -12,7 +12,6 @@ from shoalfs.base.limits import (
     BACKGROUND_PERCENT_DEFAULT,
     CONTROL_BYTES_MAX,
     GARBAGE_GRACE_MS_DEFAULT,
-    REPAIR_BYTES_PER_S_DEFAULT,
     SCRUB_BYTES_PER_S_DEFAULT,
     SCRUB_PERIOD_MS_DEFAULT,
 )
@@ -47,7 +46,7 @@ class LeaderState:
     sessions: SessionTable
     targets: TargetTable = field(default_factory=TargetTable)
     garbage: GarbageWindow = field(default_factory=GarbageWindow)
-    repairs: ReReplication = field(default_factory=lambda: ReReplication(REPAIR_BYTES_PER_S_DEFAULT))
+    repairs: ReReplication = field(default_factory=ReReplication)
     evictions: MisplacedReplicas = field(default_factory=lambda: MisplacedReplicas(GARBAGE_GRACE_MS_DEFAULT))
     # Inodes whose removal is proposed: no client may open them any more.
     reaping: set[InodeId] = field(default_factory=set)
@@ -69,6 +68,8 @@ class LeaderState:
     scrub_period_ms: int = SCRUB_PERIOD_MS_DEFAULT
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
     background_percent: int = BACKGROUND_PERCENT_DEFAULT
+    # For how long the leader's thread has had work; None: that is not measured.
+    busy_s: Callable[[], float] | None = None
     # Keeps the cluster map in memory; None: the whole map is read again for each epoch.
     map_rows: MapCache | None = None
     # The snapshots of directories, as the state machine has them; and why each schedule's last attempt has failed.

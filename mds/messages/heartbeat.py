@@ -95,6 +95,7 @@ class TargetReport(Message, frozen=True):
     reads: int = 0  # of chunks or parts of them, since its server opened the target
     writes: int = 0
     stored_bytes: int | None = None  # the part of ``used_bytes`` that is chunks, also deleted ones; None: unknown
+    is_idle: bool = False  # no client has used its server in the last seconds
 
 
 class Heartbeat(Message, frozen=True):
@@ -169,6 +170,7 @@ class HeartbeatReply(Message, frozen=True):
     map_epoch: int
     orders: tuple[TargetOrders, ...]
     pause_ms: int = 0  # from the beginning of this heartbeat to the next, unless it is hurried; 0: the usual one
+    results_pause_ms: int = 0  # the same, if the next one has the results of copies
 
 
 class BadReplica(Message, frozen=True):

@@ -15,6 +15,7 @@ some microseconds, so that its caller can let others have their turn.
 """
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -33,7 +34,8 @@ from shoalfs.mds.redundancy.re_replication import Answers, ReReplication
 from shoalfs.mds.redundancy.write_shares import WriteShares
 
 TARGET_RETURN_MS: Final = 30_000  # a new leader declares no target out before this: servers may be starting
-GROUPS_MOVING_MAX: Final = 32  # placement groups that move at one time, unless a copy is missing
+GROUPS_MOVING_MAX: Final = 64  # that move at one time, unless a copy is missing
+TARGETS_PER_MOVE: Final = 4  # a large cluster moves more: one group for so many targets
 
 CHANGES_PER_ROUND_MAX: Final = 128  # of each kind: the same thread applies them
 _IN_SERVICE = placement.TAKES_NEW_DATA
@@ -115,11 +117,12 @@ class _Turn:
 
 
 class Planner:
-    """Finds what is due, pass by pass. Its only state is how far it has looked."""
+    """Finds what is due, pass by pass. Its state is how far it has looked, and what it has chosen lately."""
 
     def __init__(self) -> None:
         self._syncing, self._moving, self._urgent, self._draining = _Turn(), _Turn(), _Turn(), _Turn()
         self._resizing = _Turn()
+        self._joined: dict[PgId, set[TargetId]] = {}  # the replacements in groups that may still be moving
         self._calm: MapIndex | None = None  # a map in which nothing but rebalancing can become due
         self._rebalancing: Planning | None = None
         self._rebalanced_epoch = 0
@@ -193,20 +196,26 @@ class Planner:
         usual = sorted({group for target in draining for group in index.member_of(target)}.difference(urgent))
         rosters = yield from rebalancing.rosters_of(index)
         found: list[Change] = []
+        self._joined = {group: new for group, new in self._joined.items() if group in index.moving}
+        receiving = Counter(chain.from_iterable(self._joined.values()))
         moving, looks = len(index.moving), max(1, RANKED_MAX // max(1, rosters.usable))
         for number in islice(chain(self._urgent.of(urgent), self._draining.of(usual)), looks):
             group = index.groups[number]
             is_urgent = not gone.isdisjoint(group.targets)
             if not is_urgent:
-                if moving >= GROUPS_MOVING_MAX:
+                if moving >= max(GROUPS_MOVING_MAX, len(index.targets) // TARGETS_PER_MOVE):
                     break
                 if group.leaving:
                     continue
-            members = placement.with_replacements(rosters.of(group), group, gone | draining)
+            roster = rosters.of(group)
+            roster.receiving = receiving
+            members = placement.with_replacements(roster, group, gone | draining)
             yield 1 + rosters.usable // _RANKED_PER_STEP
             if members == group.targets:
                 continue
             moving += not group.leaving
+            self._joined[number] = {*members} - {*group.targets}
+            receiving.update(self._joined[number])
             rosters.moved(group.targets, members)
             is_out = any(index.targets[target].state is TargetState.OUT for target in gone.intersection(group.targets))
             found.append(Change.of_members(group, members, "is out" if is_out else "is draining"))

@@ -21,13 +21,22 @@ A group that no file uses needs no sweep. If this leader dies, nothing is lost f
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import filterfalse
+from itertools import filterfalse, groupby
+from math import inf
 from typing import Final, NamedTuple
 
+import msgspec
+
 from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, TargetFull
-from shoalfs.base.fragments import Fragment
+from shoalfs.base.fragments import Fragment, fragment_bytes, fragment_hash
 from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
-from shoalfs.base.limits import COPIES_ORDERED_MAX, COPY_RETRY_MS_MAX, INVENTORY_HURRIED_MAX
+from shoalfs.base.limits import (
+    COPY_RETRY_MS_MAX,
+    GET_MANY_BYTES_MAX,
+    INVENTORY_HURRIED_MAX,
+    KIB,
+    REPAIR_BYTES_PER_S_DEFAULT,
+)
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import (
     CopyFailed,
@@ -43,17 +52,20 @@ from shoalfs.mds.messages import (
 from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.redundancy.group_sweeps import Detour
+from shoalfs.mds.redundancy.source_loads import SourceLoads
 from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS, NEVER, Lack, TargetView
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 LACKS_PER_TARGET_MAX: Final = 4_000  # known missing chunks of a target; at this number its inventory pauses
+LACKS_PER_TARGET_MIN: Final = 64  # however many others lack
 LACKS_SHARED: Final = 16_000  # about the same for all targets together: each heartbeat and each status looks at them
 DETOUR_CHUNKS_MIN: Final = INVENTORY_HURRIED_MAX  # a target with fewer chunks is swept in a moment
 COPY_SOURCES_MAX: Final = 3  # in one order
-COPY_SOURCES_PER_ORDER: Final = 12  # on average, where fragments are rebuilt, so that a reply fits one message
+ORDERS_BYTES_MAX: Final = 384 * KIB  # for all targets of a server; the rest of a reply is for deletions
 COPY_RETRY_MS_MIN: Final = 1_000  # a failed copy is ordered again after this; the pause doubles up to COPY_RETRY_MS_MAX
 
+_NUMBERS_BYTES: Final = 16  # by which the orders of one group may differ in length
 _PART_CHUNKS_MIN: Final = 100
 _SPEED_WINDOW_MS = 30_000
 
@@ -65,6 +77,16 @@ class _Copies(NamedTuple):
     chunks: list[ChunkId]  # of one group, and the same targets lack them
     good: list[TargetId]  # as good_copies
     spare: int  # as MapIndex.spare
+
+
+class _Plan(NamedTuple):
+    """What the orders for many chunks of a group have in common. The last four are for fragments."""
+
+    sources: tuple[CopySource, ...]
+    place: int = 0
+    data: int = 1
+    parity: int = 0
+    holders: tuple[tuple[int, TargetId, str], ...] = ()  # each with its place and address
 
 
 class Comparison(NamedTuple):
@@ -79,14 +101,16 @@ class Comparison(NamedTuple):
 
 
 class ReReplication:
-    """``bytes_per_s``: how much may be read from or written to one target for copies."""
+    """``bytes_per_s``: how much may be read from or written to one target for copies. None: any amount while its
+    server has no clients, else REPAIR_BYTES_PER_S_DEFAULT."""
 
-    def __init__(self, bytes_per_s: int) -> None:
+    def __init__(self, bytes_per_s: int | None = None) -> None:
         self.bytes_per_s = bytes_per_s
         self._views: dict[TargetId, TargetView] = {}
         self._lack_counts: dict[TargetId, int] = {}  # after the last comparison of each target that can copy
         self._lack_counts_epoch = NEVER  # of the map by which they can
         self._recent: deque[tuple[int, int]] = deque()  # (time, bytes) of copies in the last _SPEED_WINDOW_MS
+        self._loads = SourceLoads()
         self.group_bytes: dict[PgId, int] = {}  # of the chunks in use, as of the last sweep of a member
         self.copied_chunks = 0
         self.copied_bytes = 0
@@ -97,6 +121,7 @@ class ReReplication:
         self._lack_counts.clear()
         self._lack_counts_epoch = NEVER
         self._recent.clear()
+        self._loads = SourceLoads()
         self.group_bytes.clear()
         self.copied_chunks = self.copied_bytes = 0
 
@@ -111,10 +136,9 @@ class ReReplication:
         if view is None or view.target_epoch != report.epoch:
             view = self._views[report.target] = TargetView(report.epoch, room_ms=now_ms)
             self._lack_counts.pop(report.target, None)
-        for chunk in report.copied:
-            lack = view.drop(chunk)
-            if lack is not None:
-                self._note_copy(lack.chunk_bytes, now_ms)
+        view.is_idle = report.is_idle
+        if report.copied:
+            self._note_copies(report, view, now_ms)
         if view.full_at_bytes is not None and report.used_bytes < view.full_at_bytes:
             view.has_room_again(now_ms)
         for failed in report.not_copied:
@@ -135,7 +159,7 @@ class ReReplication:
         elif not after and not report.map_epoch and through < keys.U64_MAX:
             return None  # its server has just started and knows no map: the whole sweep would count for nothing
         groups = used_chunks.memberships(index, report.target, after, through)
-        missing_max = self._lacks_max(report.target, view)
+        missing_max = max(1, self._lacks_max(report.target, view) - len(view.lacks))
         part = used_chunks.InventoryPart(after, through, report.inventory, report.inventory_hashes, groups, missing_max)
         return Comparison(report.target, view, is_detour, report.map_epoch, part)
 
@@ -184,20 +208,22 @@ class ReReplication:
         self._lack_counts_epoch = index.epoch
         for number in [*filterfalse(index.targets.__contains__, self._views)]:
             del self._views[number]
+            self._loads.forget(number)
             self._lack_counts.pop(number, None)
         for number, target in index.unusual.items():
             if target.state in (TargetState.DOWN, TargetState.OUT) and number in self._views:
                 self._lack_counts.pop(number, None)
+                self._loads.forget(number)
                 self._views[number].drop_moved(index, number)
 
     def _lacks_max(self, target: TargetId, view: TargetView) -> int:
-        """What others leave of LACKS_SHARED, and enough for its orders. Copies that have failed do not count, so that
-        lost chunks hide no others."""
+        """An equal share of LACKS_SHARED, as far as others leave it. Copies that have failed do not count, so that lost
+        chunks hide no others."""
         self._lack_counts.pop(target, None)
-        left = max(COPIES_ORDERED_MAX, LACKS_SHARED - sum(self._lack_counts.values()))
+        left = min(LACKS_SHARED - sum(self._lack_counts.values()), LACKS_SHARED // (len(self._lack_counts) + 1))
         if view.lacks:
             self._lack_counts[target] = len(view.lacks)
-        return min(LACKS_PER_TARGET_MAX, left + sum(lack.failures > 0 for lack in view.lacks.values()))
+        return min(LACKS_PER_TARGET_MAX, max(LACKS_PER_TARGET_MIN, left) + view.count_failed())
 
     def suspect(self, txn: ReadTxn, index: MapIndex, target: TargetId, chunk: ChunkId, now_ms: int) -> None:
         """A client or another target found no good copy on this one, which will verify it. Ignored if the target should
@@ -210,10 +236,19 @@ class ReReplication:
         if use is not None and use.chunk_hash:
             view.add(chunk, Lack(*index.piece(target, chunk, use), True, now_ms))
 
-    def _note_copy(self, copied_bytes: int, now_ms: int) -> None:
-        self.copied_chunks += 1
-        self.copied_bytes += copied_bytes
-        self._recent.append((now_ms, copied_bytes))
+    def _note_copies(self, report: TargetReport, view: TargetView, now_ms: int) -> None:
+        sizes_bytes = [lack.chunk_bytes for lack in map(view.drop, report.copied) if lack is not None]
+        view.note_copies(len(sizes_bytes), now_ms)
+        if self._lack_counts.pop(report.target, 0) and view.lacks:
+            self._lack_counts[report.target] = len(view.lacks)
+        self.copied_chunks += len(sizes_bytes)
+        self.copied_bytes += sum(sizes_bytes)
+        self._recent.append((now_ms, sum(sizes_bytes)))
+        self._forget_old_copies(now_ms)
+
+    def _forget_old_copies(self, now_ms: int) -> None:
+        while self._recent and self._recent[0][0] <= now_ms - _SPEED_WINDOW_MS:
+            self._recent.popleft()
 
     def _note_failure(self, txn: ReadTxn, index: MapIndex, view: TargetView, failed: CopyFailed, now_ms: int) -> None:
         lack = view.lacks.get(failed.chunk)
@@ -270,6 +305,16 @@ class ReReplication:
             return 2 * view.chunks // max(1, len(index.member_of(target))) + _PART_CHUNKS_MIN
         return view.chunks + _PART_CHUNKS_MIN
 
+    def has_missing(self, target: TargetId) -> bool:
+        return target in self._views and bool(self._views[target].lacks)
+
+    def has_enough_to_copy(self, target: TargetId) -> bool:
+        """Whether a comparison could add so few missing copies that it is not worth a hurry."""
+        view = self._views.get(target)
+        if view is None or not view.lacks:
+            return False
+        return len(view.lacks) - view.count_failed() > self._lacks_max(target, view) - len(view.lacks)
+
     def orders(
         self,
         txn: ReadTxn,
@@ -277,60 +322,83 @@ class ReReplication:
         target: TargetId,
         now_ms: int,
         answers: Answers,
-        count: int = COPIES_ORDERED_MAX,
+        bytes_max: int = ORDERS_BYTES_MAX,
     ) -> tuple[CopyOrder, ...]:
         """What the target must fetch now: earlier orders without an answer, and new ones as far as the limits allow,
-        those with the fewest good copies first."""
+        those with the fewest good copies first. ``bytes_max``: of the encoded orders."""
+        self._loads.forget(target)
         view = self._views.get(target)
         if view is None or not view.lacks:
             return ()
         view.drop_moved(index, target)
         wanted = [chunk for chunk, lack in view.lacks.items() if lack.ordered]
-        if len(wanted) < count and self._room(view, now_ms) > 0:
-            wanted += self._choose(index, view, count - len(wanted), now_ms, answers)
+        self._loads.add_all(target, map(view.lacks.__getitem__, wanted))
+        if len(wanted) < view.orders_max and self._room(view, now_ms) > 0:
+            wanted += self._choose(index, target, view.orders_max - len(wanted), now_ms, answers)
         orders: list[CopyOrder] = []
-        room = count * COPY_SOURCES_PER_ORDER
-        sources: dict[ChunkId, list[CopySource]] = {}
-        for alike in self._copies_of(index, wanted, answers):
-            good = [CopySource(source, index.targets[source].address) for source in alike.good if source != target]
-            sources |= dict.fromkeys(alike.chunks, good)
-        for chunk in wanted:
-            if room <= 0:
-                break  # they stay ordered, and are sent when others are done
-            use = records.CHUNK_USE.load(txn, keys.chunk_use(chunk))
-            if use is None:
-                view.drop(chunk)
-                continue
-            orders.append(_order(index, target, chunk, use, view.lacks[chunk], sources[chunk]))
-            room -= len(sources[chunk])
+        for alike in _by_urgency(self._copies_of(index, wanted, answers)):
+            plans: dict[tuple[object, ...], _Plan] = {}
+            order_bytes = 0
+            for chunk in alike.chunks:
+                lack, use = view.lacks[chunk], records.CHUNK_USE.load(txn, keys.chunk_use(chunk))
+                if use is None:
+                    view.drop(chunk)
+                    continue
+                if (plan := plans.get(key := (lack.sources, lack.failures))) is None:
+                    plan = plans[key] = _plan(index, target, chunk_pg(chunk), alike.good, lack)
+                order = _order(plan, chunk, use, lack)
+                order_bytes = order_bytes or len(msgspec.msgpack.encode(order)) + _NUMBERS_BYTES
+                if (bytes_max := bytes_max - order_bytes) < 0 and orders:
+                    return tuple(orders)  # the others stay ordered, and are sent when these are done
+                orders.append(order)
         return tuple(orders)
 
-    def _choose(self, index: MapIndex, view: TargetView, count: int, now_ms: int, answers: Answers) -> list[ChunkId]:
+    def _choose(self, index: MapIndex, target: TargetId, count: int, now_ms: int, answers: Answers) -> list[ChunkId]:
+        """Groups that are equally urgent take turns, so that the target fetches from many others at once."""
+        view, owed_bytes = self._views[target], self._loads.owed_bytes.__getitem__
         due = [
             chunk
             for chunk, lack in view.lacks.items()
             if not lack.ordered and lack.not_before_ms <= now_ms and lack.is_certain(now_ms)
         ]
-        # A chunk without any good copy comes last: its target can only find out that it has it after all.
         chosen: list[ChunkId] = []
-        for alike in sorted(self._copies_of(index, due, answers), key=lambda some: some.spare or len(index.targets)):
-            # All targets that are read from: one, or as many as it takes to rebuild a fragment.
-            asked = alike.good[: index.pool_of(chunk_pg(alike.chunks[0])).data]
-            involved = [view, *(self._views[source] for source in asked if source in self._views)]
-            for chunk in alike.chunks[: count - len(chosen)]:
-                if any(self._room(one, now_ms) <= 0 for one in involved):
-                    break
-                lack = view.lacks[chunk]
-                lack.ordered = True
+        for _, equal in groupby(_by_urgency(self._copies_of(index, due, answers)), lambda alike: alike.spare):
+            turns = deque(sorted(equal, key=lambda alike: min(map(owed_bytes, alike.good), default=0)))
+            while turns and len(chosen) < count and self._room(view, now_ms) > 0:
+                alike = turns.popleft()
+                sources = self._sources(index, target, alike, now_ms)
+                involved = [view, *(self._views[source] for source in sources if source in self._views)]
+                room_bytes = min(GET_MANY_BYTES_MAX, *(self._room(one, now_ms) for one in involved))
+                taken, taken_bytes = view.order(alike.chunks[: count - len(chosen)], sources, room_bytes)
                 for one in involved:
-                    one.room_bytes -= lack.chunk_bytes
-                chosen.append(chunk)
+                    one.room_bytes -= taken_bytes
+                self._loads.add(target, sources, taken_bytes)
+                chosen += alike.chunks[:taken]
+                del alike.chunks[:taken]
+                if taken and alike.chunks:
+                    turns.append(alike)
         return chosen
+
+    def _sources(self, index: MapIndex, target: TargetId, alike: _Copies, now_ms: int) -> tuple[TargetId, ...]:
+        """The targets to read from next: one, or as many as it takes to rebuild a fragment. Those that have all of
+        the group come first, and among them those with the least to send."""
+        group = index.groups[chunk_pg(alike.chunks[0])]
+
+        def rank(source: TargetId) -> tuple[bool, bool, int]:
+            view = self._views.get(source)
+            is_doubtful = index.targets[source].state is TargetState.SYNCING or not view or view.lacking[group.id] > 0
+            return is_doubtful, not view or self._room(view, now_ms) <= 0, self._loads.owed_bytes[source]
+
+        ranked, data = sorted(alike.good, key=rank), index.pools[group.pool].data
+        exact = [source for source in ranked if group.place(source) == group.place(target)] if data > 1 else []
+        return tuple(exact[:1] or ranked[:data])
 
     def _room(self, view: TargetView, now_ms: int) -> float:
         """Update and return how many bytes may be copied to or from a target now."""
-        gained = (now_ms - view.room_ms) * self.bytes_per_s / 1000
-        view.room_bytes = min(view.room_bytes + gained, float(self.bytes_per_s))
+        bytes_per_s = self.bytes_per_s or REPAIR_BYTES_PER_S_DEFAULT
+        is_free = view.is_idle and self.bytes_per_s is None
+        gained = inf if is_free else (now_ms - view.room_ms) * bytes_per_s / 1000
+        view.room_bytes = min(view.room_bytes + gained, float(bytes_per_s))
         view.room_ms = now_ms
         return view.room_bytes
 
@@ -389,8 +457,7 @@ class ReReplication:
         found = self._copies_of(index, (chunk for _, chunk, _ in known), answers)
         spare = {chunk: alike.spare for alike in found for chunk in alike.chunks}
         copies = Counter(spare.values())
-        while self._recent and self._recent[0][0] <= now_ms - _SPEED_WINDOW_MS:
-            self._recent.popleft()
+        self._forget_old_copies(now_ms)
         since_ms = now_ms - self._recent[0][0] if self._recent else 0
         bytes_per_s = sum(size for _, size in self._recent) * 1000 // max(1_000, since_ms)
         missing_bytes = sum(lack.chunk_bytes for lack in lacks.values())
@@ -441,27 +508,35 @@ class ReReplication:
         return bisect_left(groups, view.expected >> CHUNK_SEQUENCE_BITS) / len(groups)
 
 
-def _order(
-    index: MapIndex, target: TargetId, chunk: ChunkId, use: records.ChunkUse, lack: Lack, good: list[CopySource]
-) -> CopyOrder:
-    """The order for a chunk of which the targets ``good`` have what they should."""
+def _by_urgency(copies: Iterable[_Copies]) -> list[_Copies]:
+    """A chunk without any good copy comes last: its target can only find out that it has it after all."""
+    return sorted(copies, key=lambda alike: alike.spare or inf)
+
+
+def _plan(index: MapIndex, target: TargetId, number: PgId, good: list[TargetId], lack: Lack) -> _Plan:
+    """``good``: the targets that have what they should."""
+    ranked = good if lack.failures else sorted(good, key=lambda source: source not in lack.sources)
+    sources = [CopySource(source, index.targets[source].address) for source in ranked]
+    group, pool = index.groups[number], index.pool_of(number)
+    if pool.data == 1:
+        return _Plan(_named(sources, lack))
+    place = group.place(target)
+    exact = [source for source in sources if group.place(source.target) == place]
+    holders = tuple([(group.place(source.target), source.target, source.address) for source in sources])
+    return _Plan(_named(exact, lack), place, pool.data, pool.parity, holders)
+
+
+def _order(plan: _Plan, chunk: ChunkId, use: records.ChunkUse, lack: Lack) -> CopyOrder:
     if not use.fragments:
-        return CopyOrder(chunk, use.chunk_bytes, use.chunk_hash, _named(good, lack), lack.deep)
-    group, pool, piece = index.groups[chunk_pg(chunk)], index.pool_of(chunk_pg(chunk)), index.piece(target, chunk, use)
-    exact = [source for source in good if index.piece(source.target, chunk, use) == piece]
-    fragment = Fragment(group.place(target), pool.data, pool.parity, use.chunk_bytes, use.fragments)
-    return CopyOrder(chunk, *piece, _named(exact, lack), lack.deep, _rebuild(index, target, chunk, use, good), fragment)
+        return CopyOrder(chunk, use.chunk_bytes, use.chunk_hash, plan.sources, lack.deep)
+    fragment = Fragment(plan.place, plan.data, plan.parity, use.chunk_bytes, use.fragments)
+    length = fragment_bytes(use.chunk_bytes, plan.data)
+    return CopyOrder(chunk, length, fragment.hash, plan.sources, lack.deep, _rebuild(plan, use.fragments), fragment)
 
 
-def _rebuild(
-    index: MapIndex, target: TargetId, chunk: ChunkId, use: records.ChunkUse, good: list[CopySource]
-) -> Rebuild:
-    group, pool = index.groups[chunk_pg(chunk)], index.pool_of(chunk_pg(chunk))
-    sources = tuple(
-        FragmentSource(group.place(one.target), one.target, one.address, index.piece(one.target, chunk, use)[1])
-        for one in good
-    )
-    return Rebuild(group.place(target), pool.data, pool.parity, sources)
+def _rebuild(plan: _Plan, hashes: bytes) -> Rebuild:
+    sources = [FragmentSource(at, target, address, fragment_hash(hashes, at)) for at, target, address in plan.holders]
+    return Rebuild(plan.place, plan.data, plan.parity, tuple(sources))
 
 
 def _named(sources: list[CopySource], lack: Lack) -> tuple[CopySource, ...]:

@@ -7,12 +7,14 @@ from itertools import filterfalse
 from typing import Final
 
 from shoalfs.base.ids import ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.base.limits import ORDERS_PER_HEARTBEAT_MAX
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import PlacementGroup
 from shoalfs.mds.redundancy.group_sweeps import GroupSweeps
 from shoalfs.mds.redundancy.used_chunks import Difference
 
 LACK_CERTAIN_MS: Final = 2_000  # a chunk that is missing for this long was not just stored during the inventory
+ORDERS_MIN: Final = 32  # that a target may have open before its speed is known
 NEVER: Final = -1
 
 
@@ -29,6 +31,7 @@ class Lack:
     failures: int = 0
     no_room: bool = False  # the last attempt failed for lack of space
     not_before_ms: int = 0
+    sources: tuple[TargetId, ...] = ()  # that its order names first
 
     def is_certain(self, now_ms: int) -> bool:
         return self.deep or now_ms - self.since_ms >= LACK_CERTAIN_MS
@@ -48,6 +51,9 @@ class TargetView:
     sweep_bytes: Counter[PgId] = field(default_factory=Counter)
     room_bytes: float = 0.0  # what may be copied now; below 0 after a large chunk
     room_ms: int = 0  # when that was computed
+    is_idle: bool = False  # as in its last report
+    recent_copies: float = 0.0  # that it has made; they count half after each second
+    recent_ms: int = 0  # when that was computed
     full_at_bytes: int | None = None  # what it held when a copy did not fit; None: it has space, as far as is known
     chunks: int = 0  # that it has
     useful: int | None = None  # chunks of its last part that were compared, if missing copies ended that early
@@ -76,6 +82,27 @@ class TargetView:
         if self.groups.detour is not None and self.groups.detour.group == group.id:
             return self.groups.detour.swept_bytes[group.id]
         return self.sweep_bytes[group.id] if self.began_epoch >= group.epoch else 0
+
+    def note_copies(self, count: int, now_ms: int) -> None:
+        self.recent_copies = self.recent_copies * 0.5 ** (max(0, now_ms - self.recent_ms) / 1000) + count
+        self.recent_ms = now_ms
+
+    @property
+    def orders_max(self) -> int:
+        """Work for about three seconds: it outlasts the next heartbeat, and is not repeated in many."""
+        return min(ORDERS_MIN + int(2 * self.recent_copies), ORDERS_PER_HEARTBEAT_MAX)
+
+    def order(self, chunks: list[ChunkId], sources: tuple[TargetId, ...], room_bytes: float) -> tuple[int, int]:
+        """Mark the first of them as ordered, until the room is used up. Returns their number and their size."""
+        count = size_bytes = 0
+        while count < len(chunks) and size_bytes < room_bytes:
+            lack = self.lacks[chunks[count]]
+            lack.ordered, lack.sources = True, sources
+            count, size_bytes = count + 1, size_bytes + lack.chunk_bytes
+        return count, size_bytes
+
+    def count_failed(self) -> int:
+        return len([lack for lack in self.lacks.values() if lack.failures])
 
     def add(self, chunk: ChunkId, lack: Lack) -> None:
         if chunk not in self.lacks:

@@ -1,6 +1,7 @@
 """Limits the payload bytes that several connections hold together."""
 
 from collections import deque
+from collections.abc import Callable
 
 import trio
 
@@ -12,7 +13,8 @@ class PayloadBudget:
     RECEIVE_SCRATCH_BYTES per connection.
     """
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, further_bytes: Callable[[], int] = int) -> None:
+        self._further_bytes = further_bytes  # a part of the limit that may change
         self.held_bytes = 0
         self._limit_bytes = limit_bytes
         self._turns: deque[trio.Event] = deque()  # of the tasks that wait; only the first is woken
@@ -22,7 +24,8 @@ class PayloadBudget:
         return self._fits(size_bytes) and not (size_bytes and self._turns)
 
     def _fits(self, size_bytes: int) -> bool:
-        return not self.held_bytes or self.held_bytes + size_bytes <= self._limit_bytes
+        over_bytes = self.held_bytes + size_bytes - self._limit_bytes
+        return over_bytes <= 0 or not self.held_bytes or over_bytes <= self._further_bytes()
 
     async def wait_for(self, size_bytes: int) -> None:
         """Wait until ``size_bytes`` more fit, or nothing is held. It reserves nothing."""

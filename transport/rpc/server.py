@@ -42,7 +42,7 @@ async def serve(
     Start it with ``await nursery.start(...)``, which returns the actual address once it listens. Raises UserError if it
     cannot listen, and whatever a handler raises that is not a ShoalError.
     """
-    room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX)
+    room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX, service.further_bytes)
     counters = service.counters
 
     async def accept_all(listener: Listener) -> Never:

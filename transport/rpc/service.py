@@ -69,6 +69,7 @@ class Service:
         self.needs_roles = False
         self.gate: CrowdGate | None = None  # of a server that has timers to keep
         self.adopter: Adopter | None = None
+        self.further_bytes: Callable[[], int] = int  # of payloads that it may hold beyond the usual limit
         self.handlers: dict[int, Handler[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
         self.add(LINKS, self._links)

@@ -96,8 +96,8 @@ class Server:
                         if error.retry is Retry.NEVER:
                             raise
                     await trio.sleep(BEAT_MS_MIN / 1000)
-                    if not state.has_results:
-                        await trio.sleep_until(began + state.pause_ms / 1000)
+                    pause_ms = min(state.pause_ms, state.results_pause_ms) if state.has_results else state.pause_ms
+                    await trio.sleep_until(began + pause_ms / 1000)
 
     async def _register(self, leader, state, until):
         with contextlib.suppress(Overloaded, DeadlineExceeded):
@@ -116,17 +116,17 @@ class Server:
     def heartbeat(self, state):
         disks = {disk.uuid: disk for disk in self.disks if state.is_registered(disk.uuid)}
         parts = {uuid: state.next_part(uuid) for uuid in disks if state.wants_inventory(uuid)}
-        return state.heartbeat({uuid: disk.condition(parts.get(uuid)) for uuid, disk in disks.items()})
+        return state.heartbeat({uuid: disk.condition(parts.get(uuid)) for uuid, disk in disks.items()}, is_idle=True)
 
     def obey(self, state, sent, reply):
         disks = {disk.uuid: disk for disk in self.disks}
         state.answered(sent, reply)
-        while (work := state.begin_copy()) is not None:
-            disk, chunk = disks[work[0]], work[1].chunk
-            if not disk.has(chunk):
-                bisect.insort(disk.chunks, chunk)
-            state.end_copy(disk.uuid, chunk, copied=True, failures=())
         for uuid, disk in disks.items():
+            while orders := state.begin_copies(uuid):
+                for order in orders:
+                    if not disk.has(order.chunk):
+                        bisect.insort(disk.chunks, order.chunk)
+                state.end_copies(uuid, orders, [order.chunk for order in orders])
             if doomed := state.begin_deleting(uuid):
                 for chunk in filter(disk.has, doomed):
                     del disk.chunks[bisect.bisect_left(disk.chunks, chunk)]

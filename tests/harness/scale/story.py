@@ -64,6 +64,7 @@ class Stage:
     measured: dict
     waits_s: list = field(repr=False)  # of the quiet client
     store_bytes: int
+    copied_bytes_per_s: float = 0
 
 
 class Reporter:
@@ -133,6 +134,7 @@ class Story:
         self.servers = [Server(number, size.racks) for number in range(size.servers)]
         self.mounts = []
         self.leader = LeaderFinder(network, self.addresses)
+        self.copied_bytes_per_s = 0  # from when disks were last taken out until all was whole
         self.dead = set()  # targets
         self.status = self.quiet = None
         self.epoch = 0  # of the map, before the last disks went down
@@ -267,10 +269,12 @@ class Story:
     async def _lose(self, disks):
         """An operator takes them out, so that the stage need not wait for ten minutes."""
         await self._down(disks)
+        began, before_bytes = trio.current_time(), self.status.repair.copied_bytes
         for disk in disks:
             await mutate(self.leader, m.Op.SET_TARGET_STATE, m.SetTargetState(disk.id, m.TargetState.OUT), m.MapChanged)
             self.dead.add(disk.id)
         await self._whole()
+        self.copied_bytes_per_s = (self.status.repair.copied_bytes - before_bytes) / (trio.current_time() - began)
         index, disks_by_id = MapIndex(self.status.map), {disk.id: disk for disk in self._disks()}
         for group in index.groups.values():
             chunks = self.chunks_of(group.id, len(index.groups)) if group.epoch > self.epoch else ()
@@ -336,9 +340,16 @@ async def tell(directory, size, on_stage=lambda stage: None, kind=Story):
                 raft = story.status.raft
                 name, waits_s = stage.__name__.replace("_", " "), await story.quiet.measured() if story.quiet else []
                 done.append(
-                    Stage(name, raft.term - term, measured[raft.leader], waits_s, story.status.store.used_bytes)
+                    Stage(
+                        name,
+                        raft.term - term,
+                        measured[raft.leader],
+                        waits_s,
+                        story.status.store.used_bytes,
+                        story.copied_bytes_per_s,
+                    )
                 )
-                term = raft.term
+                term, story.copied_bytes_per_s = raft.term, 0
                 on_stage(done[-1])
         finally:
             for process in filter(None, [story.quiet, *story.nodes.values()]):

@@ -256,7 +256,7 @@ def _server_form(server: Server) -> Any:
     (member,) = server.membership._members.values()
     told = (
         member.id, member.epoch, member.map_epoch, member.deleting_epoch, member.after, list(member.delete),
-        list(member.deleted), list(member.copies.values()), sorted(member.copying), list(member.copied),
+        list(member.deleted), list(member.copies), sorted(member.copying), list(member.copied),
         list(member.failures.values()), list(member.damaged),
     )  # fmt: skip
     doing = (server.deleting, list(server.copying.values()))

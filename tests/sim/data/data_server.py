@@ -189,8 +189,8 @@ class Server:
         """Deletions run one batch after the other, copies side by side."""
         if not self.deleting:
             self.deleting = self.membership.begin_deleting(self.uuid)
-        while (work := self.membership.begin_copy()) is not None:
-            self.copying[work[1].chunk] = work[1]
+        while orders := self.membership.begin_copies(self.uuid):
+            self.copying |= {order.chunk: order for order in orders}
 
     def finish_deleting(self) -> tuple[ChunkId, ...]:
         done, self.deleting = self.deleting, ()
@@ -203,10 +203,10 @@ class Server:
     def finish_copy(self, chunk: ChunkId, peers: "Peers") -> bool:
         """Carry out an order to copy that was begun. Whether it was carried out; ``peers`` counts what was fetched."""
         order = self.copying.pop(chunk)
-        work = replicator.carry_out, self, order, ChunkClient(peers)
+        work = replicator.carry_out, self, [order], ChunkClient(peers)
         copied, failures = trio.run(*work) if order.rebuild is not None else driven(*work)
-        self.membership.end_copy(self.uuid, chunk, copied=copied, failures=failures)
-        return copied
+        self.membership.end_copies(self.uuid, [order], copied, failures)
+        return bool(copied)
 
     def scrub(self) -> None:
         """Every copy is read; what is damaged is reported with the next heartbeat."""

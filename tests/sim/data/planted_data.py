@@ -274,8 +274,8 @@ def a_suspected_copy_is_not_read(stack: ExitStack) -> None:
 @bug("fragments")
 def fragments_are_rebuilt_for_the_next_place(stack: ExitStack) -> None:
     def make(rebuild: Any) -> Any:
-        def _rebuild(index: Any, target: Any, chunk: Any, use: Any, good: Any) -> Any:
-            plan = rebuild(index, target, chunk, use, good)
+        def _rebuild(*arguments: Any) -> Any:
+            plan = rebuild(*arguments)
             places = plan.data + plan.parity if plan else 1
             return plan and msgspec.structs.replace(plan, place=(plan.place + 1) % places)
 

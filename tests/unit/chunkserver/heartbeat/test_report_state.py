@@ -56,7 +56,7 @@ def test_unknown_target_registers_again_and_forgets_its_orders():
     assert membership.unregistered() == [A]
     assert membership.heartbeat({A: condition()}).targets == ()
     assert membership.begin_deleting(A) == ()
-    assert membership.begin_copy() is None
+    assert membership.begin_copies(A) == []
     membership.registered(A, TargetId(1), 99)
     assert membership.heartbeat({A: condition()}).targets[0].epoch == 99
 
@@ -106,7 +106,7 @@ def test_orders_for_others_are_ignored():
     membership = registered(A)
     beat(membership, orders(3, target=9, copy=(4,)))
     assert membership.begin_deleting(A) == ()
-    assert membership.begin_copy() is None
+    assert membership.begin_copies(A) == []
 
 
 # --- inventory ------------------------------------------------------------------------------------------------------
@@ -161,28 +161,28 @@ def test_inventory_during_an_old_deletion_is_as_of_its_map():
 def test_a_copy_is_made_once_and_reported_until_it_is_heard():
     membership = registered(A)
     beat(membership, orders(copy=(3, 4)))
-    assert membership.begin_copy() == (A, copy_order(3))
+    assert membership.begin_copies(A) == [copy_order(3)]
     beat(membership, orders(copy=(3, 4)))  # repeated while we work on it
-    assert membership.begin_copy() == (A, copy_order(4))
-    assert membership.begin_copy() is None
-    membership.end_copy(A, ChunkId(3), copied=True, failures=())
+    assert membership.begin_copies(A) == [copy_order(4)]
+    assert membership.begin_copies(A) == []
+    membership.end_copies(A, [copy_order(3)], [ChunkId(3)])
     assert not membership.has_results, "the other one is still under way"
     failed = CopyFailed(ChunkId(4), TargetId(2), 3001)
-    membership.end_copy(A, ChunkId(4), copied=False, failures=[failed])
+    membership.end_copies(A, [copy_order(4)], [], [failed])
     assert membership.has_results
     assert membership.heartbeat({A: condition()}).targets[0].copied == (3,), "nobody answers"
     sent = beat(membership, orders())
     assert (sent.copied, sent.not_copied) == ((3,), (failed,))
     assert not membership.has_results
     beat(membership, orders(copy=(4,)))
-    assert membership.begin_copy() == (A, copy_order(4))
+    assert membership.begin_copies(A) == [copy_order(4)]
 
 
 def test_what_is_not_ordered_any_more_is_not_copied():
     membership = registered(A)
     beat(membership, orders(copy=(3, 4)))
     beat(membership, orders(copy=(4,)))
-    assert membership.begin_copy() == (A, copy_order(4))
+    assert membership.begin_copies(A) == [copy_order(4)]
 
 
 def test_damage_is_reported_until_acknowledged_and_is_bounded():

@@ -112,3 +112,27 @@ def test_urgent_reports_get_what_the_peers_leave_and_never_nothing():
     shares = [hurried_us_per_s(20, requests_per_s) for requests_per_s in (0, 100, 200, 10_000)]
     assert 200_000 > shares[0] > shares[1] > shares[2] > shares[3] == HURRIED_US_PER_S_MIN
     assert hurried_us_per_s(50, 200) == shares[2] + 300_000
+
+
+@pytest.mark.parametrize("speed", [0.5, 1, 2])
+def test_repairs_take_idle_time_and_yield_to_clients(speed):
+    """``speed``: of the processor, compared with the one of the costs."""
+    idle, now_ms, busy_s = inventory_pace.IdleTime(), 0, 0.0
+
+    def share_of_repairs(clients, seconds):
+        nonlocal now_ms, busy_s
+        shares = []
+        for _ in range(4 * seconds):
+            shares.append(idle.us_per_s / 1e6 / speed)
+            now_ms, busy_s = now_ms + 250, busy_s + min(1, clients + shares[-1]) / 4
+            idle.measure(now_ms, busy_s.__float__, is_used_up=True)
+        return shares[-1]
+
+    assert 0.25 <= share_of_repairs(0.1, 5) <= 0.51
+    assert share_of_repairs(0.7, 2) < 0.01
+    assert 0.15 <= share_of_repairs(0.3, 5) <= 0.31
+
+
+def test_many_servers_collect_their_results_for_longer():
+    assert inventory_pace.results_pause_ms(3, 600_000) < 50
+    assert inventory_pace.results_pause_ms(200, 600_000) == HEARTBEAT_MS

@@ -1,13 +1,15 @@
 """Repair where targets hold many chunks, and many targets lack some."""
 
 from array import array
+from collections import Counter
 
+import msgspec
 import pytest
 
 from harness.in_process.invented import InventedCluster, groups, hear, targets
 from harness.scale import files
 from harness.scale.peers import Disk
-from shoalfs.base.limits import COPIES_ORDERED_MAX
+from shoalfs.base.limits import MIB, ORDERS_PER_HEARTBEAT_MAX
 from shoalfs.chunkserver.heartbeat.report_state import InventoryRange
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
@@ -97,7 +99,9 @@ def test_many_targets_share_what_the_leader_remembers_as_missing():
         disk.chunks = array("Q")
         large.report(target)
     missing = large.repairs.status(large.cluster.index(), large.cluster.now_ms, lambda _: True).missing_chunks
-    assert re_replication.LACKS_SHARED <= missing <= re_replication.LACKS_SHARED + 48 * COPIES_ORDERED_MAX
+    assert (
+        re_replication.LACKS_SHARED <= missing <= re_replication.LACKS_SHARED + 48 * re_replication.LACKS_PER_TARGET_MIN
+    )
 
 
 @pytest.mark.long
@@ -152,3 +156,35 @@ def test_what_a_dead_target_lacks_is_forgotten_when_others_replace_it(large, mon
     _, staying, _ = large.move_last_group()
     large.report(staying)
     assert len(large.repairs._views[dead].lacks) == others
+
+
+def orders_of_seconds(seconds, *more, bytes_per_s=None, busy=()):
+    """For an emptied target, which carries them out at once. ``busy``: the targets that clients use."""
+    large, rounds = Large(12), [()]
+    large.repairs.bytes_per_s, large.disks[1].chunks = bytes_per_s, array("Q")
+    for target in large.disks:
+        large.report(target, is_idle=target not in busy)
+    for _ in range(seconds):
+        large.cluster.now_ms += 1_000
+        report = m.TargetReport(1, 1, 1, 0, 0, copied=tuple(one.chunk for one in rounds[-1]), is_idle=1 not in busy)
+        with large.cluster.store.read() as txn:
+            hear(large.repairs, txn, large.cluster.index(), report, large.cluster.now_ms)
+            rounds.append(large.repairs.orders(txn, large.cluster.index(), 1, large.cluster.now_ms, bool, *more))
+    return rounds[-1]
+
+
+def test_idle_disk_gets_as_many_orders_as_it_carries_out():
+    orders = orders_of_seconds(5, busy={2})
+    assert len(orders) == ORDERS_PER_HEARTBEAT_MAX
+    sources = Counter(order.sources[0].target for order in orders)
+    assert 0 < sources[2] * files.CHUNK_BYTES <= 64 * MIB, "clients use that one"
+    assert max(sources.values()) < len(orders) / 5
+
+
+@pytest.mark.parametrize(("setting", "busy", "mib"), [(None, {1}, 64), (8 * MIB, (), 8)])
+def test_clients_or_the_setting_limit_the_rate(setting, busy, mib):
+    assert len(orders_of_seconds(3, bytes_per_s=setting, busy=busy)) * files.CHUNK_BYTES == mib * MIB
+
+
+def test_orders_fit_their_part_of_the_reply():
+    assert 2_000 < len(msgspec.msgpack.encode(orders_of_seconds(3, 3_000))) <= 3_000
