@@ -25,6 +25,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Method
 from shoalfs.base.tally import Counting, Tally
 from shoalfs.mds.locks.table import LockTable
+from shoalfs.mds.locks.wait_places import WaitPlaces
 from shoalfs.mds.messages import (
     CANCEL_LOCK,
     GET_LOCK,
@@ -81,6 +82,7 @@ class LockClient:
         self._numbers = count(1)
         # Waits of this client at a leader, to be requested again when there is a new one.
         self._parked = Tally[trio.CancelScope]()
+        self._places = WaitPlaces()
         # Owners that may hold a lock that this client does not know of: a wait was interrupted, and its outcome is
         # unknown.
         self._doubtful: set[tuple[InodeId, int, bool]] = set()
@@ -163,9 +165,11 @@ class LockClient:
         self._table.begin_conversion(_ME, lock)
         number, answer = next(self._numbers), None
         try:
+            if not self._places.has_free(lock.ino):
+                answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
             while answer is None or answer.outcome not in (LockOutcome.DONE, LockOutcome.DEADLOCK):
                 with trio.CancelScope() as scope, self._parked.during((scope,)):
-                    answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock, number))
+                    answer = await self._wait_once(lock, number)
         except trio.Cancelled:
             if (answer := await self._give_up(lock, number)) is None or answer.outcome != LockOutcome.DONE:
                 raise
@@ -173,6 +177,17 @@ class LockClient:
             raise PosixError(errno.EDEADLK)
         self._note(lock)
         self._last_grant = lock, answer.inode
+
+    async def _wait_once(self, lock: Lock, number: int) -> LockAnswer:
+        async with self._places.held(lock.ino):
+            try:
+                return await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock, number))
+            except PosixError as error:
+                if error.errno != errno.ENOLCK:
+                    raise
+            # The leader may still count waits that were interrupted. With too many locks, this raises ENOLCK too.
+            await trio.sleep(LOCK_GRACE_RETRY_MS / 1000)
+            return await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
 
     def take_inode(self, lock: Lock) -> Inode | None:
         """The file as it was when this very request was granted, if that is known."""

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import LOCK_PARK_MS
+from shoalfs.base.limits import LOCK_PARK_MS, LOCK_WAITS_PER_SESSION_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.locks.holdups import Holdups
@@ -34,7 +34,6 @@ from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a new leader; ENOLCK beyond
-LOCK_WAITS_PER_SESSION_MAX: Final = 128  # lock requests that wait at the leader; half of CREDITS_DEFAULT; ENOLCK beyond
 
 _KINDS = frozenset(m.LockKind)
 _FINAL = frozenset({m.LockOutcome.DONE, m.LockOutcome.CONFLICT, m.LockOutcome.CANCELLED, m.LockOutcome.DEADLOCK})

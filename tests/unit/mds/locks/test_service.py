@@ -297,17 +297,27 @@ async def test_circles_are_refused(group):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_session_has_so_many_waits_and_no_more(group):
-    one, two = group.client(), group.client()
-    await one.locks.set(ex())
+@pytest.mark.parametrize("at_leader", [LOCK_WAITS_PER_SESSION_MAX, 5])
+async def test_more_waits_than_the_leader_takes_all_get_the_lock(group, monkeypatch, autojump_clock, at_leader):
+    monkeypatch.setattr("shoalfs.mds.locks.service.LOCK_WAITS_PER_SESSION_MAX", at_leader)
+    one, two, served = group.client(), group.client(), set()
+
+    async def use(owner):
+        await two.locks.wait(ex(owner, end=9))
+        served.add(owner)
+        await two.locks.set(un(owner))
+
+    await one.locks.set(ex(end=9))
     async with trio.open_nursery() as nursery:
-        for owner in range(LOCK_WAITS_PER_SESSION_MAX):
-            nursery.start_soon(two.locks.wait, ex(owner))
+        for owner in range(256):
+            nursery.start_soon(use, owner)
         await settled()
-        with pytest.raises(PosixError) as raised:
-            await two.locks.wait(ex(1000))
-        assert raised.value.errno == errno.ENOLCK
-        nursery.cancel_scope.cancel()
+        assert 0 < group.service._locks._table.waits(two.session) <= at_leader
+        with trio.fail_after(0.01):
+            await two.locks.wait(ex(1000, start=20))
+        assert not served
+        await one.locks.set(un())
+    assert len(served) == 256
 
 
 @pytest.mark.parametrize("wrong", [ex(start=-1), ex(start=5, end=4), ex(end=m.LOCK_END + 1), _kind(ex(), 3)])
