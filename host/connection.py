@@ -41,12 +41,14 @@ class Reach:
     machine: MachineFiles | None = None  # if this machine has joined it
     fabric: Fabric = ANY_FABRIC
     cache: str = ""  # mount.cache
+    ports: tuple[str, ...] = ()  # net.ports
 
     def carriers(self) -> "Carriers":
         """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
         from shoalfs.transport.carriers.addresses import Carriers
 
         carriers = Carriers.standard(self.tls.paths, self.transport, self.fabric)
+        carriers.ports = self.ports
         if self.machine is not None:
             carriers.known = self.machine.known_hosts()
         return carriers
@@ -62,7 +64,8 @@ class Operator:
 
 def carriers_of(config: Config) -> "Carriers":
     """As :meth:`Reach.carriers`, for a process with this configuration."""
-    return Reach((), b"", config.tls, config.net.transport, config.cluster.files, config.net.fabric).carriers()
+    net = config.net
+    return Reach((), b"", config.tls, net.transport, config.cluster.files, net.fabric, ports=net.ports).carriers()
 
 
 def locate(mds: list[str] | None, config: str | None, state: str | None, mount: mountinfo.Mount | None = None) -> Reach:
@@ -88,6 +91,7 @@ def locate(mds: list[str] | None, config: str | None, state: str | None, mount: 
         file.cluster.files,
         file.net.fabric,
         file.mount.cache,
+        file.net.ports,
     )
 
 

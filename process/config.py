@@ -357,6 +357,9 @@ class NetTable(_Table, frozen=True, kw_only=True):
     more_addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX - 1)] = ()
     """Further IP addresses or DNS names of this machine, at which its servers listen too (docs/operations/ports.md).
     On a machine that has joined, use `shoal cluster address` instead."""
+    ports: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
+    """The ports from which this machine connects to servers in their subnets, as devices (`eth1`, `ib*`), addresses or
+    subnets (docs/operations/ports.md). Not set: all."""
     rdma_device: str = ""
     """The RDMA device to use, such as `mlx5_1`, or one port of it, such as `mlx5_1/2`. Empty: the one with the
     service's address, else the fastest active InfiniBand port."""

@@ -242,7 +242,7 @@ def as_json(
     return {
         "health": health.word,
         "reasons": list(health.reasons),
-        "risks": [*ports.lines(port_rows, are_risks=True), *risks(found)],
+        "risks": [*ports.lines(port_rows, are_risks=True), *ports.refusals(nodes.ports), *risks(found)],
         "notes": [*notes(found), *ports.lines(port_rows, are_risks=False), *more_notes],
         "cluster_id": found.map.cluster_id.hex(),
         "leader": found.raft.leader,

@@ -1,4 +1,4 @@
-"""The part of `shoal doctor` that connects over each path to each server that has several."""
+"""The part of `shoal doctor` that probes each path to each server. A server's only path is shown if it is faulty."""
 
 import pathlib
 from collections.abc import Iterator
@@ -10,18 +10,21 @@ import trio
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.cli.reports.host_checks import Line, Mark, metadata_nodes
+from shoalfs.cli.reports.ports import CAUSES
 from shoalfs.host.connection import LEADER_TIMEOUT_MS, carriers_of, own_name
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT, GET_MAP, GetMap, TargetState
 from shoalfs.process.config import Config
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.local_ports import device_to_bind, local_ports
+from shoalfs.transport.carriers.local_ports import device_to_bind, is_chosen, local_ports
+from shoalfs.transport.carriers.packet_probe import LOSSY_PACKETS, PacketProbe
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.path_state import PathState
 from shoalfs.transport.rpc.server_paths import ServerPaths
 from shoalfs.transport.wire.session import Hello
 
 _AT_ONCE: Final = 32  # servers
+_NEIGHBOUR_COUNTS: Final = {"ipv4": "/proc/net/stat/arp_cache", "ipv6": "/proc/net/stat/ndisc_cache"}
 
 
 def examine(config: Config) -> Iterator[Line]:
@@ -32,6 +35,10 @@ def examine(config: Config) -> Iterator[Line]:
         carriers = carriers_of(config)
     except UserError:
         return
+    for choice in config.net.ports:
+        if not any(is_chosen(port, [choice]) for port in local_ports()):
+            yield Line(Mark.NOTE, "path", f"net.ports: {choice!r} matches no port with an address", "ip address")
+    yield from neighbour_tables()
     checks = _Checks()
     trio.run(checks.run, carriers, nodes, config.cluster.id_bytes)
     yield from sorted(checks.lines, key=lambda line: line.text)
@@ -41,6 +48,16 @@ def examine(config: Config) -> Iterator[Line]:
             text = f"{device} shares its subnet with another port, and Linux may receive everything on one of them"
             settings = (f"net.ipv4.conf.all.{one}" for one in ("arp_ignore=1", "arp_announce=2", "rp_filter=2"))
             yield Line(Mark.NOTE, "path", text, f"sysctl {' '.join(settings)}")
+
+
+def neighbour_tables() -> Iterator[Line]:
+    """Linux drops the packets to a further neighbour while its table is full. A container does not see the counts."""
+    for family, name in _NEIGHBOUR_COUNTS.items():
+        with suppress(OSError, ValueError):
+            titles, *rows = map(str.split, pathlib.Path(name).read_text().splitlines())
+            if any(int(row[titles.index("table_fulls")], 16) for row in rows):
+                text = f"the kernel's table of {family} neighbours has been full since the machine started"
+                yield Line(Mark.NOTE, "path", text, f"sysctl net.{family}.neigh.default.gc_thresh3=32768")
 
 
 def _setting(device: str, name: str) -> int:
@@ -83,10 +100,21 @@ class _Checks:
             server = network.router.server(address)
             for state in server.states:
                 nursery.start_soon(self._path, server, state, name)
+            if not server.states and not server.is_here:
+                await self._is_faulty(server, None, f"{name} at {server.first}")
+
+    async def _is_faulty(self, server: ServerPaths, state: PathState | None, what: str) -> bool:
+        await server.probe(state, probe := PacketProbe(LOSSY_PACKETS))
+        if probe.cause:
+            fault, remedy = CAUSES[probe.cause]
+            self.lines.append(Line(Mark.WRONG, "path", f"{what}: the path {fault}", remedy))
+        return bool(probe.cause)
 
     async def _path(self, server: ServerPaths, state: PathState, name: str) -> None:
         what, why = f"{name} at {state.path}", f"no connection within {DIAL_TIMEOUT_MS} ms"
         self.local_ips.add(state.path.local)
+        if await self._is_faulty(server, state, what):
+            return
         try:
             with trio.move_on_after(DIAL_TIMEOUT_MS / 1000), closing(await server.dial(state)) as link:
                 await link.handshake()

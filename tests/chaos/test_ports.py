@@ -129,6 +129,38 @@ def test_job_goes_through_cuts_of_ports_and_of_a_switch(make_site):
     assert stored_bytes(b.path("/mnt/shoal/moved")) == DATA
 
 
+def test_path_that_carries_no_data_is_left_and_named(make_site):
+    switches, server, gpu = make_site("server", "gpu")
+    for machine in (server, gpu):
+        switches.use_jumbo_frames(machine.host)
+    server.run(f"shoal cluster init --replicas 1 --disk /srv/disk1 {switches.options(server.host)}")
+    gpu.run(server.run("shoal cluster token create client"))
+    gpu.run(MOUNT)
+    server.run(MOUNT)
+
+    def read():
+        save(server, "model")
+        assert gpu.path("/mnt/shoal/model").read_bytes() == DATA
+
+    def causes_after(work):
+        work()
+        return {row["cause"] for row in server.json("shoal status")["ports"] if row["state"] == "down"}
+
+    write = partial(save, gpu, "large")
+    for rail in RAILS:
+        switches.limit(gpu.host, rail, 200)
+    eventually(partial(uses_both, switches, server, "tx", read), "reads use both ports")
+    switches.set_mtu(server.host, 1, 1500)
+    eventually(lambda: causes_after(read) == {"drops-large-packets"}, "a reader leaves the path")
+    wrong = [line for line in gpu.json("shoal doctor") if (line["topic"], line["mark"]) == ("path", "wrong")]
+    assert ["drops large packets" in line["text"] for line in wrong] == [True] * 2
+    switches.set_mtu(server.host, 1, 9000)
+    eventually(partial(uses_both, switches, gpu, "tx", write), "the path is used again")
+    switches.lose(server.host, 1, 8)
+    eventually(lambda: causes_after(write) == {"loses-packets"}, "a writer leaves the path")
+    assert stored_bytes(server.path("/mnt/shoal/large")) == DATA
+
+
 def test_only_server_gets_a_port_in_its_subnet_and_moves(make_site):
     switches, server, gpu = make_site("server", "gpu", one_subnet=True)
     first, second = (switches.address(server.host, rail) for rail in RAILS)

@@ -33,6 +33,8 @@ CASES = {  # series -> its values when all is well, and when not; "A+B" begins a
     "DiskFailed": {"shoal_disk_failed": (0, 1)},
     "DiskDamagesData": {'shoal_disk_events_total event="chunks_corrupt"': (3, "0+1")},
     "DiskSlow": {"shoal_disk_call_seconds_sum": ("0+5", "0+20"), "shoal_disk_call_seconds_count": ("0+10", "0+10")},
+    "PortTrouble": {'shoal_port_trouble port="10.0.0.1",state="down"': (0, 1)},
+    "ConnectionsRefused": {'shoal_rpc_events_total event="connections_refused"': (3, "0+1")},
     "MountCutOff": {"shoal_mount_lease_seconds": (12, 0)},
     "MountErrors": {"shoal_mount_request_errors_total": (3, "0+1")},
     "CertificateEnding": {"shoal_certificate_expiry_timestamp_seconds": (31 * 86_400, 29 * 86_400)},

@@ -22,6 +22,8 @@ class Carriers:
     def __init__(self, *carriers: Carrier) -> None:
         self._by_scheme = {carrier.scheme: carrier for carrier in carriers}
         self.known = KnownHosts()
+        self.ports: tuple[str, ...] = ()  # net.ports
+        self.has_tls = any(isinstance(one, TcpCarrier) and one.has_tls for one in carriers)
 
     @classmethod
     def standard(cls, tls: TlsPaths | None = None, transport: str = "tcp", fabric: Fabric = ANY_FABRIC) -> "Carriers":

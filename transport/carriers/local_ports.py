@@ -6,7 +6,9 @@ import os
 import socket
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -104,12 +106,31 @@ def device_to_bind(ip: str, ports: Sequence[Port]) -> str:
     return port.device if port is not None and len(in_subnet_of(ip, ports)) > 1 else ""
 
 
+def is_chosen(port: Port, choices: Sequence[str]) -> bool:
+    """``choices``: names of devices, which may have wildcards, addresses and subnets."""
+    for choice in choices:
+        try:
+            if ipaddress.ip_address(port.ip) in ipaddress.ip_network(choice, strict=False):
+                return True
+        except ValueError:
+            if fnmatchcase(port.device, choice):
+                return True
+    return False
+
+
 def paths_to(ips: dict[str, str], ports: Sequence[Port]) -> list[Path]:
-    """All paths to a server with these IP addresses, by host; first those that share no port."""
+    """The paths to a server with these IP addresses, by host; first those that share no port. Each path costs
+    connections and a neighbour entry at both ends, so a subnet gets only enough for two through each port."""
+    near = {
+        host: () if port_with(ip, ports) else tuple(port.ip for port in in_subnet_of(ip, ports) if port.is_enabled)
+        for host, ip in ips.items()
+    }
+    in_subnet, numbers = Counter(near.values()), Counter[tuple[str, ...]]()
     ranked: list[tuple[int, Path]] = []
-    for number, (host, ip) in enumerate(ips.items()):
-        near = [port.ip for port in in_subnet_of(ip, ports) if port.is_enabled]
-        if not near or port_with(ip, ports):
-            near = [""]
-        ranked += [((at - number) % len(near), Path(host, ip, local)) for at, local in enumerate(near)]
+    for host, here in near.items():
+        own = max(1, -(-len(here) // in_subnet[here]))  # local ports for each of the server's
+        for at, local in enumerate(here or ("",)):
+            if (rank := (at - own * numbers[here]) % max(1, len(here))) < 2 * own:
+                ranked.append((rank, Path(host, ips[host], local)))
+        numbers[here] += 1
     return [path for _, path in sorted(ranked, key=lambda pair: pair[0])]

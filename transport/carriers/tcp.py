@@ -10,9 +10,10 @@ checks, too, because any user can be the first to bind a port.
 import errno
 import ipaddress
 import os
+import resource
 import socket
-import struct
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -35,7 +36,6 @@ TCP_KEEPALIVE_PROBES: Final = 3  # an idle connection to a dead host is closed a
 
 _IP_FREEBIND: Final = 15  # ip(7)
 _IP_BIND_ADDRESS_NO_PORT: Final = 24
-_LAST_RECEIVED: Final = struct.Struct("52xII")  # tcpi_last_data_recv and tcpi_last_ack_recv of struct tcp_info
 
 _Endpoint = tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, int]]
 
@@ -45,6 +45,7 @@ class TcpCarrier:
 
     def __init__(self, tls: TlsPaths | Contexts | None, choice: Choice | None = None) -> None:
         self._tls = TlsContexts(tls) if isinstance(tls, TlsPaths) else tls
+        self.has_tls = tls is not None
         self._choice = choice or Choice(Transport.TCP)
         self._served_by: dict[str, int] = {}  # the user whose process answered first, by loopback address
 
@@ -62,6 +63,7 @@ class TcpCarrier:
             except OSError as error:  # such as an IPv6 address on a machine without IPv6
                 failure = error
                 continue
+            _leave_descriptors(sock)
             try:
                 if path is not None and device:
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, os.fsencode(device))
@@ -231,10 +233,12 @@ def ask_for_signs_of_life(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
 
 
-def silent_s(sock: socket.socket) -> float:
-    """The time since the last packet from the peer."""
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
-    return float(min(_LAST_RECEIVED.unpack(info))) / 1000
+def _leave_descriptors(sock: socket.socket) -> None:
+    """The connections of a library must not use up the descriptors of its program, whose soft limit is often 1,024."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft // 2 <= sock.fileno() and soft < hard:
+        with suppress(OSError, ValueError):  # above fs.nr_open: the limit stays
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(2 * soft, hard), hard))
 
 
 async def ip_of(host: str) -> str:

@@ -38,6 +38,7 @@ from shoalfs.base.metrics.timings import Timing
 from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts
 from shoalfs.transport.carriers.local_peer import Stranger
 from shoalfs.transport.native.payloads import extension
+from shoalfs.transport.rpc.connection_limit import ServerFull
 from shoalfs.transport.rpc.drivers import Driver, SocketDriver, TaskDriver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.progress import Progress
@@ -264,10 +265,12 @@ class Connection:
                     raise event.reason
                 assert isinstance(event, Greeted), event
                 self._meet()
+                if not self._dialler and self.peer.role == "client" and not self.peer.reads_only:
+                    self._service.limit.admit_client()
                 if event.answer:
                     await _send_first(self._link, event.answer)
         except BaseException as error:
-            if isinstance(error, (ProtocolViolation, VersionMismatch, WrongCluster, Stranger)):
+            if isinstance(error, (ProtocolViolation, VersionMismatch, WrongCluster, Stranger, ServerFull)):
                 self._driver.send_last(self._session.refusal(error))
             self._link.close()
             raise

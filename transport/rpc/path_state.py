@@ -10,11 +10,17 @@ import trio
 
 from shoalfs.base.speeds import HALF_LIFE_S, Gauge, Work, reported_factor, typical_rate
 from shoalfs.transport.carriers.local_ports import Path
-from shoalfs.transport.carriers.tcp import ask_for_signs_of_life, silent_s
+from shoalfs.transport.carriers.tcp import ask_for_signs_of_life
+from shoalfs.transport.carriers.tcp_state import TcpState, silent_s, state_of
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.wire.link_status import ABANDONED_MAX
 
 SILENT_S: Final = 1.25  # the peer's kernel acknowledges something in each second
+_STALLED_TIMEOUTS: Final = 2  # of one packet: 0.6 s in a local network
+_LOSSES_MIN: Final = 4  # before their share means anything
+_LOSS_SHARE: Final = 0.01
+_LOSS_FACTOR: Final = 4  # compared with the best path: congestion at either machine causes losses on all
+_LOSS_HALF_LIFE_S: Final = 1.0
 _REST_S_MIN: Final = 5.0  # a path that was not chosen for so long is measured again
 
 
@@ -24,10 +30,20 @@ class PathState:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.failure = ""  # why it is down; empty if it is not
+        self.cause = ""  # the same for operators, as in PathReport
         self.has_worked = False
         self.was_overtaken = False  # by another path, in the last dial
+        self.is_slow = False  # as of the last report
         self.is_checked = False  # a task is probing or dialling it
-        self.retry_at = self.heard_at = -inf
+        self.retry_at = self.heard_at = self.probed_at = self.padded_at = -inf
+        self.counted_at = -inf  # when a probe last counted its losses
+        self.probes = 0  # in a row that have changed nothing; each doubles the pause before the next
+        self.used_at = self._looked_at = -inf
+        self.waits_since = inf  # for replies, of which nothing has come
+        self.packet_bytes = 0
+        self._sent = self._lost = 0.0  # packets, lately
+        self._seen: dict[Connection, TcpState] = {}  # at the last look
+        self._seen_read = Work()
         self.tokens: deque[bytes] = deque(maxlen=ABANDONED_MAX)  # of its newest connections
         self.gauge = Gauge()
         self.read_so_far: Callable[[], Work] = Work
@@ -60,6 +76,39 @@ class PathState:
             return False
         self.heard_at = max(self.heard_at, now - min(map(silent_s, self._sockets.values())))
         return now >= self.heard_at + SILENT_S
+
+    def is_stalled(self) -> bool:
+        """Whether a packet is repeated again and again. A peer that does not read causes no repetitions."""
+        return any(state_of(self._sockets[one]).timeouts >= _STALLED_TIMEOUTS for one in self.connections())
+
+    @property
+    def was_stalled(self) -> bool:
+        """The same at the last look."""
+        return any(state.timeouts >= _STALLED_TIMEOUTS for state in self._seen.values())
+
+    def look(self, now_s: float) -> None:
+        """Note what its connections and the read engine have done since the last look."""
+        kept = 0.5 ** ((now_s - self._looked_at) / _LOSS_HALF_LIFE_S)
+        self._sent, self._lost = kept * self._sent, kept * self._lost
+        seen = {one: state_of(self._sockets[one]) for one in self.connections()}
+        for connection, state in seen.items():
+            before, self.packet_bytes = self._seen.get(connection, state), state.packet_bytes
+            self._sent += max(0, state.sent_packets - before.sent_packets)
+            self._lost += max(0, state.repeated_packets - before.repeated_packets)
+        read, called = self.read_so_far(), [one for one in seen if one.in_flight]
+        if called or read != self._seen_read:
+            self.used_at = now_s
+        is_waiting = read.seconds > self._seen_read.seconds and read.size_bytes == self._seen_read.size_bytes
+        is_waiting |= any(one.heard_at < self._looked_at for one in called)
+        self.waits_since = min(self.waits_since, now_s) if is_waiting else inf
+        self._seen, self._seen_read, self._looked_at = seen, read, now_s
+
+    def may_lose_packets(self, others: Sequence["PathState"]) -> bool:
+        """Only the sender knows of losses. Those of replies show as a low speed."""
+        if self._lost < _LOSSES_MIN:
+            return self.is_slow
+        least = min(one._lost / max(1, one._sent) for one in others)
+        return self._lost / max(1, self._sent) > max(_LOSS_SHARE, _LOSS_FACTOR * least)
 
     def count_work(self, passed_s: float) -> None:
         """Bring ``lately`` up to date. The wait for a path that is down says nothing about its speed."""

@@ -43,9 +43,8 @@ class PortReports:
     async def _take_report(self, call: Call, request: ReportPaths, payload: memoryview) -> Nothing:
         """An abandoned connection would hold its memory and its recalls until TCP gives up."""
         self._reports[call.connection] = request.paths
-        if tokens := set(request.abandoned):
-            for connection in [one for one in self._service.accepted if one.peer.token in tokens]:
-                connection.close("its path is down")
+        for connection in filter(None, map(self._service.by_token.get, request.abandoned)):
+            connection.close("its path is down")
         return Nothing()
 
     async def _find_hosts(self, call: Call, request: FindHosts, payload: memoryview) -> FoundHosts:
@@ -53,7 +52,7 @@ class PortReports:
         return FoundHosts(next((peer.hosts for peer in servers if peer.hosts[:1] == (request.first,)), ()))
 
     async def _ports(self, call: Call, request: Nothing, payload: memoryview) -> Ports:
-        return Ports(tuple(self._ips), self._troubles())
+        return Ports(tuple(self._ips), self._troubles(), self._service.limit.refused)
 
     def _troubles(self) -> tuple[PortTrouble, ...]:
         unlinked = [host for host, ip in self._ips.items() if self._lacks_link(ip)]
@@ -95,7 +94,9 @@ def troubles(hosts: Hosts, unlinked: Collection[str], reports: Iterable[tuple[st
                 continue
             state = "down" if path.is_down else "slow"
             if host in hosts and not (is_reached if path.is_down else is_fast):
-                found.setdefault(host, PortTrouble(host, state, "", path.local or peer, path.slower))
+                found.setdefault(host, PortTrouble(host, state, "", path.local or peer, path.slower, path.cause))
             else:
-                found.setdefault(path.local or peer, PortTrouble(path.local, state, peer, host, path.slower))
+                found.setdefault(
+                    path.local or peer, PortTrouble(path.local, state, peer, host, path.slower, path.cause)
+                )
     return sorted(found.values(), key=lambda one: (one.peer, one.port))

@@ -8,7 +8,6 @@ operator asks.
 import errno
 import logging
 import os
-import resource
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Never
@@ -21,10 +20,10 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.native.serving import COUNTERS, ConnectionHandle, Report, Serving, Started, add_timing
 from shoalfs.transport.rpc.connection import Connection
+from shoalfs.transport.rpc.connection_limit import affordable_connections
 from shoalfs.transport.rpc.progress import NOTICE_MS
 from shoalfs.transport.rpc.service import Service
 
-READ_CONNECTIONS_MAX: Final = 16_384  # beside the ordinary ones, and within a quarter of the process's descriptors
 SLOW_READER_MS: Final = 5_000  # while no thread is idle, a peer that takes nothing for longer is disconnected
 
 _COLLECT_S: Final = 1.0
@@ -43,7 +42,7 @@ class ReadThreads:
         self._server, self._ended_fd = started
         self._adopted: dict[ConnectionHandle, tuple[Connection, Bare]] = {}  # until its thread has let go of it
         self._has_warned = False
-        self._adopted_max = min(READ_CONNECTIONS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
+        self._adopted_max = affordable_connections()
         self.in_flight = 0
 
     def adopt(self, connection: Connection) -> bool:
@@ -53,7 +52,7 @@ class ReadThreads:
         try:
             return connection.hand_over(partial(self._take, connection))
         except Overloaded as error:
-            self._service.counters["connections_refused"] += 1
+            self._service.limit.note_refused(str(error))
             connection.close(str(error))
             return False
         except OSError as error:

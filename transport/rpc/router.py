@@ -2,6 +2,8 @@
 
 A server is known by its first address, and lists all in its hello. If the first is down before any hello, a metadata
 node knows the others. With one path to each server no task runs here.
+
+A client that has not used a chunkserver for IDLE_S keeps at most one connection to it, as with one path.
 """
 
 import itertools
@@ -10,6 +12,7 @@ import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final, Never
 
 import trio
@@ -24,6 +27,7 @@ from shoalfs.transport.carriers.tls import WrongName
 from shoalfs.transport.rdma.fallback import RDMA_REST_MS
 from shoalfs.transport.rdma.negotiation import Dialled
 from shoalfs.transport.rpc.connection import Connection
+from shoalfs.transport.rpc.connection_limit import NO_ROOM
 from shoalfs.transport.rpc.path_state import PathState
 from shoalfs.transport.rpc.server_paths import RETRY_S, ServerPaths
 from shoalfs.transport.wire.link import Link
@@ -36,6 +40,8 @@ Open = Callable[[str, Dial, bytes], Awaitable[tuple[Connection, Link]]]
 """Dials this address, and exchanges hellos, with this token in its own. Raises ShoalError, UserError."""
 
 _Opened = tuple[Connection, Link, PathState | None]
+
+IDLE_S: Final = 30.0
 
 _HEAD_START_S: Final = 0.2  # of a path, before the next one is dialled beside it
 _HANDSHAKE_S: Final = 2.0  # then its path may have been cut, and another one is tried beside it
@@ -58,6 +64,7 @@ class Router:
         self._open = opener
         self._servers: dict[str, ServerPaths] = {}  # Invariant: at most CONNECTIONS_MAX
         self._nodes: dict[str, Connection] = {}  # the newest to each metadata node
+        self._further: set[Connection] = set()  # those that it has made itself, to use all paths
         self._saving = trio.Lock()
         self._is_watching = False
 
@@ -80,6 +87,7 @@ class Router:
         if not address.startswith("tcp:"):
             return await opener(address, partial(self._carriers.dial, address), b"")
         server, token = self.server(address), secrets.token_bytes(TOKEN_BYTES)
+        was_confined = server.is_confined
         if only is None:
             connection, link, only = await self._open_soonest(server, opener, token)
         else:
@@ -89,8 +97,13 @@ class Router:
         except BaseException:
             link.close()
             raise
+        if server.is_confined and only not in server.states and not was_confined:
+            link.close()  # only its hello has shown that a chosen port leads there
+            return await self.connect(address, opener, is_handed_over=is_handed_over)
         if state is not None and (sock := socket_of(link)) is not None:
             state.tokens.append(token)
+            if opener is not self._open:
+                state.used_at = trio.current_time()
             if address in self.several and not is_handed_over:
                 state.add(connection, sock)
             server.note_up(state)
@@ -181,7 +194,8 @@ class Router:
                 nursery.cancel_scope.cancel()
 
         async def start_all() -> None:
-            for state in [one for one in (*server.by_promise(), None) if one not in tried]:
+            routed = () if server.is_confined else (None,)
+            for state in [one for one in (*server.by_promise(), *routed) if one not in tried]:
                 tried.add(state)
                 nursery.start_soon(attempt, state, failed := trio.Event())
                 with trio.move_on_after(_HEAD_START_S):
@@ -189,7 +203,7 @@ class Router:
                 if state is not None:
                     state.was_overtaken = True
 
-        if not server.states and server.hosts != (server.first,):
+        if not server.states and (server.hosts != (server.first,) or self._carriers.ports):
             await server.plan()
         try:
             async with trio.open_nursery() as nursery:
@@ -281,6 +295,7 @@ class Router:
             await trio.sleep(_LOOK_S)
             look = next(looks)
             for server in [*self.several.values()]:
+                self._follow_traffic(server)
                 self._look_at(server)
                 if look % _LOOKS_PER_REPORT == 0:
                     for state in server.states:
@@ -289,40 +304,66 @@ class Router:
                 if look % _LOOKS_PER_PLAN == 0 and server.connected():
                     self._nursery.start_soon(server.plan)
 
+    def _is_idle(self, server: ServerPaths) -> bool:
+        used_at = max((state.used_at for state in server.states), default=-inf)
+        return self._role not in SERVER_ROLES and trio.current_time() > used_at + IDLE_S
+
+    def _follow_traffic(self, server: ServerPaths) -> None:
+        now = trio.current_time()
+        for state in server.states:
+            state.look(now)
+            server.pad_if_waiting(state, now)
+            if server.is_count_due(state, now):
+                state.counted_at = inf
+                self._nursery.start_soon(server.count_losses, state)
+        for state in server.states if self._further and self._is_idle(server) else ():
+            for connection in self._further.intersection(state.connections()):
+                connection.close("idle")
+
     def _look_at(self, server: ServerPaths) -> None:
         """A server that is gone is dialled only by calls."""
-        now = trio.current_time()
+        now, wants_all = trio.current_time(), server.keeps_all_connected and not self._is_idle(server)
         for state in server.states if server.address in self.several else ():
             if state.is_checked:
                 continue
-            is_due = (
-                now >= state.retry_at and state.connection is None and (server.keeps_all_connected or state.failure)
-            )
-            if state.is_silent() or (is_due and (now < server.reached_at + RETRY_S or server.connected())):
+            is_due = now >= state.retry_at and (wants_all or state.failure) and state.connection is None
+            if state.is_silent() or (state.was_stalled and not state.failure and now >= state.probed_at + RETRY_S):
                 state.is_checked = True
-                self._nursery.start_soon(self._check, server, state)
+                self._nursery.start_soon(_check, server, state)
+            elif is_due and (now < max(server.reached_at, state.used_at) + RETRY_S or server.connected()):
+                state.is_checked = True
+                self._nursery.start_soon(self._take_up, server, state, wants_all)
 
-    async def _check(self, server: ServerPaths, state: PathState) -> None:
+    async def _take_up(self, server: ServerPaths, state: PathState, connects: bool) -> None:
         try:
-            if state.is_silent():
-                await server.check(state)
-                return
             state.retry_at = trio.current_time() + RETRY_S
-            if not server.keeps_all_connected:
-                with trio.move_on_after(RETRY_S):
-                    if await server.is_reachable(state):
-                        server.note_up(state)
+            if state.failure and not await server.has_recovered(state):
+                return
+            if not connects:
+                server.note_up(state)
                 return
             connection, link = await self.connect(server.address, self._open, state)
         except (ShoalError, UserError) as error:
-            if state.connection is None and any(not one.is_silent() for one in server.connected()):
+            is_of_path = state.connection is None and NO_ROOM not in str(error)
+            if is_of_path and any(not one.is_silent() for one in server.connected()):
                 server.note_down(state, str(error))
             return
         finally:
             state.is_checked = False
         if isinstance(link, Dialled) and link.has_lost_verbs:
             self._nursery.start_soon(_try_verbs_later, connection)
-        await connection.run()
+        self._further.add(connection)
+        try:
+            await connection.run()
+        finally:
+            self._further.remove(connection)
+
+
+async def _check(server: ServerPaths, state: PathState) -> None:
+    try:
+        await server.check(state)
+    finally:
+        state.is_checked = False
 
 
 async def _open_moved(server: ServerPaths, state: PathState, opener: Open, token: bytes) -> tuple[Connection, Link]:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -16,6 +17,7 @@ from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.families import Family, counter, gauge
 from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.transport.rpc import activity
+from shoalfs.transport.rpc.connection_limit import ConnectionLimit
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, Activity, GetActivity, GetLinks, Links
 from shoalfs.transport.wire.session import Hello
 
@@ -65,6 +67,8 @@ class Service:
         self.oldest_version = FIRST_VERSION
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
+        self.by_token: WeakValueDictionary[bytes, Connection] = WeakValueDictionary()  # the same, and ended ones
+        self.limit = ConnectionLimit(self.counters)
         self.revoked: frozenset[str] = frozenset()
         self.needs_roles = False
         self.gate: CrowdGate | None = None  # of a server that has timers to keep
@@ -121,6 +125,7 @@ class Service:
     def take_in(self, connection: "Connection") -> None:
         """Add it to ``accepted``. The version may have been raised since it was offered one."""
         self.accepted.add(connection)
+        self.by_token[connection.peer.token] = connection
         self._close_if_older(connection)
 
     def _close_if_older(self, connection: "Connection") -> None:

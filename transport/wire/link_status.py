@@ -14,6 +14,11 @@ from shoalfs.base.method import Message, Method, Nothing
 TOKEN_BYTES: Final = 16
 ABANDONED_MAX: Final = 256
 
+# Why a path is not used, if more is known than that no packets pass.
+DROPS_LARGE: Final = "drops-large-packets"
+LOSES_PACKETS: Final = "loses-packets"
+SHARES_SUBNET: Final = "shares-subnet"  # with another port of its machine, and has never worked
+
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.:%-]{0,253}\Z")]
 HostList = Annotated[tuple[Host, ...], Meta(max_length=ADDRESSES_MAX)]
 _Token = Annotated[bytes, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
@@ -91,6 +96,7 @@ class PathReport(Message, frozen=True):
     lacks_link: bool = False
     slower: int = 0
     is_measured: bool = False
+    cause: Annotated[str, Meta(max_length=32)] = ""  # of a path that is down
 
 
 class ReportPaths(Message, frozen=True):
@@ -98,6 +104,7 @@ class ReportPaths(Message, frozen=True):
 
     paths: Annotated[tuple[PathReport, ...], Meta(max_length=NETWORK_PATHS_MAX)]
     abandoned: Annotated[tuple[_Token, ...], Meta(max_length=ABANDONED_MAX)] = ()
+    padding: bytes = b""  # fills a packet, to see whether that arrives
 
 
 class FindHosts(Message, frozen=True):
@@ -119,13 +126,16 @@ class PortTrouble(Message, frozen=True):
     peer: str = ""
     other_end: str = ""
     slower: int = 0
+    cause: str = ""  # as in PathReport
 
 
 class Ports(Message, frozen=True):
-    """``hosts`` is empty if the server has one address."""
+    """``hosts`` is empty if the server has one address. ``refused``: the connections that it has had no room for,
+    unless the last of them is minutes ago."""
 
     hosts: HostList
     troubles: tuple[PortTrouble, ...]
+    refused: int = 0
 
 
 _ALL: Final = frozenset({"admin", "chunkserver", "client", "mds"})

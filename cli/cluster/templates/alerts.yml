@@ -127,6 +127,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A {{ $labels.call }} of {{ $labels.path }} on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+      - alert: ShoalPortTrouble
+        expr: max by (job, port, state) (shoal_port_trouble) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The network port {{ $labels.port }} is {{ $labels.state }}"
+      - alert: ShoalConnectionsRefused
+        expr: increase(shoal_rpc_events_total{event="connections_refused"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no room for more connections"
       - alert: ShoalMountCutOff
         expr: shoal_mount_lease_seconds == 0
         for: 1m

@@ -349,7 +349,7 @@ async def test_a_bug_in_a_handler_ends_the_server(place):
 
 
 async def test_connections_beyond_the_limit_are_closed(place, monkeypatch):
-    monkeypatch.setattr(rpc, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(rpc, "connections_max", lambda: 1)
     server = await place.start()
     async with place.network() as one, place.network() as two:
         await one.call(server.address, ECHO, Number(1))

@@ -45,6 +45,25 @@ class Switches:
         for netns, device in ((host.netns, f"port{rail}"), (self._netns, _socket(host, rail))):
             run("tc", "-n", netns, "qdisc", "replace", "dev", device, "root", *bucket)
 
+    def use_jumbo_frames(self, host: Host) -> None:
+        """Without offloading, because a veth passes packets of any size while they are not segmented."""
+        for rail in RAILS:
+            run("ip", "-n", host.netns, "link", "set", f"port{rail}", "mtu", "9000", "gso_max_segs", "1")
+            self.set_mtu(host, rail, 9000)
+
+    def set_mtu(self, host: Host, rail: int, mtu: int) -> None:
+        """Of the switch alone."""
+        self._link("set", _socket(host, rail), "mtu", str(mtu))
+
+    def lose(self, host: Host, rail: int, one_in: int) -> None:
+        """Of the packets to the host, by the last bits of their IP ids. ``one_in`` is a power of two."""
+        rules = (
+            "add table ip loss",
+            "add chain ip loss input { type filter hook input priority 0; }",
+            f"add rule ip loss input iifname port{rail} ip id & {one_in - 1} == 1 drop",
+        )
+        run("ip", "netns", "exec", host.netns, "nft", "; ".join(rules))
+
     def carried_bytes(self, host: Host, direction: str) -> list[int]:
         """By rail. ``direction``: "rx" or "tx"."""
         files = [f"/sys/class/net/port{rail}/statistics/{direction}_bytes" for rail in RAILS]

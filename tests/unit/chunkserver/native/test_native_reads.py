@@ -241,8 +241,9 @@ async def test_revocation_ends_an_open_connection(tmp_path):
 
 
 async def test_idle_connections_are_bounded_and_have_no_thread(tmp_path, monkeypatch):
-    monkeypatch.setattr(read_threads, "READ_CONNECTIONS_MAX", 100)
-    monkeypatch.setattr("shoalfs.transport.rpc.server.CONNECTIONS_MAX", 5)
+    monkeypatch.setattr(read_threads, "affordable_connections", lambda: 100)
+    monkeypatch.setattr("shoalfs.transport.rpc.server.connections_max", lambda: 5)
+    monkeypatch.setattr("shoalfs.transport.rpc.server.SPARE_CONNECTIONS", 0)
     threads = native_threads()
     async with gated_server(tmp_path) as server:
         *socks, refused = [await server.socket() for _ in range(101)]

@@ -1,6 +1,7 @@
 """A server with several addresses, on loopback. tests/chaos/test_ports.py has real ports."""
 
 import ipaddress
+import resource
 from collections import Counter
 from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
@@ -17,15 +18,24 @@ from shoalfs.base.speeds import Work
 from shoalfs.cli.reports import ports
 from shoalfs.cli.reports.connections import Server
 from shoalfs.transport.carriers.bare_link import socket_of
-from shoalfs.transport.carriers.local_ports import Path, Port, device_to_bind, paths_to
-from shoalfs.transport.rpc import path_state
+from shoalfs.transport.carriers.local_ports import Path, Port, device_to_bind, is_chosen, paths_to
+from shoalfs.transport.carriers.packet_probe import LOSSY_PACKETS, PacketProbe
+from shoalfs.transport.rpc import connection_limit, path_state, router, server_paths
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.path_state import PathState, soonest
 from shoalfs.transport.rpc.port_reports import troubles
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
-from shoalfs.transport.wire.link_status import REPORT_PATHS, PathReport, Ports, ReportPaths
+from shoalfs.transport.wire.link_status import (
+    DROPS_LARGE,
+    LOSES_PACKETS,
+    PORTS,
+    REPORT_PATHS,
+    PathReport,
+    Ports,
+    ReportPaths,
+)
 from shoalfs.transport.wire.session import Hello
 
 A, B = HOSTS = ("127.0.0.2", "127.0.0.3")
@@ -40,7 +50,7 @@ def make_site(tmp_path, monkeypatch):
     @asynccontextmanager
     async def make(hosts=HOSTS, certified_host=A):
         site = SimpleNamespace(cut=set(), asked=[], dialled=[], service=Service())
-        carriers = certified(tmp_path, host=certified_host)
+        carriers = site.carriers = certified(tmp_path, host=certified_host)
         client = carriers("gpu", "client")
         dial_path, site.known = client.dial_path, client.known.by_first
 
@@ -167,6 +177,81 @@ async def test_server_closes_only_the_abandoned_connection(make_site):
         assert not first.ended
 
 
+async def test_probe_is_no_error_for_the_server(make_site):
+    async with make_site(hosts=()) as site:
+        await site.network.router.server(site.address).probe(None, probe := PacketProbe(LOSSY_PACKETS))
+        assert (probe.passes_large, probe.cause) == (True, "")
+        await until(lambda: len(site.service.counters) > 1)
+        assert site.service.counters == {"connections": 1, "hellos_missing": 1}
+
+
+async def test_idle_client_keeps_one_connection_until_it_calls_again(make_site, monkeypatch):
+    monkeypatch.setattr(router, "RETRY_S", 0.1)
+    async with make_site() as site:
+        await connect_both(site)
+        with monkeypatch.context() as patch:
+            patch.setattr(router, "IDLE_S", 0.1)
+            await until(lambda: len(site.service.accepted) == 1)
+            await trio.sleep(0.5)
+            assert (site.service.counters["connections"], site.working()) == (2, [A, B])
+            for state in site.network.router.working(site.address):
+                state.used_at -= 600
+        await site.call(FETCH)
+        await until(lambda: len(site.service.accepted) == 2)
+
+
+async def test_full_server_says_so_and_blames_no_port(make_site):
+    async with make_site() as site, open_network(site.carriers("op", "metadata"), Hello(role="admin")) as operator:
+        site.service.limit.most = 1
+        await site.call(ONCE)
+        await until(lambda: site.service.limit.refused)
+        async with open_network(site.carriers("late", "client"), Hello()) as late:
+            with pytest.raises(PeerUnreachable, match="no room for more connections"):
+                await late.hello(site.address)
+        found = (await operator.call(site.address, PORTS, Nothing())).body
+        assert not found.troubles
+        assert ports.refusals({Server("n", ""): found})[0].startswith(f"n had no room for {found.refused} connections")
+
+
+@pytest.mark.parametrize(
+    ("files", "gib", "most"), [(524_288, 256, 131_072), (524_288, 8, 8_192), (8_192, 1, 4_096), (1_024, 8, 768)]
+)
+def test_connections_are_limited_by_descriptors_and_memory(monkeypatch, files, gib, most):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
+    monkeypatch.setattr(connection_limit, "total_bytes", lambda: gib << 30)
+    assert connection_limit.connections_max() == most
+
+
+async def test_client_raises_a_soft_limit_that_is_half_used(make_site, monkeypatch):
+    async with make_site(hosts=()) as site:
+        limits = [(6, 10)]
+        monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
+        monkeypatch.setattr(resource, "setrlimit", lambda _, new: limits.append(new))
+        await site.call(ONCE)
+        assert limits[-1] == (10, 10)
+
+
+async def test_only_chosen_ports_carry_calls(make_site, monkeypatch):
+    here = [Port(f"eth{n}", f"127.0.0.{10 + n}", ipaddress.ip_network(host)) for n, host in enumerate(HOSTS)]
+    monkeypatch.setattr(server_paths, "local_ports", lambda: here)
+    async with make_site() as site:
+        site.network._carriers.ports = ("eth1",)
+        for method in (ONCE, FETCH, FETCH):
+            await site.call(method)
+        assert site.asked == [B] * 3
+    choices = {"eth*": True, "127.0.0.10": True, "127.0.0.0/24": True, "eth": False, "::/0": False, "[": False}
+    assert {choice: is_chosen(here[0], [choice]) for choice in choices} == choices
+
+
+@pytest.mark.parametrize(
+    ("there", "here", "count"), [(4, 4, 8), (1, 4, 4), (4, 1, 4), (2, 8, 16), (3, 4, 12), (8, 8, 16)]
+)
+def test_few_paths_in_one_subnet_use_all_ports(there, here, count):
+    local = [Port(f"eth{n}", f"10.0.0.{n + 1}", ipaddress.ip_network("10.0.0.0/24")) for n in range(here)]
+    found = paths_to({str(n): f"10.0.0.{n + 101}" for n in range(there)}, local)
+    assert (len(found), len({one.host for one in found}), len({one.local for one in found})) == (count, there, here)
+
+
 def test_paths_pair_the_ports_of_each_subnet():
     here = {"10.0.0.1": "eth0", "10.0.0.5": "eth0", "10.0.0.2": "eth1", "10.1.0.1": "eth2"}
     local = [Port(device, ip, ipaddress.ip_interface(f"{ip}/24").network) for ip, device in here.items()]
@@ -200,6 +285,8 @@ WELL = ("other", PathReport(A, "y", is_measured=True))
         ([], {"is_down": True, "lacks_link": True}, [], "port x of gpu is down: it has no link"),
         ([], {"is_down": True}, [], f"port {A} of n is down: no packets pass between it and x"),
         ([], {"is_down": True}, [WELL], f"port x of gpu is down: no packets pass between it and {A}"),
+        ([], {"is_down": True, "cause": DROPS_LARGE}, [], f"port {A} of n is not used: its path to x drops large"),
+        ([], {"is_down": True, "cause": LOSES_PACKETS}, [WELL], f"port x of gpu is not used: its path to {A} loses"),
         ([], {"slower": 9}, [], f"port {A} of n is slow: its path to x is 9 times slower"),
         ([], {"slower": 9}, [WELL], "port x of gpu is slow"),
     ],
