@@ -20,7 +20,8 @@ async def serve(settings: Settings, *, task_status: trio.TaskStatus[int]) -> Non
     """Serve until cancelled. Raises UserError if it cannot listen."""
     REGISTRY.time_for(settings)  # for as long as the process lives
     with REGISTRY.reading(partial(of_process, settings)):
-        await endpoint.serve(REGISTRY, settings.metrics.host, settings.metrics.port, task_status=task_status)
+        place, has_ports = settings.metrics, bool(settings.config.net.more_addresses)
+        await endpoint.serve(REGISTRY, place.host, place.port, may_be_absent=has_ports, task_status=task_status)
 
 
 def of_process(settings: Settings) -> Iterator[Family]:

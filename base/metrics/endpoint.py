@@ -4,9 +4,11 @@ Any client that reaches the port may send requests, so the cost of each is bound
 connections, and how often the text is made.
 """
 
+import errno
 import http.client
 import io
 import logging
+import socket
 from contextlib import suppress
 from http import HTTPStatus
 from math import inf
@@ -24,14 +26,21 @@ HEAD_BYTES_MAX: Final = 8_192
 CONNECTIONS_MAX: Final = 16  # one more ends the oldest, so that idle ones cannot keep Prometheus out
 EXCHANGE_S: Final = 10.0  # for request and answer; Prometheus waits as long by default
 PAUSE_S: Final = 0.1  # between two texts
+_IP_FREEBIND: Final = 15  # ip(7)
 
 
 async def serve(
-    registry: Registry, host: str, port: int, *, task_status: "trio.TaskStatus[int]" = trio.TASK_STATUS_IGNORED
+    registry: Registry,
+    host: str,
+    port: int,
+    *,
+    may_be_absent: bool = False,
+    task_status: "trio.TaskStatus[int]" = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve until cancelled; reports the port once it listens. Raises UserError if it cannot listen."""
+    """Serve until cancelled; reports the port once it listens. Raises UserError if it cannot listen.
+    ``may_be_absent``: the machine may get the address later, when its port has a link."""
     try:
-        listeners = await trio.open_tcp_listeners(port, host=host)
+        listeners = await _listen(host, port, may_be_absent=may_be_absent)
     except (OSError, UnicodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not the name of a host"
         raise UserError(
@@ -42,6 +51,22 @@ async def serve(
     log.info("metrics are served on port %d of %s, at /metrics", port, host)
     task_status.started(port)
     await trio.serve_listeners(_Endpoint(registry).exchange, listeners)
+
+
+async def _listen(host: str, port: int, *, may_be_absent: bool) -> list[trio.SocketListener]:
+    try:
+        return await trio.open_tcp_listeners(port, host=host)
+    except OSError as error:
+        if error.errno != errno.EADDRNOTAVAIL or not may_be_absent:
+            raise
+    log.warning("metrics: this machine lacks the address %s now: check its port, or the key metrics", host)
+    family, kind, _, _, address = (await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))[0]
+    with trio.socket.socket(family, kind) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        await sock.bind(address)
+        sock.listen()
+        return [trio.SocketListener(sock.dup())]
 
 
 class _Endpoint:

@@ -22,6 +22,7 @@ from shoalfs.host.connection import connect, locate
 from shoalfs.mds.client import enrolment, renewal
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages.membership import MOVE_MEMBER, MoveMember
+from shoalfs.process.config import HostPort
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.tcp import address_of, host_and_port, is_elsewhere, is_everywhere
@@ -75,10 +76,26 @@ def _checked(local: Installation, given: Sequence[str], before: Sequence[str]) -
         hosts = addresses.checked(given)
     except ValueError as error:
         raise UserError(str(error)) from error
+    dropped = set(map(addresses.resolved, before[1:])) - set(map(addresses.resolved, hosts))
+    for place in _metrics(local):
+        if addresses.resolved(place.host) in dropped and is_elsewhere(f"tcp:{place}"):
+            raise UserError(f"{local.config} has metrics at {place}, which is gone: give them an address that stays")
     served = {addresses.resolved(host) for host in before}
     for kind, (_, port) in _places(local).items():
         check_ports(kind, [host for host in hosts if addresses.resolved(host) not in served], port)
     return hosts
+
+
+def _metrics(local: Installation) -> list[HostPort]:
+    config = local.load()
+    return [table.metrics for table in (config.mds, config.chunkserver, config.mount) if table.metrics]
+
+
+def _replaced(text: bytes, before: str, after: str) -> bytes:
+    """The configuration with another string in the place of one."""
+    for quote in "\"'":
+        text = text.replace(f"{quote}{before}{quote}".encode(), f'"{after}"'.encode())
+    return text
 
 
 def _move(local: Installation, old: str, new: str, more: Sequence[str]) -> None:
@@ -86,10 +103,13 @@ def _move(local: Installation, old: str, new: str, more: Sequence[str]) -> None:
     moves = {kind: (address_of(old, port), address_of(new, port)) for kind, (_, port) in _places(local).items()}
     text = Path(local.config).read_bytes()
     for before, after in moves.values():
-        for quote in "\"'":
-            text = text.replace(f"{quote}{before}{quote}".encode(), f'"{after}"'.encode())
+        text = _replaced(text, before, after)
         if after.encode() not in text:
             raise UserError(f'{local.config}: "{before}" is not in it: write the address of its servers like this')
+    for place in _metrics(local):
+        if addresses.resolved(place.host) == addresses.resolved(old):
+            text = _replaced(text, place, after := address_of(new, place.port).removeprefix("tcp:"))
+            say(f"the metrics at {place} move to {after}: change that in Prometheus, too")
     if "mds" in moves:
         trio.run(_check_releases, local)
     certificate = _certificate(local, new, may_sign=files.moving.exists() or is_elsewhere(address_of(old, 1)))

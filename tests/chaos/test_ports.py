@@ -118,7 +118,10 @@ def test_job_goes_through_cuts_of_ports_and_of_a_switch(make_site):
     old, second, new = switches.address(b.host, 0), switches.address(b.host, 1), "10.213.80.77"
     run("ip", "-n", b.host.netns, "addr", "del", f"{old}/24", "dev", "port0")
     run("ip", "-n", b.host.netns, "addr", "add", f"{new}/24", "dev", "port0")
+    config = b.path("/etc/shoalfs/shoal.toml")
+    config.write_text(config.read_text().replace("[mds]\n", f'[mds]\nmetrics = "{old}:9740"\n'))
     assert b.run(f"shoal cluster address {new}") == new
+    assert f'metrics = "{new}:9740"' in config.read_text()
     wait_healthy(a)
     status = a.json("shoal status")
     assert (f"tcp:{new}:7400", "b") in [(one["address"], one["machine"]) for one in status["members"]]

@@ -1,9 +1,13 @@
 """The endpoint gives what Prometheus expects, and no client or source can stop it."""
 
+import subprocess
+import sys
+
 import pytest
 import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
+from harness.machine.hosts import require_hosts
 from shoalfs.base.metrics import endpoint
 from shoalfs.base.metrics.families import gauge, timed
 from shoalfs.base.metrics.registry import Registry
@@ -89,3 +93,23 @@ async def test_source_that_fails_costs_only_the_scrape(registry, port, caplog):
         assert (await ask(port))[0] == 500
     assert "ZeroDivisionError" in caplog.text
     assert (await ask(port))[0] == 200
+
+
+def test_address_of_a_port_may_come_later():
+    require_hosts()
+    program = """
+import functools, os, trio
+from shoalfs.base.metrics import endpoint, registry
+
+async def main():
+    os.system("ip link set lo up")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(functools.partial(endpoint.serve, registry.REGISTRY, "192.0.2.1", 9740, may_be_absent=True))
+        os.system("ip address add 192.0.2.1/32 dev lo")
+        stream = await trio.open_tcp_stream("192.0.2.1", 9740)
+        await stream.send_all(b"GET /metrics HTTP/1.1\\r\\nHost: a\\r\\n\\r\\n")
+        print(await stream.receive_some())
+        nursery.cancel_scope.cancel()
+
+trio.run(main)"""
+    assert b" 200 " in subprocess.check_output(["unshare", "--net", sys.executable, "-c", program], timeout=60)
