@@ -61,6 +61,7 @@ from shoalfs.mds.redundancy.target_owners import check_registrations, check_repo
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
+from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.runner import Parked, park, wake
 
@@ -634,7 +635,14 @@ class MdsService:
             map=index.map,
             usage=self._heartbeats.usage(index),
             sessions=tuple(
-                m.SessionInfo(one, client, opens, ago_ms, self._coherence.table.held_by(one), *reported(one))
+                m.SessionInfo(
+                    one,
+                    _present_name(client, self._coherence.recalls.link(one)),
+                    opens,
+                    ago_ms,
+                    self._coherence.table.held_by(one),
+                    *reported(one),
+                )
                 for one, client, opens, ago_ms in self._state.sessions.describe(now_ms)
             ),
             inodes=counts.inodes,
@@ -658,3 +666,10 @@ class MdsService:
             held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),
         )
+
+
+def _present_name(opened_as: str, link: Connection | None) -> str:
+    """A session is named HOST:PID:PLACE. After a handover only its connection, HOST:PID, has the right process."""
+    parts, (host, _, pid) = opened_as.split(":", 2), (link.peer.name if link else "").partition(":")
+    is_alike = len(parts) == 3 and parts[0] == host and pid.isdecimal() and len(pid) <= 10
+    return f"{host}:{pid}:{parts[2]}" if is_alike else opened_as
